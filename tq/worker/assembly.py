@@ -197,10 +197,10 @@ class Assembly:
         if self.advisor is not None:
             self.advisor.record_backlog(deliveries)
 
-    def is_growth_suspect(self, run: RunningAttempt) -> bool:
+    def is_growth_suspect(self, attempt: RunningAttempt) -> bool:
         if self.tuner is None or isinstance(self._app, FrameworkApp):  # a framework has recorded the failure
             return False
-        return self.tuner.is_growth_suspect(run)
+        return self.tuner.is_growth_suspect(attempt)
 
     def on_failure(self) -> None:
         if self.tuner is not None:

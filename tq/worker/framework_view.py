@@ -40,7 +40,7 @@ class FrameworkView:
         return self._stop_requested.is_set()
 
     def tasks(self) -> Sequence[HeldTask]:
-        return [HeldTask(run.delivery, _pid_of(run)) for run in self._consumer.attempts()]
+        return [HeldTask(attempt.delivery, _pid_of(attempt)) for attempt in self._consumer.attempts()]
 
     def cancel(self, delivery: Delivery, reason: str) -> None:
         self._call_soon(lambda: self._consumer.cancel((delivery.task_id, delivery.token), reason))
@@ -59,8 +59,8 @@ class FrameworkView:
             self._loop.call_soon_threadsafe(function)
 
 
-def _pid_of(run: RunningAttempt) -> int:
-    runner = run.runner
+def _pid_of(attempt: RunningAttempt) -> int:
+    runner = attempt.runner
     if isinstance(runner, ChildProcess):
         return runner.pid
     return 0 if runner is None else os.getpid()

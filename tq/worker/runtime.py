@@ -257,7 +257,7 @@ class Worker:
         )
         self._parts.drain()
         grace_ends = self._loop.time() + self._options.grace_s
-        await self._finish_runs(grace_ends)
+        await self._finish_attempts(grace_ends)
         while self._sessions.unsettled:
             self._parts.settled.clear()
             self._sessions.is_progressing()  # record the baseline for the check below
@@ -276,9 +276,9 @@ class Worker:
             # Tasks dispatched before the broker saw the drain get the grace period too. Any that arrive after
             # it are requeued by deregistering.
             if self._loop.time() < grace_ends and not self._stop_requested.is_set():
-                await self._finish_runs(grace_ends)
+                await self._finish_attempts(grace_ends)
 
-    async def _finish_runs(self, grace_ends: float) -> None:
+    async def _finish_attempts(self, grace_ends: float) -> None:
         """Wait for running tasks until `grace_ends` (loop time), then requeue the rest."""
         while not self._parts.is_idle and not self._stop_requested.is_set():
             left_s = grace_ends - self._loop.time()

@@ -26,6 +26,6 @@ async def test_a_child_keeps_its_queue_while_it_finishes_tasks(tmp_path, monkeyp
         await async_wait_until(lambda: child.tasks_run > before[child])
 
         pool._check_stalls(before)
-        assert len(child.runs) == 3
+        assert len(child.attempts) == 3
         pool._check_stalls({child: child.tasks_run})
-        assert len(child.runs) == 1
+        assert len(child.attempts) == 1

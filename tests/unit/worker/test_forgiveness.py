@@ -195,9 +195,9 @@ def test_other_endings_stand(result):
 
 
 def test_a_handler_that_was_told_of_its_last_attempt_is_not_run_again():
-    run = attempt_of(delivery())
-    assert run.context.is_out_of_retries
-    assert forgive(run, FAILED) is None
+    attempt = attempt_of(delivery())
+    assert attempt.context.is_out_of_retries
+    assert forgive(attempt, FAILED) is None
 
 
 @pytest.mark.parametrize(

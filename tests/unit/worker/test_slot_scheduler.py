@@ -40,13 +40,13 @@ class Session:
 
     def needs(self):
         """The executors in which it could use a slot."""
-        return self.suspended_for | {run.definition.lane for run in self.waiting}
+        return self.suspended_for | {attempt.definition.lane for attempt in self.waiting}
 
     def suspend(self):
         world = self.world
         assert world.now_ms - self.waiting[0].started_ms > SLOT_WAIT_MS_MAX
         assert not world.can_start(self.needs() - self.suspended_for)
-        self.suspended_for = {run.definition.lane for run in self.waiting}
+        self.suspended_for = {attempt.definition.lane for attempt in self.waiting}
         self.waiting.clear()
         world.seen["suspended"] += 1
         if self is world.tasks:
@@ -108,33 +108,33 @@ class World:
     # Rules
 
     def has_room(self, executor):
-        return sum(run.definition.lane == executor for run in self.running) < self.limits[executor]
+        return sum(attempt.definition.lane == executor for attempt in self.running) < self.limits[executor]
 
     def can_start(self, executors):
         is_open = len(self.running) < self.slots and not self.is_paused and self.resuming is None
         return is_open and any(map(self.has_room, executors))
 
-    def on_start(self, run):
-        executor, session = run.definition.lane, run.session
+    def on_start(self, attempt):
+        executor, session = attempt.definition.lane, attempt.session
         assert self.can_start([executor]), "above a limit, during a pause, or in a reserved slot"
-        if run.delivery.is_prefetched:
-            assert run is self.prefetched.pop(0)
+        if attempt.delivery.is_prefetched:
+            assert attempt is self.prefetched.pop(0)
             assert not self.can_start(self.tasks.needs()), "a prefetched task goes last"
         else:
             oldest = next(each for each in session.waiting if self.has_room(each.definition.lane))
-            assert run.delivery.token == oldest.delivery.token or executor != oldest.definition.lane
-            session.waiting.remove(run)
+            assert attempt.delivery.token == oldest.delivery.token or executor != oldest.definition.lane
+            session.waiting.remove(attempt)
         session.passed_by.clear()
         for other in self.sessions:
             if other is not session and self.can_start(other.needs()):
                 other.passed_by[session] += 1
                 assert other.passed_by[session] <= 1, "sessions take turns"
                 self.seen["contested"] += 1
-        self.running.append(run)
+        self.running.append(attempt)
 
     def check(self):
         assert self.scheduler.running == len(self.running)
-        assert self.scheduler.running_tasks == sum(run.session is self.tasks for run in self.running)
+        assert self.scheduler.running_tasks == sum(attempt.session is self.tasks for attempt in self.running)
         for session in self.sessions:
             assert not self.can_start(session.needs()), "a slot is idle beside work"
         if self.prefetched and not (self.tasks.suspended_for or self.has_passed_on):
@@ -146,12 +146,12 @@ class World:
 
     def deliver(self):
         is_prefetched = self.rng.random() < 0.6
-        runs = [
+        attempts = [
             self.new_run(self.tasks, self.rng.choice(self.executors), is_prefetched=is_prefetched)
             for _ in range(self.rng.randint(1, 3))
         ]
-        (self.prefetched if is_prefetched else self.tasks.waiting).extend(runs)
-        self.scheduler.add(runs)
+        (self.prefetched if is_prefetched else self.tasks.waiting).extend(attempts)
+        self.scheduler.add(attempts)
         self.has_passed_on = False
 
     def make_batch_due(self):
@@ -164,16 +164,16 @@ class World:
         """As an executor does, it first tries to pass the slot on."""
         if not self.running:
             return
-        run = self.running.pop(self.rng.randrange(len(self.running)))
-        successor = self.scheduler.buffer.take_after(run) if self.rng.random() < 0.8 else None
+        attempt = self.running.pop(self.rng.randrange(len(self.running)))
+        successor = self.scheduler.buffer.take_after(attempt) if self.rng.random() < 0.8 else None
         if successor is not None:
             assert not any(self.can_start(each.needs()) for each in self.sessions), "the slot was needed"
             self.on_start(successor)
             self.seen["passed on"] += 1
-        self.scheduler.release(run, self.now_ms - run.started_ms)
+        self.scheduler.release(attempt, self.now_ms - attempt.started_ms)
         self.has_passed_on = successor is not None
         if successor is None:
-            self.scheduler.refill(run.definition.lane)
+            self.scheduler.refill(attempt.definition.lane)
 
     def resize(self):
         executor = self.rng.choice(self.executors)
@@ -189,11 +189,11 @@ class World:
 
     def cancel(self):
         held = [*self.prefetched, *self.tasks.waiting, *self.running]
-        runs = self.rng.sample(held, min(2, len(held)))
-        unstarted = [run for run in runs if run not in self.running]
-        for run in unstarted:
-            (self.prefetched if run.delivery.is_prefetched else self.tasks.waiting).remove(run)
-        assert self.scheduler.withdraw(runs) == unstarted
+        attempts = self.rng.sample(held, min(2, len(held)))
+        unstarted = [attempt for attempt in attempts if attempt not in self.running]
+        for attempt in unstarted:
+            (self.prefetched if attempt.delivery.is_prefetched else self.tasks.waiting).remove(attempt)
+        assert self.scheduler.withdraw(attempts) == unstarted
 
     def return_prefetched(self):
         assert self.scheduler.withdraw_prefetched() == self.prefetched
@@ -209,10 +209,10 @@ class World:
     def sweep(self):
         self.clock.advance(self.rng.choice([1, 1, 10, 10, 700, 700, POOL_WAIT_MS_MAX]))
         self.scheduler.suspend_overdue()
-        for run in self.scheduler.withdraw_overdue():
-            self.tasks.waiting.remove(run)
+        for attempt in self.scheduler.withdraw_overdue():
+            self.tasks.waiting.remove(attempt)
             self.seen["requeued"] += 1
-        assert all(self.now_ms - run.started_ms <= POOL_WAIT_MS_MAX for run in self.tasks.waiting)
+        assert all(self.now_ms - attempt.started_ms <= POOL_WAIT_MS_MAX for attempt in self.tasks.waiting)
 
     def run(self):
         events = [self.deliver, self.make_batch_due, self.finish, self.resize, self.toggle_pause]

@@ -150,11 +150,11 @@ class BatchCollector:
             return None
         if (splitter := self._find_ready()) is None:
             self._splitters.append(splitter := BatchSplitter(self._backlog.take(), self._policy.split))
-        run = BatchAttempt(splitter, self._definition, self.session, self._clock, self._on_end)
-        self._running.update(dict.fromkeys(_keys(run.items), run))
-        self._consumer.track(run)
+        attempt = BatchAttempt(splitter, self._definition, self.session, self._clock, self._on_end)
+        self._running.update(dict.fromkeys(_keys(attempt.items), attempt))
+        self._consumer.track(attempt)
         self._set_timer()
-        return run
+        return attempt
 
     def suspend(self) -> None:
         self.session.suspend(self.session.held - len(self._backlog))
@@ -181,8 +181,8 @@ class BatchCollector:
 
     def _read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
         """An item's stack is that of its batch."""
-        run = self._running.get(key)
-        self._consumer.read_stack(key if run is None else run.key, on_stack)
+        attempt = self._running.get(key)
+        self._consumer.read_stack(key if attempt is None else attempt.key, on_stack)
 
     def _set_timer(self) -> None:
         """Ask for a slot when the next batch is due. Later items never make it due later."""
@@ -213,35 +213,35 @@ class BatchCollector:
 
     def _withdraw(self, results: Mapping[LeaseKey, AttemptResult]) -> None:
         """Give these items their results. A running batch goes on for its other items, if it has any."""
-        runs: dict[BatchAttempt, AttemptResult] = {}
+        attempts: dict[BatchAttempt, AttemptResult] = {}
         for key, result in results.items():
-            if (run := self._running.get(key)) is None:
+            if (attempt := self._running.get(key)) is None:
                 self.session.settle(key, result)
             else:
-                run.withdrawn[key] = runs[run] = result
+                attempt.withdrawn[key] = attempts[attempt] = result
         self._remove_waiting(results)
         self._notify_if_idle()
-        for run, result in runs.items():
-            if len(run.withdrawn) == len(run.items):
-                self._consumer.stop(run, result.cause, result.error)
-            elif run.stop_cause < 0:
-                self._consumer.read_stack(run.key, run.keep_stack)
+        for attempt, result in attempts.items():
+            if len(attempt.withdrawn) == len(attempt.items):
+                self._consumer.stop(attempt, result.cause, result.error)
+            elif attempt.stop_cause < 0:
+                self._consumer.read_stack(attempt.key, attempt.keep_stack)
 
     def _remove_waiting(self, keys: Container[LeaseKey]) -> list[Delivery]:
         removed = [item for each in self._splitters for item in each.remove(keys)]
         self._splitters = [each for each in self._splitters if each or each.part]
         return removed + self._backlog.remove(keys)
 
-    def _on_end(self, run: BatchAttempt, took_ms: int) -> None:
+    def _on_end(self, attempt: BatchAttempt, took_ms: int) -> None:
         self._is_fast = took_ms < SHORT_RUN_MS
-        for key in _keys(run.items):
+        for key in _keys(attempt.items):
             del self._running[key]
         if self._is_draining:
-            self._give_back(run.splitter.clear())
-        if not run.splitter:
-            self._splitters.remove(run.splitter)
-        elif len(run.items) > 1:  # some may wait again
-            self._keep_leases([item for item in run.items if self.session.holds(item)], 2 * RENEW_MS)
+            self._give_back(attempt.splitter.clear())
+        if not attempt.splitter:
+            self._splitters.remove(attempt.splitter)
+        elif len(attempt.items) > 1:  # some may wait again
+            self._keep_leases([item for item in attempt.items if self.session.holds(item)], 2 * RENEW_MS)
         self._scheduler.schedule()
         self._notify_if_idle()
 

@@ -22,12 +22,12 @@ DELAY_MS = 1_000
 _REASON = "it failed while its worker was trying more slots; this uses no retry"
 
 
-def forgive(run: RunningAttempt, result: AttemptResult) -> AttemptResult | None:
+def forgive(attempt: RunningAttempt, result: AttemptResult) -> AttemptResult | None:
     """Return the result to settle in place of a failure for which growth is suspected, or None to keep it."""
-    if result.cause not in (ERROR, TIMEOUT) or result.pause or run.context.expects_dead_letter:
+    if result.cause not in (ERROR, TIMEOUT) or result.pause or attempt.context.expects_dead_letter:
         return None
-    items = unpack_batch(run.delivery.payload) if run.definition.batch is not None else None
-    deliveries = items or [run.delivery]
+    items = unpack_batch(attempt.delivery.payload) if attempt.definition.batch is not None else None
+    deliveries = items or [attempt.delivery]
     count = max(map(_count_free_attempts, deliveries))
     if count >= FORGIVEN_MAX or not all(each.max_retries for each in deliveries):
         return None

@@ -44,19 +44,19 @@ class _ExecutorEnvironment:
         self.is_memory_short = resources.is_memory_short
 
     def expects_long_runs(self) -> bool:
-        counts = Counter(run.definition.name for run in self._running())
+        counts = Counter(attempt.definition.name for attempt in self._running())
         return 2 * sum(count for name, count in counts.items() if self._is_short(name)) < counts.total()
 
     def shortest_timeout_s(self) -> float:
-        return min((run.context.deadline_ms - run.started_ms for run in self._running()), default=0) / 1000
+        return min((each.context.deadline_ms - each.started_ms for each in self._running()), default=0) / 1000
 
     def longest_run_s(self) -> float:
         now_ms = self._clock.monotonic_ms()
-        return (now_ms - min((run.started_ms for run in self._running()), default=now_ms)) / 1000
+        return (now_ms - min((attempt.started_ms for attempt in self._running()), default=now_ms)) / 1000
 
     def _running(self) -> list[RunningAttempt]:
-        runs = self._consumer.attempts()
-        return [run for run in runs if run.definition.lane == self._executor and not run.is_waiting]
+        attempts = self._consumer.attempts()
+        return [each for each in attempts if each.definition.lane == self._executor and not each.is_waiting]
 
     def _is_short(self, name: str) -> bool:
         is_known = self._consumer.reporter.count_ended(name) >= KNOWN_TYPE_ATTEMPTS_MIN
@@ -125,11 +125,11 @@ class SlotTuner:
             self._resources.start_measuring()
             self._poll()
 
-    def is_growth_suspect(self, run: RunningAttempt) -> bool:
+    def is_growth_suspect(self, attempt: RunningAttempt) -> bool:
         """Call for a failed attempt that still has its slot."""
-        controller = self._controllers.get(executor := run.definition.lane)
+        controller = self._controllers.get(executor := attempt.definition.lane)
         running = self._pools[executor].running
-        return controller is not None and controller.is_growth_suspect(run.started_ms / 1000, running)
+        return controller is not None and controller.is_growth_suspect(attempt.started_ms / 1000, running)
 
     def on_failure(self) -> None:
         """Decide at once: slots above a connection limit fail a task every few milliseconds."""

@@ -32,23 +32,23 @@ class Executor(Protocol):
         """Prepare to run handlers. Raises if a startup hook fails."""
         ...
 
-    def start(self, run: RunningAttempt) -> None:
+    def start(self, attempt: RunningAttempt) -> None:
         """Start an attempt. The consumer never runs more attempts than the worker has slots."""
         ...
 
-    def notify(self, run: RunningAttempt) -> None:
+    def notify(self, attempt: RunningAttempt) -> None:
         """Let the handler see that its context is now cancelled or draining, without interrupting it."""
         ...
 
-    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+    def read_stack(self, attempt: RunningAttempt, on_stack: Callable[[str], None]) -> None:
         """Call `on_stack` once, now or soon, with the handler's stack or an empty string."""
         ...
 
-    def stop(self, run: RunningAttempt) -> None:
+    def stop(self, attempt: RunningAttempt) -> None:
         """Ask the handler to stop. If it does, its result arrives through the FinishedCallback."""
         ...
 
-    def abandon(self, run: RunningAttempt) -> None:
+    def abandon(self, attempt: RunningAttempt) -> None:
         """Give up on a handler that did not stop, and restore the capacity that it occupies."""
         ...
 

@@ -78,7 +78,7 @@ class ChildListener(Protocol):
 
     def on_ready(self, child: ChildProcess) -> None: ...
 
-    def on_ended(self, child: ChildProcess, run: RunningAttempt, result: AttemptResult) -> None: ...
+    def on_ended(self, child: ChildProcess, attempt: RunningAttempt, result: AttemptResult) -> None: ...
 
     def on_exited(self, child: ChildProcess, how: str) -> None: ...
 
@@ -86,7 +86,7 @@ class ChildListener(Protocol):
 class ChildProcess:
     """One child process.
 
-    runs: the attempts sent to it that have no result yet, in order. It runs one at a time.
+    attempts: those sent to it that have no result yet, in order. It runs one at a time.
     tasks_run: the results it has sent.
     index: its TQ_PROCESS_INDEX.
     started: set when it is ready or has failed to start.
@@ -103,7 +103,7 @@ class ChildProcess:
         index: int,
     ) -> None:
         """Start the child in the background, in `directory`."""
-        self.runs: deque[RunningAttempt] = deque()
+        self.attempts: deque[RunningAttempt] = deque()
         self.index = index
         self.pid = 0
         self.is_ready = False
@@ -125,19 +125,19 @@ class ChildProcess:
         self.is_killed = False
         self._spawn_task = loop.create_task(self._start(command, directory))
 
-    def send(self, runs: Sequence[RunningAttempt]) -> None:
+    def send(self, attempts: Sequence[RunningAttempt]) -> None:
         """Queue attempts in the child, which must be ready. It may hold TICKETS_MAX in all."""
         assert self._tickets is not None
-        self.runs += runs
-        tickets = self._tickets.issue(len(runs))
+        self.attempts += attempts
+        tickets = self._tickets.issue(len(attempts))
         # If the child has just died, its exit finds these tickets unread.
         self.write(
-            b"".join([pack((ticket, *run.delivery)) for ticket, run in zip(tickets, runs, strict=True)])
+            b"".join([pack((ticket, *each.delivery)) for ticket, each in zip(tickets, attempts, strict=True)])
         )
 
-    def notify(self, run: RunningAttempt) -> None:
+    def notify(self, attempt: RunningAttempt) -> None:
         """Copy the state of an attempt's context to the child."""
-        self.write(pack((NOTICE, run.delivery.task_id, run.stop_reason, run.context.is_draining)))
+        self.write(pack((NOTICE, attempt.delivery.task_id, attempt.stop_reason, attempt.context.is_draining)))
 
     def resume(self) -> None:
         """Let the child continue after a result with a pause."""
@@ -151,11 +151,11 @@ class ChildProcess:
     def recall(self) -> list[RunningAttempt]:
         """Remove and return the attempts that the child has not started. It will skip them."""
         count = self._tickets.recall() if self._tickets is not None else 0
-        return [self.runs.pop() for _ in range(count)][::-1]
+        return [self.attempts.pop() for _ in range(count)][::-1]
 
-    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
-        task_id, request = run.delivery.task_id, self._stack_request
-        if self._crash_file is None or not self.runs or self.runs[0] is not run:
+    def read_stack(self, attempt: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        task_id, request = attempt.delivery.task_id, self._stack_request
+        if self._crash_file is None or not self.attempts or self.attempts[0] is not attempt:
             on_stack("")
             return
         if request is None or not request.callbacks:
@@ -168,9 +168,10 @@ class ChildProcess:
         dump = None if self._crash_file is None else self._crash_file.read_dump()
         return format_stack(dump.current_frames) if dump and dump.signal else ""
 
-    def read_logs(self, run: RunningAttempt) -> str:
+    def read_logs(self, attempt: RunningAttempt) -> str:
         file = self._crash_file
-        return "" if file is None else join_lines(file.read_lines(run.delivery.task_id, run.delivery.token))
+        delivery = attempt.delivery
+        return "" if file is None else join_lines(file.read_lines(delivery.task_id, delivery.token))
 
     def kill_after_stack(self) -> None:
         """Kill the child once it has reported the stack that it was asked for, or after STACK_WAIT_S."""
@@ -278,7 +279,7 @@ class ChildProcess:
             self.kill()
 
     def _on_message(self, message_type: int, fields: list[object]) -> None:
-        run = self.runs[0] if self.runs else None
+        attempt = self.attempts[0] if self.attempts else None
         framework = self._command.framework
         if message_type == READY:
             if framework is not None:
@@ -291,7 +292,7 @@ class ChildProcess:
         elif message_type == STACK:
             if self._stack_request is not None and self._stack_request.task_id == fields[0]:
                 self._end_stack_request(cast("str", fields[1]))
-        elif run is None:
+        elif attempt is None:
             return
         elif message_type == ENDED:
             result = AttemptResult(*fields)  # type: ignore[arg-type]
@@ -299,20 +300,20 @@ class ChildProcess:
                 result, self._parts = result._replace(result=b"".join(self._parts)), []
             if self._stack_request is not None:
                 self._end_stack_request()
-            self.runs.popleft()
+            self.attempts.popleft()
             self.tasks_run += 1
-            self._owner.on_ended(self, run, result)
+            self._owner.on_ended(self, attempt, result)
         elif message_type == PART:
             self._parts.append(cast("bytes", fields[0]))
         elif message_type == PROGRESS:
             permille, text = fields
-            run.context.progress(cast("int", permille) / 1000, cast("str", text))
+            attempt.context.progress(cast("int", permille) / 1000, cast("str", text))
         elif message_type == EXTEND:
-            run.context.extend(cast("int", fields[0]) / 1000)
+            attempt.context.extend(cast("int", fields[0]) / 1000)
         elif message_type == STEP:
-            run.context.mark_in_step(bool(fields[0]))
-            run.context.has_progressed = bool(fields[1])
-            run.failed_steps = tuple(cast("list[str]", fields[2]))
+            attempt.context.mark_in_step(bool(fields[0]))
+            attempt.context.has_progressed = bool(fields[1])
+            attempt.failed_steps = tuple(cast("list[str]", fields[2]))
 
     def on_pipe_closed(self) -> None:
         self._pipe = None

@@ -84,27 +84,28 @@ class AsyncExecutor:
         await self._active.opened
         self._sample()
 
-    def start(self, run: RunningAttempt) -> None:
-        self._active.put(run)
+    def start(self, attempt: RunningAttempt) -> None:
+        self._active.put(attempt)
 
-    def notify(self, run: RunningAttempt) -> None:
+    def notify(self, attempt: RunningAttempt) -> None:
         """The handler shares the context."""
 
-    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
-        handler_loop = self._loop_of(run)
-        stack = handler_loop.blocks.annotate(handler_loop.stack_of(run), run.context, run.started_ms)
-        on_stack(with_awaited_resource(stack, run.context))
+    def read_stack(self, attempt: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        handler_loop = self._loop_of(attempt)
+        stack = handler_loop.stack_of(attempt)
+        stack = handler_loop.blocks.annotate(stack, attempt.context, attempt.started_ms)
+        on_stack(with_awaited_resource(stack, attempt.context))
 
-    def stop(self, run: RunningAttempt) -> None:
-        handler_loop = self._loop_of(run)
+    def stop(self, attempt: RunningAttempt) -> None:
+        handler_loop = self._loop_of(attempt)
         handler_loop.prepare_interrupt()
-        handler_loop.cancel(run)
-        self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, run)
+        handler_loop.cancel(attempt)
+        self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, attempt)
 
-    def abandon(self, run: RunningAttempt) -> None:
-        self._abandoned.add(run)
-        handler_loop = self._loop_of(run)
-        if not run.stop_seen and handler_loop is self._active:
+    def abandon(self, attempt: RunningAttempt) -> None:
+        self._abandoned.add(attempt)
+        handler_loop = self._loop_of(attempt)
+        if not attempt.stop_seen and handler_loop is self._active:
             self._replace_blocked(handler_loop)
 
     async def close(self) -> None:
@@ -124,19 +125,19 @@ class AsyncExecutor:
         if (resource := resource_blocking(self._active.thread_id)) is None:
             self._resume()
             return
-        for run in self._active.unfinished():
-            if run not in self._paused and not run.ended:
-                pause = self._paused[run] = ExitStack()
-                pause.enter_context(time_limit_paused(run.context, resource, PAUSE_S_MAX))
+        for attempt in self._active.unfinished():
+            if attempt not in self._paused and not attempt.ended:
+                pause = self._paused[attempt] = ExitStack()
+                pause.enter_context(time_limit_paused(attempt.context, resource, PAUSE_S_MAX))
 
     def _resume(self) -> None:
         while self._paused:
             self._paused.popitem()[1].close()
 
-    def _interrupt(self, run: RunningAttempt) -> None:
+    def _interrupt(self, attempt: RunningAttempt) -> None:
         """Interrupt the attempt if it blocks the loop, once it can be."""
-        if not run.stop_seen and not self._is_closed:
-            self._loop.call_later(self._loop_of(run).interrupt(run), self._interrupt, run)
+        if not attempt.stop_seen and not self._is_closed:
+            self._loop.call_later(self._loop_of(attempt).interrupt(attempt), self._interrupt, attempt)
 
     def _replace_blocked(self, handler_loop: HandlerLoop) -> None:
         self._start_new_loop(after_s=0.0)
@@ -147,15 +148,15 @@ class AsyncExecutor:
             f"{name} blocks its event loop; switching to a new loop. "
             "Blocking code belongs in a plain def (thread) or in kind='process'",
         )
-        others = [run for run in handler_loop.unfinished() if run is not blocker]
+        others = [attempt for attempt in handler_loop.unfinished() if attempt is not blocker]
         handler_loop.retire(others)
         reason = f"its event loop was blocked by {name}"
         # Include attempts that are already stopping. Otherwise each would be abandoned separately and appear
         # to block the new loop.
-        for run in others:
-            if not run.ended:
-                run.context.mark_stopped(reason)
-                self._finished(run, AttemptResult(RELEASED, error=reason, delay_ms=0))
+        for attempt in others:
+            if not attempt.ended:
+                attempt.context.mark_stopped(reason)
+                self._finished(attempt, AttemptResult(RELEASED, error=reason, delay_ms=0))
 
     def _start_new_loop(self, after_s: float) -> None:
         """Switch to a new loop. Attempts queue there until its startup hooks finish."""
@@ -169,17 +170,17 @@ class AsyncExecutor:
             return
         self._start_new_loop(HOOKS_PAUSE_S)
         error = f"it did not run: {opened.exception()}"
-        for run in handler_loop.unfinished():
-            run.stop_seen = True  # never started, so there is nothing to interrupt
-            self._on_finished(run, AttemptResult(RELEASED, error=error, delay_ms=REQUEUE_DELAY_MS))
+        for attempt in handler_loop.unfinished():
+            attempt.stop_seen = True  # never started, so there is nothing to interrupt
+            self._on_finished(attempt, AttemptResult(RELEASED, error=error, delay_ms=REQUEUE_DELAY_MS))
 
-    def _on_finished(self, run: RunningAttempt, result: AttemptResult) -> None:
-        self._abandoned.discard(run)
-        self._finished(run, result)
+    def _on_finished(self, attempt: RunningAttempt, result: AttemptResult) -> None:
+        self._abandoned.discard(attempt)
+        self._finished(attempt, result)
 
-    def _loop_of(self, run: RunningAttempt) -> HandlerLoop:
+    def _loop_of(self, attempt: RunningAttempt) -> HandlerLoop:
         """Return the attempt's loop. One that has not started is queued on the active loop."""
-        return run.runner if isinstance(run.runner, HandlerLoop) else self._active
+        return attempt.runner if isinstance(attempt.runner, HandlerLoop) else self._active
 
 
 class HandlerLoop:
@@ -222,33 +223,35 @@ class HandlerLoop:
         if self._thread.is_alive() and self.opened.done() and not self.opened.cancelled():
             await asyncio.wait([self._ended], timeout=CLOSE_WAIT_S)
 
-    def put(self, run: RunningAttempt) -> None:
-        self._arrived.append(run)
+    def put(self, attempt: RunningAttempt) -> None:
+        self._arrived.append(attempt)
         if not self._is_waking:
             self._is_waking = True
             self._call(self._take)
 
-    def cancel(self, run: RunningAttempt) -> None:
-        self._call(self._cancel, run)
+    def cancel(self, attempt: RunningAttempt) -> None:
+        self._call(self._cancel, attempt)
 
     def prepare_interrupt(self) -> None:
         if self._interrupter is not None:
             self._interrupter.reset()
 
-    def interrupt(self, run: RunningAttempt) -> float:
+    def interrupt(self, attempt: RunningAttempt) -> float:
         """See `ThreadInterrupter.interrupt`. It does nothing unless the attempt blocks the loop."""
-        if self._interrupter is None or self.blocker() is not run:
+        if self._interrupter is None or self.blocker() is not attempt:
             return BLOCKED_RETRY_S
-        return self._interrupter.interrupt(run.key, lambda: run in self._tasks and self._thread.is_alive())
+        return self._interrupter.interrupt(
+            attempt.key, lambda: attempt in self._tasks and self._thread.is_alive()
+        )
 
     def blocker(self) -> RunningAttempt | None:
         """Return the attempt that the loop is executing right now."""
         task = asyncio.current_task(self._loop)
-        return next((run for run, its_task in list(self._tasks.items()) if its_task is task), None)
+        return next((attempt for attempt, its_task in list(self._tasks.items()) if its_task is task), None)
 
-    def stack_of(self, run: RunningAttempt) -> str:
+    def stack_of(self, attempt: RunningAttempt) -> str:
         """Return the blocking frame if the attempt is executing, and otherwise what it awaits."""
-        task = self._tasks.get(run)
+        task = self._tasks.get(attempt)
         blocking = thread_stack(self._thread.ident) if self._is_executing(task) else ""
         if blocking and self._is_executing(task):
             return blocking
@@ -264,8 +267,8 @@ class HandlerLoop:
     def retire(self, requeued: list[RunningAttempt]) -> None:
         """Cancel these attempts, and stop the loop once it is idle."""
         self._is_replaced = True
-        for run in requeued:
-            self._call(self._cancel, run)
+        for attempt in requeued:
+            self._call(self._cancel, attempt)
         self._call(self._retire)
 
     def _run_thread(self) -> None:
@@ -300,23 +303,23 @@ class HandlerLoop:
         self._is_waking = False
         self._context = copy_context()  # a successor must not inherit its predecessor's variables
         while self._arrived:
-            run = self._arrived.popleft()
-            run.runner = self
-            if run.context.cancelled:  # while the start-up hooks ran
-                self._post(run, NOT_STARTED)
+            attempt = self._arrived.popleft()
+            attempt.runner = self
+            if attempt.context.cancelled:  # while the start-up hooks ran
+                self._post(attempt, NOT_STARTED)
             else:
-                self._tasks[run] = self._loop.create_task(self._attempt(run))
+                self._tasks[attempt] = self._loop.create_task(self._execute(attempt))
 
-    async def _attempt(self, run: RunningAttempt) -> None:
-        result = await invoke_async(self._app, run.definition, run.context, run.delivery.payload)
-        self._tasks.pop(run, None)
-        successor = None if self._is_replaced or result.pause else self._buffer.take_after(run)
+    async def _execute(self, attempt: RunningAttempt) -> None:
+        result = await invoke_async(self._app, attempt.definition, attempt.context, attempt.delivery.payload)
+        self._tasks.pop(attempt, None)
+        successor = None if self._is_replaced or result.pause else self._buffer.take_after(attempt)
         if successor is not None:
             successor.runner = self
             self._tasks[successor] = self._loop.create_task(
-                self._attempt(successor), context=self._context.copy()
+                self._execute(successor), context=self._context.copy()
             )
-        self._post(run, result)
+        self._post(attempt, result)
         if self._is_retiring:
             self._retire()
 
@@ -325,17 +328,17 @@ class HandlerLoop:
         if not self._tasks:
             self._leaving.set()
 
-    def _cancel(self, run: RunningAttempt) -> None:
-        run.stop_seen = True
-        task = self._tasks.get(run)
+    def _cancel(self, attempt: RunningAttempt) -> None:
+        attempt.stop_seen = True
+        task = self._tasks.get(attempt)
         if task is not None:
             # A task cancelled before its first step never runs its coroutine, so it would post no result.
-            task.add_done_callback(lambda _: self._post_unstarted(run))
+            task.add_done_callback(lambda _: self._post_unstarted(attempt))
             task.cancel()
 
-    def _post_unstarted(self, run: RunningAttempt) -> None:
-        if self._tasks.pop(run, None) is not None:
-            self._post(run, NOT_STARTED)
+    def _post_unstarted(self, attempt: RunningAttempt) -> None:
+        if self._tasks.pop(attempt, None) is not None:
+            self._post(attempt, NOT_STARTED)
             if self._is_retiring:
                 self._retire()
 

@@ -28,10 +28,10 @@ class ResultMailbox:
         # Not the posting handler's context, which the next task would inherit.
         self._context = copy_context()
 
-    def post(self, finished: FinishedCallback, run: RunningAttempt, result: AttemptResult) -> None:
+    def post(self, finished: FinishedCallback, attempt: RunningAttempt, result: AttemptResult) -> None:
         """Have the main loop call `finished`, unless it is closed. Thread-safe."""
-        self._posted.append((finished, run, result))
-        if self._is_waking or self._may_wait(run, result, len(self._posted)):
+        self._posted.append((finished, attempt, result))
+        if self._is_waking or self._may_wait(attempt, result, len(self._posted)):
             return
         self._is_waking = True
         try:
@@ -42,8 +42,8 @@ class ResultMailbox:
     def collect(self) -> None:
         """Handle the posted results now. Call it on the main loop, and not from a `finished`."""
         while self._posted:
-            finished, run, result = self._posted.popleft()
-            finished(run, result)
+            finished, attempt, result = self._posted.popleft()
+            finished(attempt, result)
 
     def _on_wake_up(self) -> None:
         # Cleared first, so that a post after the last popleft schedules another wake-up.

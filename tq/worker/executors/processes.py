@@ -99,37 +99,37 @@ class ProcessExecutor:
                 f"the child process could not load {self._command.app_path}; see its output above"
             )
 
-    def start(self, run: RunningAttempt) -> None:
+    def start(self, attempt: RunningAttempt) -> None:
         if self._idle:
-            self._dispatch(self._idle.pop(), run)
+            self._dispatch(self._idle.pop(), attempt)
         else:
-            self._waiting.append(run)
+            self._waiting.append(attempt)
         self._add_children()
 
-    def notify(self, run: RunningAttempt) -> None:
-        if isinstance(child := run.runner, ChildProcess):
-            child.notify(run)
+    def notify(self, attempt: RunningAttempt) -> None:
+        if isinstance(child := attempt.runner, ChildProcess):
+            child.notify(attempt)
 
-    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
-        if isinstance(child := run.runner, ChildProcess):
-            child.read_stack(run, on_stack)
+    def read_stack(self, attempt: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        if isinstance(child := attempt.runner, ChildProcess):
+            child.read_stack(attempt, on_stack)
         else:
             on_stack("")
 
-    def stop(self, run: RunningAttempt) -> None:
-        if isinstance(child := run.runner, ChildProcess):
+    def stop(self, attempt: RunningAttempt) -> None:
+        if isinstance(child := attempt.runner, ChildProcess):
             self._recall(child)
             # If the child has started a later task, this one has finished and its result is in the pipe.
-            if child.runs and child.runs[-1] is run:
+            if child.attempts and child.attempts[-1] is attempt:
                 child.kill_after_stack()
-        elif run in self._waiting:
-            self._waiting.remove(run)
+        elif attempt in self._waiting:
+            self._waiting.remove(attempt)
             self._finished(
-                run, AttemptResult(RELEASED, error="no child process was ready for it", delay_ms=0)
+                attempt, AttemptResult(RELEASED, error="no child process was ready for it", delay_ms=0)
             )
 
-    def abandon(self, run: RunningAttempt) -> None:
-        self.stop(run)
+    def abandon(self, attempt: RunningAttempt) -> None:
+        self.stop(attempt)
 
     async def close(self) -> None:
         self._is_closing = True
@@ -137,7 +137,7 @@ class ProcessExecutor:
             self._stall_timer.cancel()
         children = [*self._children, *self._retired]
         # Idle children get time to run their shutdown hooks and flush logs and error reports.
-        idle = [child for child in self._children if child.is_ready and not child.runs]
+        idle = [child for child in self._children if child.is_ready and not child.attempts]
         for child in idle:
             child.retire()
         await _wait_for_exit([*idle, *self._retired])
@@ -156,25 +156,25 @@ class ProcessExecutor:
         elif not worn.recycling.is_spent:
             self._replace(worn)
 
-    def on_ended(self, child: ChildProcess, run: RunningAttempt, result: AttemptResult) -> None:
+    def on_ended(self, child: ChildProcess, attempt: RunningAttempt, result: AttemptResult) -> None:
         recycling = child.recycling
         was_due = recycling.is_due
         recycling.update(child.pid, child.tasks_run, self._loop.time())
         if result.pause:
             self._recall(child)
             child.resume()
-        if child.runs:
-            self._hand_over(child, run, child.runs[0])
+        if child.attempts:
+            self._hand_over(child, attempt, child.attempts[0])
         if recycling.is_spent:
             self._replace(child)
         elif not child.is_killed:
             if result.pause:
                 self._give_work(child)
             else:
-                self._refill(child, run)
+                self._refill(child, attempt)
             if recycling.is_due and not was_due:
                 self._add_children()
-        self._finished(run, result)
+        self._finished(attempt, result)
 
     def on_exited(self, child: ChildProcess, how: str) -> None:
         self._children.discard(child)
@@ -182,13 +182,15 @@ class ProcessExecutor:
         if child in self._idle:
             self._idle.remove(child)
         crashed = self._take_back_unstarted(child)
-        crashed += child.runs
-        child.runs.clear()
+        crashed += child.attempts
+        child.attempts.clear()
         error = truncate_error(f"the process that ran the task {how}\n\n{child.read_crash_stack()}".rstrip())
-        for run in crashed:
-            if run.stop_cause < 0:
-                log.error("child_died", f"a child process {how}", pid=child.pid, task_id=run.context.task_id)
-            self._finished(run, AttemptResult(CRASH, error=error, logs=child.read_logs(run)))
+        for attempt in crashed:
+            if attempt.stop_cause < 0:
+                log.error(
+                    "child_died", f"a child process {how}", pid=child.pid, task_id=attempt.context.task_id
+                )
+            self._finished(attempt, AttemptResult(CRASH, error=error, logs=child.read_logs(attempt)))
         if self._is_closing:
             return
         if not child.is_ready:
@@ -202,37 +204,37 @@ class ProcessExecutor:
 
     def _refill(self, child: ChildProcess, finished: RunningAttempt) -> None:
         """Give a child that has finished a task its next ones."""
-        if not child.runs:
+        if not child.attempts:
             successor = None if self._waiting else self._buffer.take_after(finished)
             if successor is None:
                 self._give_work(child)
                 return
             self._dispatch(child, successor)
-        if len(child.runs) <= PIPELINE_TASKS_MAX // 2:
+        if len(child.attempts) <= PIPELINE_TASKS_MAX // 2:
             share = -(-self._buffer.available // self._size)
             allowed = min(PIPELINE_TASKS_MAX, child.recycling.tasks_allowed(child.tasks_run))
-            count = min(share, allowed - len(child.runs))
-            if runs := self._buffer.lend("process", count, PIPELINE_PAYLOAD_BYTES_MAX):
-                child.send(runs)
+            count = min(share, allowed - len(child.attempts))
+            if attempts := self._buffer.lend("process", count, PIPELINE_PAYLOAD_BYTES_MAX):
+                child.send(attempts)
                 if self._stall_timer is None:
                     self._check_stalls({})
 
-    def _hand_over(self, child: ChildProcess, previous: RunningAttempt, run: RunningAttempt) -> None:
+    def _hand_over(self, child: ChildProcess, previous: RunningAttempt, attempt: RunningAttempt) -> None:
         """Count a queued task as started, in the slot of the task before it."""
-        if run.is_waiting:
-            run.runner = child
-            self._buffer.start_lent(run, previous)
+        if attempt.is_waiting:
+            attempt.runner = child
+            self._buffer.start_lent(attempt, previous)
 
     def _recall(self, child: ChildProcess) -> None:
         """Return the child's queued tasks to the buffer. Afterwards all its attempts count as started."""
-        if not (child.runs and child.runs[-1].is_waiting):
+        if not (child.attempts and child.attempts[-1].is_waiting):
             return
-        runs = child.recall()
-        for previous, run in pairwise(child.runs):
-            self._hand_over(child, previous, run)
-        if runs and not runs[0].is_waiting:
-            child.send([runs.pop(0)])  # it has a slot already and is next in the child
-        self._buffer.restore(runs)
+        attempts = child.recall()
+        for previous, attempt in pairwise(child.attempts):
+            self._hand_over(child, previous, attempt)
+        if attempts and not attempts[0].is_waiting:
+            child.send([attempts.pop(0)])  # it has a slot already and is next in the child
+        self._buffer.restore(attempts)
 
     def _recall_all(self) -> None:
         for child in self._children:
@@ -243,7 +245,7 @@ class ProcessExecutor:
         for child, tasks_run in before.items():
             if child.tasks_run == tasks_run:
                 self._recall(child)
-        counts = {child: child.tasks_run for child in self._children if len(child.runs) > 1}
+        counts = {child: child.tasks_run for child in self._children if len(child.attempts) > 1}
         self._stall_timer = self._loop.call_later(STALL_S, self._check_stalls, counts) if counts else None
 
     def _take_back_unstarted(self, child: ChildProcess) -> list[RunningAttempt]:
@@ -253,12 +255,12 @@ class ProcessExecutor:
         """
         self._recall(child)
         ended = []
-        for run in child.recall():
-            if run.stop_cause >= 0 or not child.tasks_run:
-                ended.append(run)
+        for attempt in child.recall():
+            if attempt.stop_cause >= 0 or not child.tasks_run:
+                ended.append(attempt)
             else:
-                run.runner = None
-                self.start(run)
+                attempt.runner = None
+                self.start(attempt)
         return ended
 
     # Pool management
@@ -271,12 +273,12 @@ class ProcessExecutor:
         else:
             self._idle.append(child)
 
-    def _dispatch(self, child: ChildProcess, run: RunningAttempt) -> None:
-        run.runner = child
-        run.context.begin()  # waiting for a child does not count toward the timeout
-        if run.context.is_draining:
-            child.notify(run)
-        child.send([run])
+    def _dispatch(self, child: ChildProcess, attempt: RunningAttempt) -> None:
+        attempt.runner = child
+        attempt.context.begin()  # waiting for a child does not count toward the timeout
+        if attempt.context.is_draining:
+            child.notify(attempt)
+        child.send([attempt])
 
     def _twin_of(self, child: ChildProcess) -> ChildProcess | None:
         """Return the other live child with this index: its replacement, or the one that it replaces."""
@@ -287,7 +289,7 @@ class ProcessExecutor:
         """Give the child no more tasks, and let it exit once it is idle."""
         child.recycling.is_spent = True
         self._recall(child)
-        if not child.runs:
+        if not child.attempts:
             child.retire()
             self._children.discard(child)
             self._retired.add(child)

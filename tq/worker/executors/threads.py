@@ -69,30 +69,30 @@ class ThreadExecutor:
     async def open(self) -> None:
         """Threads are started on demand."""
 
-    def start(self, run: RunningAttempt) -> None:
+    def start(self, attempt: RunningAttempt) -> None:
         self._in_flight += 1
-        self._waiting.put(run)
+        self._waiting.put(attempt)
         if self._in_flight > self._threads:
             self._add_thread()
 
-    def notify(self, run: RunningAttempt) -> None:
+    def notify(self, attempt: RunningAttempt) -> None:
         """The handler shares the context."""
 
-    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
-        thread = run.runner
+    def read_stack(self, attempt: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        thread = attempt.runner
         stack = thread_stack(thread.ident) if isinstance(thread, HandlerThread) else ""
-        is_running = isinstance(thread, HandlerThread) and thread.is_running(run)
-        on_stack(with_awaited_resource(stack, run.context) if is_running else "")
+        is_running = isinstance(thread, HandlerThread) and thread.is_running(attempt)
+        on_stack(with_awaited_resource(stack, attempt.context) if is_running else "")
 
-    def stop(self, run: RunningAttempt) -> None:
-        if isinstance(run.runner, HandlerThread):
-            run.runner.prepare_interrupt()
-        self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, run)
+    def stop(self, attempt: RunningAttempt) -> None:
+        if isinstance(attempt.runner, HandlerThread):
+            attempt.runner.prepare_interrupt()
+        self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, attempt)
 
-    def abandon(self, run: RunningAttempt) -> None:
-        self._in_flight -= run.successor is None
-        thread = run.runner
-        if isinstance(thread, HandlerThread) and thread.retire(run):
+    def abandon(self, attempt: RunningAttempt) -> None:
+        self._in_flight -= attempt.successor is None
+        thread = attempt.runner
+        if isinstance(thread, HandlerThread) and thread.retire(attempt):
             self._threads -= 1
             self._abandoned.add(thread)
             if self._in_flight > self._threads:
@@ -109,22 +109,22 @@ class ThreadExecutor:
             self._threads -= 1
             self._waiting.put(None)
 
-    def _interrupt(self, run: RunningAttempt) -> None:
+    def _interrupt(self, attempt: RunningAttempt) -> None:
         """Interrupt the handler once it can be, and check on it until it ends.
 
         This continues after abandonment, so that the handler does not resume when its call returns.
         """
-        thread = run.runner
-        if not isinstance(thread, HandlerThread) or not thread.is_running(run) or self._is_closed:
+        thread = attempt.runner
+        if not isinstance(thread, HandlerThread) or not thread.is_running(attempt) or self._is_closed:
             return
-        self._loop.call_later(thread.interrupt(run), self._interrupt, run)
+        self._loop.call_later(thread.interrupt(attempt), self._interrupt, attempt)
 
-    def _on_finished(self, run: RunningAttempt, result: AttemptResult) -> None:
-        if not run.ended:
-            self._in_flight -= run.successor is None
-        elif isinstance(run.runner, HandlerThread) and run.runner.is_idle:
-            self._abandoned.discard(run.runner)
-        self._finished(run, result)
+    def _on_finished(self, attempt: RunningAttempt, result: AttemptResult) -> None:
+        if not attempt.ended:
+            self._in_flight -= attempt.successor is None
+        elif isinstance(attempt.runner, HandlerThread) and attempt.runner.is_idle:
+            self._abandoned.discard(attempt.runner)
+        self._finished(attempt, result)
 
     def _add_thread(self) -> None:
         thread = HandlerThread(self._app, self._waiting, self._post, self._buffer, self._recorder)
@@ -140,8 +140,8 @@ class ThreadExecutor:
 class HandlerThread(threading.Thread):
     """Runs attempts until it is retired.
 
-    `_guard` resolves the race between finishing and being interrupted. Stopped is raised only while `_run` is
-    the target attempt, and the thread absorbs a pending Stopped before it takes another.
+    `_guard` resolves the race between finishing and being interrupted. Stopped is raised only while
+    `_attempt` is the target attempt, and the thread absorbs a pending Stopped before it takes another.
     """
 
     def __init__(
@@ -159,7 +159,7 @@ class HandlerThread(threading.Thread):
         self._post = post
         self._buffer = buffer
         self._guard = threading.Lock()
-        self._run: RunningAttempt | None = None
+        self._attempt: RunningAttempt | None = None
         self._was_interrupted = False
         self._is_retired = False
         self._interrupter: ThreadInterrupter | None = None
@@ -172,56 +172,57 @@ class HandlerThread(threading.Thread):
             self._recorder.run_thread(self._work)
 
     def _work(self, row: memoryview | None) -> None:
-        while not self._is_retired and (run := self._waiting.get()) is not None:
-            while run is not None:
+        while not self._is_retired and (attempt := self._waiting.get()) is not None:
+            while attempt is not None:
                 if row is not None:
-                    row[:] = run.key[0]
-                result = self._attempt(run)
-                finished, run = run, None if result.pause else self._buffer.take_after(run)
+                    row[:] = attempt.key[0]
+                result = self._execute(attempt)
+                finished, attempt = attempt, None if result.pause else self._buffer.take_after(attempt)
                 self._post_when_final(finished, result)
 
     @property
     def is_idle(self) -> bool:
-        return self._run is None
+        return self._attempt is None
 
-    def is_running(self, run: RunningAttempt) -> bool:
-        return self._run is run
+    def is_running(self, attempt: RunningAttempt) -> bool:
+        return self._attempt is attempt
 
     def prepare_interrupt(self) -> None:
         if self._interrupter is not None:
             self._interrupter.reset()
 
-    def interrupt(self, run: RunningAttempt) -> float:
+    def interrupt(self, attempt: RunningAttempt) -> float:
         """See `ThreadInterrupter.interrupt`. It does nothing once the thread has left this attempt."""
         with self._guard:
-            if self._run is not run or self._interrupter is None:
+            if self._attempt is not attempt or self._interrupter is None:
                 return BLOCKED_RETRY_S
-            retry_s = self._interrupter.interrupt(run.key, lambda: self.is_running(run))
-            self._was_interrupted |= self._interrupter.interrupted == run.key
+            retry_s = self._interrupter.interrupt(attempt.key, lambda: self.is_running(attempt))
+            self._was_interrupted |= self._interrupter.interrupted == attempt.key
             return retry_s
 
-    def retire(self, run: RunningAttempt) -> bool:
+    def retire(self, attempt: RunningAttempt) -> bool:
         """Exit after this attempt. Returns False, and keeps the thread, if it has already finished."""
         with self._guard:
-            self._is_retired = self._run is run
+            self._is_retired = self._attempt is attempt
             return self._is_retired
 
-    def _post_when_final(self, run: RunningAttempt, result: AttemptResult) -> None:
+    def _post_when_final(self, attempt: RunningAttempt, result: AttemptResult) -> None:
         if isinstance(result, DeferredResult):
-            result.final.add_done_callback(lambda final: self._post(run, final.result()))
+            result.final.add_done_callback(lambda final: self._post(attempt, final.result()))
         else:
-            self._post(run, result)
+            self._post(attempt, result)
 
-    def _attempt(self, run: RunningAttempt) -> AttemptResult:
+    def _execute(self, attempt: RunningAttempt) -> AttemptResult:
         result = NOT_STARTED
         try:
             with self._guard:
-                run.runner = self
-                self._run = run
-            if not run.context.cancelled:
+                attempt.runner = self
+                self._attempt = attempt
+            if not attempt.context.cancelled:
+                payload = attempt.delivery.payload
                 # A copy keeps context variables from leaking into the next attempt.
                 result = copy_context().run(
-                    invoke_sync, self._app, run.definition, run.context, run.delivery.payload, may_defer=True
+                    invoke_sync, self._app, attempt.definition, attempt.context, payload, may_defer=True
                 )
         except Stopped:
             pass  # delivered just after the handler returned
@@ -233,7 +234,7 @@ class HandlerThread(threading.Thread):
         while True:
             try:
                 with self._guard:
-                    self._run = None
+                    self._attempt = None
                 if self._was_interrupted:
                     receive_stopped()
                     release_logging_locks()

@@ -58,7 +58,7 @@ class ConsumerListener(Protocol):
         """These tasks had to wait for a slot, here or in the broker."""
         ...
 
-    def is_growth_suspect(self, run: RunningAttempt) -> bool:
+    def is_growth_suspect(self, attempt: RunningAttempt) -> bool:
         """Whether automatic concurrency may have caused this attempt's failure."""
         ...
 
@@ -103,7 +103,7 @@ class Consumer:
             collect=self.mailbox.collect,
         )
         self._executors: Mapping[str, Executor] = {}
-        self._runs: dict[LeaseKey, RunningAttempt] = {}
+        self._attempts: dict[LeaseKey, RunningAttempt] = {}
         self._sweeper: asyncio.TimerHandle | None = None
         self._buffer_timer: asyncio.TimerHandle | None = None
         self._pause_timer: asyncio.TimerHandle | None = None
@@ -113,7 +113,7 @@ class Consumer:
     @property
     def is_idle(self) -> bool:
         """Whether no task is running or waiting to start."""
-        return not self._runs
+        return not self._attempts
 
     @property
     def abandoned(self) -> int:
@@ -122,7 +122,7 @@ class Consumer:
 
     def attempts(self) -> list[RunningAttempt]:
         """List the running and the waiting attempts. Thread-safe."""
-        return list(self._runs.values())
+        return list(self._attempts.values())
 
     def open(self, executors: Mapping[str, Executor]) -> None:
         """Start sweeping. The executors, keyed by kind, must report to this consumer's `finished`."""
@@ -140,16 +140,16 @@ class Consumer:
         """Return the tasks that have not started, and let durable ones start no further step."""
         self._is_draining = True
         self.return_prefetched()
-        for run in self.scheduler.withdraw_all():
-            self._end_unstarted(run, RELEASED, "the worker is stopping")
-        for run in self._runs.values():
-            self._mark_draining(run)
+        for attempt in self.scheduler.withdraw_all():
+            self._end_unstarted(attempt, RELEASED, "the worker is stopping")
+        for attempt in self._attempts.values():
+            self._mark_draining(attempt)
 
     def release_all(self, reason: str) -> None:
         """Stop all attempts and requeue their tasks without using a retry."""
         self.return_prefetched()
-        for run in list(self._runs.values()):
-            self.stop(run, RELEASED, reason)
+        for attempt in list(self._attempts.values()):
+            self.stop(attempt, RELEASED, reason)
 
     def close(self) -> None:
         self.reporter.flush(self._clock.monotonic_ms())
@@ -160,39 +160,39 @@ class Consumer:
 
     # Single attempts
 
-    def track(self, run: RunningAttempt) -> None:
+    def track(self, attempt: RunningAttempt) -> None:
         """Watch an attempt of another session, which is about to start."""
-        self._runs[run.key] = run
+        self._attempts[attempt.key] = attempt
 
-    def finished(self, run: RunningAttempt, result: AttemptResult) -> None:
+    def finished(self, attempt: RunningAttempt, result: AttemptResult) -> None:
         """Record a handler's result, unless the attempt was already abandoned."""
-        if not run.ended:
-            self._end(run, run.final_result(result))
+        if not attempt.ended:
+            self._end(attempt, attempt.final_result(result))
 
     def cancel(self, key: LeaseKey, reason: str) -> None:
-        if (run := self._runs.get(key)) is not None:
-            self.stop(run, CANCELLED, reason)
+        if (attempt := self._attempts.get(key)) is not None:
+            self.stop(attempt, CANCELLED, reason)
 
-    def stop(self, run: RunningAttempt, cause: int, reason: str) -> None:
-        if self.scheduler.withdraw([run]):
-            self._end_unstarted(run, cause, reason)
+    def stop(self, attempt: RunningAttempt, cause: int, reason: str) -> None:
+        if self.scheduler.withdraw([attempt]):
+            self._end_unstarted(attempt, cause, reason)
             return
-        was_stopped = run.stop_cause >= 0
+        was_stopped = attempt.stop_cause >= 0
         if not was_stopped and cause != RELEASED:
-            self.read_stack(run.key, run.keep_stack)  # first, because the handler may react at once
-        run.mark_stopped(cause, reason, self._clock.monotonic_ms())
-        if not was_stopped and cause == CANCELLED and run.context.is_in_step:
-            run.is_stop_deferred = True
-            self._executors[run.definition.lane].notify(run)
-        elif not was_stopped or (run.is_stop_deferred and cause != CANCELLED):
-            self._interrupt(run)
+            self.read_stack(attempt.key, attempt.keep_stack)  # first, because the handler may react at once
+        attempt.mark_stopped(cause, reason, self._clock.monotonic_ms())
+        if not was_stopped and cause == CANCELLED and attempt.context.is_in_step:
+            attempt.is_stop_deferred = True
+            self._executors[attempt.definition.lane].notify(attempt)
+        elif not was_stopped or (attempt.is_stop_deferred and cause != CANCELLED):
+            self._interrupt(attempt)
 
     def read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
         """Call `on_stack` once, now or soon. It gets an empty string unless the attempt is running."""
-        if (run := self._runs.get(key)) is None or run.is_waiting:
+        if (attempt := self._attempts.get(key)) is None or attempt.is_waiting:
             on_stack("")
         else:
-            self._executors[run.definition.lane].read_stack(run, on_stack)
+            self._executors[attempt.definition.lane].read_stack(attempt, on_stack)
 
     def return_prefetched(self) -> None:
         """Give the prefetched tasks that have not started back to the broker."""
@@ -202,19 +202,19 @@ class Consumer:
 
     def on_deliver(self, deliveries: Sequence[Delivery]) -> None:
         clock, session, heartbeats = self._clock, self.session, self.session.heartbeats
-        now_ms, runs = clock.monotonic_ms(), []
+        now_ms, attempts = clock.monotonic_ms(), []
         for delivery in deliveries:
             definition = self._registry.find(delivery.task_type)
             if definition is None:
                 self._requeue_unknown(delivery)
                 continue
             context = TaskContext(delivery, heartbeats, clock, now_ms)
-            run = RunningAttempt(delivery, definition, context, now_ms, session)
-            self._runs[run.key] = run
-            runs.append(run)
-        self.scheduler.add(runs)
+            attempt = RunningAttempt(delivery, definition, context, now_ms, session)
+            self._attempts[attempt.key] = attempt
+            attempts.append(attempt)
+        self.scheduler.add(attempts)
         # With more leases than slots, a task was prefetched, or took a slot in the very entry that freed it.
-        if len(self._runs) + session.results.count > session.connection.capacity:
+        if len(self._attempts) + session.results.count > session.connection.capacity:
             session.prefetch.record_backlog()
             self._listener.on_backlog(deliveries)
         if self._is_closing:
@@ -229,12 +229,12 @@ class Consumer:
 
     def on_lost(self, keys: Sequence[LeaseKey]) -> None:
         for key in keys:
-            if (run := self._runs.get(key)) is not None:
-                self.reporter.report_lost(run)
-                self.stop(run, LEASE_LOST, "its lease was lost")
+            if (attempt := self._attempts.get(key)) is not None:
+                self.reporter.report_lost(attempt)
+                self.stop(attempt, LEASE_LOST, "its lease was lost")
 
     def on_recall(self, keys: Sequence[LeaseKey]) -> None:
-        self.session.give_back(self._remove(self.scheduler.withdraw([self._runs[key] for key in keys])))
+        self.session.give_back(self._remove(self.scheduler.withdraw([self._attempts[key] for key in keys])))
 
     def before_register(self) -> None:
         self.session.forget(self._remove(self.scheduler.withdraw_prefetched()))
@@ -253,10 +253,10 @@ class Consumer:
 
     # Internals
 
-    def _start(self, run: RunningAttempt) -> None:
+    def _start(self, attempt: RunningAttempt) -> None:
         if self._is_draining:
-            self._mark_draining(run)
-        self._executors[run.definition.lane].start(run)
+            self._mark_draining(attempt)
+        self._executors[attempt.definition.lane].start(attempt)
 
     def _are_short(self, deliveries: Sequence[Delivery]) -> bool:
         """A new or slow type of task may hold the GIL, and held-back results could not be sent meanwhile."""
@@ -266,60 +266,60 @@ class Consumer:
                 return False
         return True
 
-    def _may_wait(self, run: RunningAttempt, result: AttemptResult, posted: int) -> bool:
+    def _may_wait(self, attempt: RunningAttempt, result: AttemptResult, posted: int) -> bool:
         """Whether `_end` would only add the result to those that are held back. Thread-safe."""
         return (
             posted < self.session.results.room
-            and run.successor is not None
+            and attempt.successor is not None
             and result.cause == DONE
-            and not run.is_confirmed
+            and not attempt.is_confirmed
             and self.scheduler.buffer.available > 0
         )
 
-    def _mark_draining(self, run: RunningAttempt) -> None:
-        run.context.is_draining = True
-        self._executors[run.definition.lane].notify(run)
+    def _mark_draining(self, attempt: RunningAttempt) -> None:
+        attempt.context.is_draining = True
+        self._executors[attempt.definition.lane].notify(attempt)
 
-    def _end(self, run: RunningAttempt, result: AttemptResult) -> None:
-        run.ended = True
-        del self._runs[run.key]
-        successor = run.successor
-        took_ms = (successor.started_ms if successor else self._clock.monotonic_ms()) - run.started_ms
+    def _end(self, attempt: RunningAttempt, result: AttemptResult) -> None:
+        attempt.ended = True
+        del self._attempts[attempt.key]
+        successor = attempt.successor
+        took_ms = (successor.started_ms if successor else self._clock.monotonic_ms()) - attempt.started_ms
         if result.pause:
             self._pause()
         if result.cause in FAILURE_VERBS:
-            result = self._release_failed(run, result, took_ms)
+            result = self._release_failed(attempt, result, took_ms)
         else:
-            self.scheduler.release(run, took_ms)
-        run.settle(result, took_ms, self.reporter)
+            self.scheduler.release(attempt, took_ms)
+        attempt.settle(result, took_ms, self.reporter)
         if successor is None:
-            self.scheduler.refill(run.definition.lane)
+            self.scheduler.refill(attempt.definition.lane)
         else:
-            run.successor = None  # or an attempt that is still referenced would keep all later ones alive
+            attempt.successor = None  # or an attempt that is still referenced would keep all later ones alive
         if not self.scheduler.buffer:
             self.session.results.send_held_back()  # the slots are about to need the leases that they keep
-        if not self._runs:
+        if not self._attempts:
             self._listener.on_idle()
 
-    def _release_failed(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> AttemptResult:
+    def _release_failed(self, attempt: RunningAttempt, result: AttemptResult, took_ms: int) -> AttemptResult:
         """Free the slot, and return the result to settle."""
-        forgiven = forgive(run, result) if self._listener.is_growth_suspect(run) else None
-        self.scheduler.release(run, took_ms)
-        if self.scheduler.count_failure(run):
+        forgiven = forgive(attempt, result) if self._listener.is_growth_suspect(attempt) else None
+        self.scheduler.release(attempt, took_ms)
+        if self.scheduler.count_failure(attempt):
             self._listener.on_failure()
         if forgiven is not None:
-            self.reporter.report_forgiven(run, result, took_ms)
+            self.reporter.report_forgiven(attempt, result, took_ms)
         return forgiven or result
 
-    def _end_unstarted(self, run: RunningAttempt, cause: int, reason: str) -> None:
-        self.session.settle(run.key, AttemptResult(cause, error=reason, delay_ms=0))
-        self._remove([run])
+    def _end_unstarted(self, attempt: RunningAttempt, cause: int, reason: str) -> None:
+        self.session.settle(attempt.key, AttemptResult(cause, error=reason, delay_ms=0))
+        self._remove([attempt])
 
     def _remove(self, unstarted: Sequence[RunningAttempt]) -> list[LeaseKey]:
-        keys = [run.key for run in unstarted]
+        keys = [attempt.key for attempt in unstarted]
         for key in keys:
-            del self._runs[key]
-        if keys and not self._runs:
+            del self._attempts[key]
+        if keys and not self._attempts:
             self._listener.on_idle()
         return keys
 
@@ -355,9 +355,9 @@ class Consumer:
         else:
             self.return_prefetched()
 
-    def _interrupt(self, run: RunningAttempt) -> None:
-        run.is_stop_deferred, run.stop_ms = False, self._clock.monotonic_ms()
-        self._executors[run.definition.lane].stop(run)
+    def _interrupt(self, attempt: RunningAttempt) -> None:
+        attempt.is_stop_deferred, attempt.stop_ms = False, self._clock.monotonic_ms()
+        self._executors[attempt.definition.lane].stop(attempt)
 
     def _sweep(self) -> None:
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
@@ -368,43 +368,46 @@ class Consumer:
         self.reporter.tick(now_ms)
         self._listener.on_sweep(now_ms)
         self.scheduler.suspend_overdue()
-        for run in self.scheduler.withdraw_overdue():
-            slots = self.scheduler.pools[executor := run.definition.lane].limit
-            self._end_unstarted(run, RELEASED, f"all {slots} of the worker's {executor} slots were in use")
-        runs = [run for run in self._runs.values() if not run.is_waiting]
+        for attempt in self.scheduler.withdraw_overdue():
+            slots = self.scheduler.pools[executor := attempt.definition.lane].limit
+            reason = f"all {slots} of the worker's {executor} slots were in use"
+            self._end_unstarted(attempt, RELEASED, reason)
+        attempts = [attempt for attempt in self._attempts.values() if not attempt.is_waiting]
         started_ms_max = now_ms - CONFIRM_AFTER_MS if self.session.prefetch.hold_back_count else inf
-        self._confirm([run for run in runs if not run.is_confirmed and run.started_ms <= started_ms_max])
-        for run in runs:
-            if run.is_stop_deferred:
-                ends_ms = min(run.stop_ms + STEP_GRACE_MS, run.context.deadline_ms)
-                if now_ms >= ends_ms or not run.context.is_in_step:
-                    self._interrupt(run)
-            elif run.stop_cause >= 0:
+        self._confirm(
+            [each for each in attempts if not each.is_confirmed and each.started_ms <= started_ms_max]
+        )
+        for attempt in attempts:
+            if attempt.is_stop_deferred:
+                ends_ms = min(attempt.stop_ms + STEP_GRACE_MS, attempt.context.deadline_ms)
+                if now_ms >= ends_ms or not attempt.context.is_in_step:
+                    self._interrupt(attempt)
+            elif attempt.stop_cause >= 0:
                 if late_ms > LATE_MS:
-                    run.stop_ms += late_ms
-                if now_ms - run.stop_ms >= ABANDON_AFTER_MS:
-                    self._abandon(run)
-            elif run.context.deadline_ms <= now_ms:
-                name, limit = run.name, run.context.limit
-                if run.runner is None:  # never started, so it uses no retry
-                    self.stop(
-                        run, RELEASED, f"no {run.definition.lane} was ready for {name} within its {limit}"
-                    )
+                    attempt.stop_ms += late_ms
+                if now_ms - attempt.stop_ms >= ABANDON_AFTER_MS:
+                    self._abandon(attempt)
+            elif attempt.context.deadline_ms <= now_ms:
+                name, limit = attempt.name, attempt.context.limit
+                if attempt.runner is None:  # never started, so it uses no retry
+                    executor = attempt.definition.lane
+                    self.stop(attempt, RELEASED, f"no {executor} was ready for {name} within its {limit}")
                 else:
-                    self.stop(run, TIMEOUT, f"{name} ran longer than its {limit}")
+                    self.stop(attempt, TIMEOUT, f"{name} ran longer than its {limit}")
 
-    def _confirm(self, runs: list[RunningAttempt]) -> None:
-        for run in runs:
-            run.is_confirmed = True
-        if runs:
-            self.session.prefetch.confirm([run.key for run in runs])
+    def _confirm(self, attempts: list[RunningAttempt]) -> None:
+        for attempt in attempts:
+            attempt.is_confirmed = True
+        if attempts:
+            self.session.prefetch.confirm([attempt.key for attempt in attempts])
 
-    def _abandon(self, run: RunningAttempt) -> None:
-        if run.ended:
+    def _abandon(self, attempt: RunningAttempt) -> None:
+        if attempt.ended:
             return  # just requeued along with the attempt that blocked its loop
-        self.reporter.report_abandoned(run)
-        self._executors[run.definition.lane].abandon(run)
-        if not run.ended:
-            self._end(run, run.final_result(AttemptResult(run.stop_cause, error=run.stop_reason, delay_ms=0)))
+        self.reporter.report_abandoned(attempt)
+        self._executors[attempt.definition.lane].abandon(attempt)
+        if not attempt.ended:
+            result = AttemptResult(attempt.stop_cause, error=attempt.stop_reason, delay_ms=0)
+            self._end(attempt, attempt.final_result(result))
         if self.abandoned >= ABANDONED_MAX:
             self._listener.on_exhausted()

@@ -43,9 +43,9 @@ class SlotPool:
 
     def clear(self) -> list[RunningAttempt]:
         """Remove and return the waiting tasks."""
-        runs = list(self.waiting)
+        attempts = list(self.waiting)
         self.waiting.clear()
-        return runs
+        return attempts
 
     def usage(self, now_ms: int) -> Usage:
         busy_ms = self.busy_ms + self.running * now_ms

@@ -38,9 +38,9 @@ class PrefetchBuffer:
         """The number of tasks that are not lent."""
         return len(self._waiting)
 
-    def add(self, run: RunningAttempt) -> None:
-        run.is_waiting = True
-        self._waiting.append(run)
+    def add(self, attempt: RunningAttempt) -> None:
+        attempt.is_waiting = True
+        self._waiting.append(attempt)
 
     def take(self, has_room: Callable[[str], bool]) -> RunningAttempt | None:
         """Start the oldest task's clock and return it, unless it is overdue or its executor has no slot."""
@@ -53,12 +53,12 @@ class PrefetchBuffer:
         with self._lock:
             if not self._waiting:
                 return None
-            run = self._waiting[0]
-            if now_ms - run.started_ms > PREFETCH_WAIT_MS_MAX or not is_wanted(run.definition.lane):
+            attempt = self._waiting[0]
+            if now_ms - attempt.started_ms > PREFETCH_WAIT_MS_MAX or not is_wanted(attempt.definition.lane):
                 return None
             self._waiting.popleft()
-            run.begin(now_ms)
-            return run
+            attempt.begin(now_ms)
+            return attempt
 
     def take_after(self, finished: RunningAttempt) -> RunningAttempt | None:
         """Pass a finished attempt's slot to the next task, without a round trip to the main loop.
@@ -69,17 +69,17 @@ class PrefetchBuffer:
         executor = finished.definition.lane
         if not self._waiting or finished.stop_cause >= 0 or executor in self._contended:
             return None
-        run = finished.successor = self._take_oldest(executor.__eq__)
-        return run
+        attempt = finished.successor = self._take_oldest(executor.__eq__)
+        return attempt
 
-    def remove(self, run: RunningAttempt) -> bool:
+    def remove(self, attempt: RunningAttempt) -> bool:
         """Remove a task. False means that it has started."""
-        if run in self._lent:
+        if attempt in self._lent:
             self._recall()
         with self._lock:
-            if run.is_waiting:
-                self._waiting.remove(run)
-            return run.is_waiting
+            if attempt.is_waiting:
+                self._waiting.remove(attempt)
+            return attempt.is_waiting
 
     def recall_lent(self) -> None:
         self._recall()
@@ -88,17 +88,17 @@ class PrefetchBuffer:
         """Remove and return all tasks."""
         self._recall()
         with self._lock:
-            runs = list(self._waiting)
+            attempts = list(self._waiting)
             self._waiting.clear()
-            return runs
+            return attempts
 
     def overdue_in_ms(self) -> int | None:
         """Return the time until the oldest task is overdue, or None if the buffer is empty."""
         with self._lock:
-            runs = [self._waiting[0], *self._lent] if self._waiting else self._lent
-            if not runs:
+            attempts = [self._waiting[0], *self._lent] if self._waiting else self._lent
+            if not attempts:
                 return None
-            arrived_ms = min(run.started_ms for run in runs)
+            arrived_ms = min(attempt.started_ms for attempt in attempts)
         return arrived_ms + PREFETCH_WAIT_MS_MAX + 1 - self._clock.monotonic_ms()
 
     # Lending
@@ -110,25 +110,25 @@ class PrefetchBuffer:
     def lend(self, executor: str, count: int, payload_bytes_max: int) -> list[RunningAttempt]:
         """Lend up to `count` of the oldest tasks. Stops at one that is overdue, large or not its own."""
         oldest_ms = self._clock.monotonic_ms() - PREFETCH_WAIT_MS_MAX
-        runs: list[RunningAttempt] = []
+        attempts: list[RunningAttempt] = []
         with self._lock:
-            while self._waiting and len(runs) < count and executor not in self._contended:
-                run = self._waiting[0]
-                is_small = len(run.delivery.payload) <= payload_bytes_max
-                if run.started_ms < oldest_ms or run.definition.lane != executor or not is_small:
+            while self._waiting and len(attempts) < count and executor not in self._contended:
+                attempt = self._waiting[0]
+                is_small = len(attempt.delivery.payload) <= payload_bytes_max
+                if attempt.started_ms < oldest_ms or attempt.definition.lane != executor or not is_small:
                     break
-                runs.append(self._waiting.popleft())
-        self._lent.update(runs)
-        return runs
+                attempts.append(self._waiting.popleft())
+        self._lent.update(attempts)
+        return attempts
 
-    def start_lent(self, run: RunningAttempt, previous: RunningAttempt) -> None:
+    def start_lent(self, attempt: RunningAttempt, previous: RunningAttempt) -> None:
         """Start a lent task's clock and pass it the slot of the attempt that ran before it."""
-        self._lent.remove(run)
-        run.begin(self._clock.monotonic_ms())
-        previous.successor = run
+        self._lent.remove(attempt)
+        attempt.begin(self._clock.monotonic_ms())
+        previous.successor = attempt
 
-    def restore(self, runs: list[RunningAttempt]) -> None:
+    def restore(self, attempts: list[RunningAttempt]) -> None:
         """Put lent tasks back in order of arrival."""
-        self._lent.difference_update(runs)
+        self._lent.difference_update(attempts)
         with self._lock:
-            self._waiting = deque(sorted([*runs, *self._waiting], key=lambda run: run.started_ms))
+            self._waiting = deque(sorted([*attempts, *self._waiting], key=lambda attempt: attempt.started_ms))

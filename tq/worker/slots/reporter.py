@@ -70,35 +70,35 @@ class AttemptReporter:
         self._throttle.flush(now_ms)
         self._completions.flush(now_ms)
 
-    def logs_to_keep(self, run: RunningAttempt, result: AttemptResult) -> str:
+    def logs_to_keep(self, attempt: RunningAttempt, result: AttemptResult) -> str:
         """Return the lines to store with a failure. A child process sends them with the result."""
-        may_keep = self._options.keep_task_logs and run.definition.encryption is None
-        return (result.logs or logs_of(run.context)) if may_keep else ""
+        may_keep = self._options.keep_task_logs and attempt.definition.encryption is None
+        return (result.logs or logs_of(attempt.context)) if may_keep else ""
 
-    def report_task(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
-        name, cause = run.definition.name, result.cause
+    def report_task(self, attempt: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
+        name, cause = attempt.definition.name, result.cause
         self.run_ms[name] += took_ms
         self.last_run_ms[name] = took_ms
         self.ended[name, cause] += 1
         if cause == DONE:
-            self._completions.add(run.delivery, took_ms)
+            self._completions.add(attempt.delivery, took_ms)
         elif cause in FAILURE_VERBS:
-            self.report_failure(run.name, run.context, result, took_ms)
+            self.report_failure(attempt.name, attempt.context, result, took_ms)
             return
         if took_ms > SLOW_MS:
-            self._report_slow(run, took_ms)
+            self._report_slow(attempt, took_ms)
 
-    def report_batch(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
+    def report_batch(self, attempt: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
         """Report one call of a batch handler. Each item that it ends is reported as a task of its own."""
-        self.run_ms[run.definition.name] += took_ms
-        self.last_run_ms[run.definition.name] = took_ms
+        self.run_ms[attempt.definition.name] += took_ms
+        self.last_run_ms[attempt.definition.name] = took_ms
         if result.cause == DONE and took_ms > SLOW_MS:
-            self._report_slow(run, took_ms)
+            self._report_slow(attempt, took_ms)
 
-    def report_split(self, run: RunningAttempt, result: AttemptResult, items: int) -> None:
-        if self._throttle.allows("warning", "batch_split", run.name):
-            text = f"{run.name} {FAILURE_VERBS[result.cause]} with {items} items; splitting the batch"
-            self._log.warning("batch_split", text, task_type=run.delivery.task_type, items=items)
+    def report_split(self, attempt: RunningAttempt, result: AttemptResult, items: int) -> None:
+        if self._throttle.allows("warning", "batch_split", attempt.name):
+            text = f"{attempt.name} {FAILURE_VERBS[result.cause]} with {items} items; splitting the batch"
+            self._log.warning("batch_split", text, task_type=attempt.delivery.task_type, items=items)
 
     def report_item(self, name: str, item: Delivery, cause: int, took_ms: int) -> None:
         self.ended[name, cause] += 1
@@ -124,22 +124,22 @@ class AttemptReporter:
             fields["exception"] = details
         (self._log.error if is_last else self._log.warning)("task_failed", text, **fields)
 
-    def report_forgiven(self, run: RunningAttempt, failure: AttemptResult, took_ms: int) -> None:
-        if self._throttle.allows("warning", "task_requeued", run.name):
-            text = f"{run.name} {FAILURE_VERBS[failure.cause]} while the worker was trying more slots"
+    def report_forgiven(self, attempt: RunningAttempt, failure: AttemptResult, took_ms: int) -> None:
+        if self._throttle.allows("warning", "task_requeued", attempt.name):
+            text = f"{attempt.name} {FAILURE_VERBS[failure.cause]} while the worker was trying more slots"
             remedy = "this uses no retry; set --max-concurrency if it needs a small pool"
-            self._log.warning("task_requeued", f"{text}; {remedy}", **_fields(run.context, took_ms))
+            self._log.warning("task_requeued", f"{text}; {remedy}", **_fields(attempt.context, took_ms))
 
-    def report_lost(self, run: RunningAttempt) -> None:
-        if self._throttle.allows("warning", "lease_lost", run.delivery.task_type):
+    def report_lost(self, attempt: RunningAttempt) -> None:
+        if self._throttle.allows("warning", "lease_lost", attempt.delivery.task_type):
             text = "a running task's lease was lost; stopping it"
-            self._log.warning("lease_lost", text, task_id=run.context.task_id)
+            self._log.warning("lease_lost", text, task_id=attempt.context.task_id)
 
-    def report_abandoned(self, run: RunningAttempt) -> None:
+    def report_abandoned(self, attempt: RunningAttempt) -> None:
         self._log.error(
             "handler_abandoned",
-            f"{run.name} did not stop and was abandoned; its slot is free but it may still run",
-            task_id=run.context.task_id,
+            f"{attempt.name} did not stop and was abandoned; its slot is free but it may still run",
+            task_id=attempt.context.task_id,
         )
 
     def report_unknown(self, task_type: str) -> None:
@@ -147,10 +147,10 @@ class AttemptReporter:
             text = f"the broker sent a task of type {task_type!r}, which is not served here"
             self._log.error("unknown_type", text)
 
-    def _report_slow(self, run: RunningAttempt, took_ms: int) -> None:
-        if self._throttle.allows("warning", "task_slow", run.name):
-            text = f"{run.name} took {took_ms / 1000:.1f} s"
-            self._log.warning("task_slow", text, **_fields(run.context, took_ms))
+    def _report_slow(self, attempt: RunningAttempt, took_ms: int) -> None:
+        if self._throttle.allows("warning", "task_slow", attempt.name):
+            text = f"{attempt.name} took {took_ms / 1000:.1f} s"
+            self._log.warning("task_slow", text, **_fields(attempt.context, took_ms))
 
 
 def _fields(context: TaskContext, took_ms: int) -> dict[str, object]:

@@ -92,27 +92,27 @@ class SlotScheduler:
 
     # Ordinary tasks that have not started
 
-    def add(self, runs: Iterable[RunningAttempt]) -> None:
+    def add(self, attempts: Iterable[RunningAttempt]) -> None:
         """Start the tasks that can start, and keep the others waiting."""
-        for run in runs:
-            if run.delivery.is_prefetched:
-                self.buffer.add(run)
+        for attempt in attempts:
+            if attempt.delivery.is_prefetched:
+                self.buffer.add(attempt)
                 continue
-            pool = self.pools[executor := run.definition.lane]
+            pool = self.pools[executor := attempt.definition.lane]
             if self._free_slots > 0 and pool.running < pool.limit and executor not in self._contended:
-                self._start(run)
+                self._start(attempt)
             else:
-                run.is_waiting = True
-                pool.waiting.append(run)
+                attempt.is_waiting = True
+                pool.waiting.append(attempt)
                 self._contended.add(executor)
         if self._contended:
             self.schedule()
         elif self.buffer:
             self._start_prefetched()
 
-    def withdraw(self, runs: Iterable[RunningAttempt]) -> list[RunningAttempt]:
+    def withdraw(self, attempts: Iterable[RunningAttempt]) -> list[RunningAttempt]:
         """Remove and return those of these tasks that have not started."""
-        if removed := [run for run in runs if self._tasks.remove(run)]:
+        if removed := [attempt for attempt in attempts if self._tasks.remove(attempt)]:
             self.schedule()
         return removed
 
@@ -121,34 +121,34 @@ class SlotScheduler:
 
     def withdraw_all(self) -> list[RunningAttempt]:
         """Remove and return every task that has not started."""
-        return self.buffer.clear() + [run for pool in self.pools.values() for run in pool.clear()]
+        return self.buffer.clear() + [attempt for pool in self.pools.values() for attempt in pool.clear()]
 
     def withdraw_overdue(self) -> list[RunningAttempt]:
         """Remove and return all tasks of each executor for which one has waited POOL_WAIT_MS_MAX."""
-        now_ms, runs = self._clock.monotonic_ms(), []
+        now_ms, attempts = self._clock.monotonic_ms(), []
         for pool in self.pools.values():
             if pool.longest_wait_ms(now_ms) > POOL_WAIT_MS_MAX:
                 pool.has_returned_tasks = True
-                runs += pool.clear()
-        return runs
+                attempts += pool.clear()
+        return attempts
 
     # Attempts that end
 
-    def release(self, run: RunningAttempt, took_ms: int) -> None:
+    def release(self, attempt: RunningAttempt, took_ms: int) -> None:
         """Free the attempt's slot, unless its successor has it. Call `refill` next."""
-        pool = self.pools[run.definition.lane]
+        pool = self.pools[attempt.definition.lane]
         pool.ended += 1
-        if run.successor is None:
+        if attempt.successor is None:
             self._free_slots += 1
             pool.running -= 1
-            pool.busy_ms += run.started_ms + took_ms
+            pool.busy_ms += attempt.started_ms + took_ms
         if self._batches:
-            self._batches.discard(run)
+            self._batches.discard(attempt)
 
-    def count_failure(self, run: RunningAttempt) -> bool:
+    def count_failure(self, attempt: RunningAttempt) -> bool:
         """Count it against its executor's limit. False if it began before that was last lowered."""
-        pool = self.pools[run.definition.lane]
-        is_counted = run.started_ms > pool.reduced_ms
+        pool = self.pools[attempt.definition.lane]
+        is_counted = attempt.started_ms > pool.reduced_ms
         pool.failed += is_counted
         return is_counted
 
@@ -245,25 +245,25 @@ class SlotScheduler:
                     self._resuming = consumer
                     consumer.resume()
                     return False
-            elif (run := consumer.take(self._has_room, now_ms)) is not None:
+            elif (attempt := consumer.take(self._has_room, now_ms)) is not None:
                 self._turns.remove(consumer)
                 self._turns.append(consumer)
                 if consumer is not self._tasks:
-                    self._batches.add(run)
-                self._start(run)
+                    self._batches.add(attempt)
+                self._start(attempt)
                 return True
         return False
 
     def _start_prefetched(self) -> None:
-        while self._free_slots > 0 and (run := self.buffer.take(self._has_room)) is not None:
-            self._start(run)
+        while self._free_slots > 0 and (attempt := self.buffer.take(self._has_room)) is not None:
+            self._start(attempt)
 
-    def _start(self, run: RunningAttempt) -> None:
+    def _start(self, attempt: RunningAttempt) -> None:
         self._free_slots -= 1
-        pool = self.pools[run.definition.lane]
+        pool = self.pools[attempt.definition.lane]
         pool.running += 1
-        pool.busy_ms -= run.started_ms
-        self._start_attempt(run)
+        pool.busy_ms -= attempt.started_ms
+        self._start_attempt(attempt)
 
 
 class _OrdinaryTasks:
@@ -282,17 +282,17 @@ class _OrdinaryTasks:
         queues = [pool.waiting for name, pool in self._pools.items() if pool.waiting and has_room(name)]
         if not queues:
             return self._buffer.take(has_room)
-        run = min(queues, key=lambda queue: queue[0].started_ms).popleft()
-        run.begin(now_ms)
-        return run
+        attempt = min(queues, key=lambda queue: queue[0].started_ms).popleft()
+        attempt.begin(now_ms)
+        return attempt
 
-    def remove(self, run: RunningAttempt) -> bool:
+    def remove(self, attempt: RunningAttempt) -> bool:
         """False means that it has started."""
-        if run.delivery.is_prefetched:
-            return self._buffer.remove(run)
-        if run.is_waiting:
-            self._pools[run.definition.lane].waiting.remove(run)
-        return run.is_waiting
+        if attempt.delivery.is_prefetched:
+            return self._buffer.remove(attempt)
+        if attempt.is_waiting:
+            self._pools[attempt.definition.lane].waiting.remove(attempt)
+        return attempt.is_waiting
 
     def suspend(self) -> None:
         self._session.suspend()
