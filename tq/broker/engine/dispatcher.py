@@ -32,13 +32,13 @@ CHUNK_BYTES = 2 * 1024 * 1024
 """Payload bytes per push, which the last payload may exceed: a few milliseconds on the loop."""
 READ_MAX = 16
 """Payloads per store read. More is no faster, and each can be 10 MiB."""
-POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.1
+POLL_S, POLL_S_MAX = 0.005, 0.1
 """Exponential backoff for checking whether a slow worker has caught up."""
-BUDGET_POLL_SECONDS_MAX = 0.02
+BUDGET_POLL_S_MAX = 0.02
 """The same for the output budget, which many workers may be waiting for."""
-ISOLATION_SECONDS = 0.1
+ISOLATION_S = 0.1
 """How long a worker gets no other task after a suspect one, so that its death can be attributed."""
-LAST_ISOLATION_SECONDS = 1.0
+LAST_ISOLATION_S = 1.0
 """The same for a task that one more crash would dead-letter. A dying process can be slow to disconnect."""
 RENEW_MS = LEASE_SLACK_MS // 2
 """An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
@@ -152,7 +152,7 @@ class TaskDispatcher(Component):
             is_last = any(
                 task.lease and task.lease.mode == ISOLATED and is_near_crash_limit(task, 1) for task in tasks
             )
-            seconds = LAST_ISOLATION_SECONDS if is_last else ISOLATION_SECONDS
+            seconds = LAST_ISOLATION_S if is_last else ISOLATION_S
             self._loop.call_later(seconds, self._end_isolation, session_id, tasks, isolated)
         peer = self._registry.peer_of(session_id)
         if session_id in self._claims:
@@ -200,7 +200,7 @@ class TaskDispatcher(Component):
         self._propose(SettleTasks(revoke.session_id, (item,)))
         return True
 
-    def _send_next(self, peer: Peer, renewed_ms: int, poll_s: float = POLL_SECONDS) -> None:
+    def _send_next(self, peer: Peer, renewed_ms: int, poll_s: float = POLL_S) -> None:
         """Send the next chunk. Runs one loop iteration after a push, when backpressure is visible.
 
         renewed_ms: the monotonic time at which the oldest unsent lease began or was renewed.
@@ -227,7 +227,7 @@ class TaskDispatcher(Component):
             renewed_ms = now_ms
             self._renew(session_id, tasks)
         if has_to_wait:
-            next_poll_s = min(2 * poll_s, POLL_SECONDS_MAX if is_behind(peer) else BUDGET_POLL_SECONDS_MAX)
+            next_poll_s = min(2 * poll_s, POLL_S_MAX if is_behind(peer) else BUDGET_POLL_S_MAX)
             self._loop.call_later(poll_s, self._send_next, peer, renewed_ms, next_poll_s)
             return
         deliveries = self._take_chunk(peer, tasks)

@@ -69,9 +69,9 @@ from tq.messages import BROKER_RETENTION, Health, Request
 from tq.task import PENDING, TaskSpec
 from tq.telemetry.logs import get_logger
 
-SWEEP_SECONDS = 0.25
+SWEEP_S = 0.25
 RETENTION_INTERVAL_SECONDS = 60.0
-STATS_SECONDS = 1.0
+STATS_S = 1.0
 """Interval between statistics events."""
 
 
@@ -340,14 +340,14 @@ class NamespaceBackend:
         self._history.finish_replay()
         self._admin.finish_replay()
         self._limits.publish_usage()
-        self._jobs.every(SWEEP_SECONDS, self._sweep)
+        self._jobs.every(SWEEP_S, self._sweep)
         # After a restart, these are due in all namespaces at once.
         pace = partial(self._shared.loop_budget.run, self.namespace.name)
         self._jobs.every(RETENTION_INTERVAL_SECONDS, self._enforce_retention, pace)
         self._jobs.every(SAVE_SECONDS, self._history.save, pace)
-        self._jobs.every(STATS_SECONDS, self._admin.sample, pace)
-        self._jobs.every(STATS_SECONDS, self._publish_stats, pace)
-        self._jobs.every(STATS_SECONDS, self._task_log.flush_suppressed, pace)
+        self._jobs.every(STATS_S, self._admin.sample, pace)
+        self._jobs.every(STATS_S, self._publish_stats, pace)
+        self._jobs.every(STATS_S, self._task_log.flush_suppressed, pace)
 
     def on_leadership_change(self, is_leader: bool) -> None:
         """Take over or give up the worker sessions."""

@@ -119,7 +119,7 @@ async def test_first_reply_covers_the_newest_and_a_full_scan_follows(engine: Eng
 
 @pytest.mark.usefixtures("few")
 async def test_removals_during_a_full_scan_are_subtracted(monkeypatch: pytest.MonkeyPatch) -> None:
-    for bound in ("PAUSE_SECONDS_MIN", "PAUSE_SECONDS_MAX"):
+    for bound in ("PAUSE_S_MIN", "PAUSE_S_MAX"):
         monkeypatch.setattr(dead_groups, bound, 0.2)
 
     async with running_engine() as engine:

@@ -14,7 +14,7 @@ from tq.task import Cause
 
 @pytest.fixture(autouse=True)
 def _no_flush_by_age(monkeypatch):
-    monkeypatch.setattr(applier, "FLUSH_SECONDS", 3_600.0)
+    monkeypatch.setattr(applier, "FLUSH_S", 3_600.0)
 
 
 async def settle_next(engine, worker, cause=Cause.DONE, **fields):

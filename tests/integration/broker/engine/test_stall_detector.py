@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.engine.namespace_backend import SWEEP_SECONDS
+from tq.broker.engine.namespace_backend import SWEEP_S
 from tq.ids import new_id
 from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages import GetTask, Heartbeat, Settle, SettleItem
@@ -25,7 +25,7 @@ async def stall(engine: Engine, first: Callable[[], object] = lambda: None) -> N
     engine.clock.advance(STOOD_S * 1000)
     loop.time = lambda: time() + STOOD_S  # type: ignore[method-assign]
     first()
-    await asyncio.sleep(SWEEP_SECONDS)
+    await asyncio.sleep(SWEEP_S)
 
 
 async def settles(engine: Engine) -> None:

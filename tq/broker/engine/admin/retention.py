@@ -213,7 +213,7 @@ QUEUE_TYPES_KEPT_MAX = 50
 RETENTION_CHUNK = 1_000
 DELETE_CHUNK_TASKS = 500
 """Tasks per delete command: about 10 ms on the loop, including cancels. Other requests run in between."""
-PAUSE_SECONDS = 0.01
+PAUSE_S = 0.01
 """The pause between retention steps, which leaves the disk thread mostly free for commits."""
 
 CallLater = Callable[[float, Callable[[], None]], object]
@@ -304,7 +304,7 @@ class Purger(Component):
             more = isinstance(reply, Purged) and reply.more
             self._purge_next_state(states if more else states[1:])
 
-        self._run(self._retention_scanner, request, purged, pause_s=PAUSE_SECONDS)
+        self._run(self._retention_scanner, request, purged, pause_s=PAUSE_S)
 
     def _trim_history(self) -> None:
         """Delete completed tasks until the limits on their number and on the size of history are met."""

@@ -32,13 +32,13 @@ from tq.broker.tables import AnyTable
 from tq.errors import StoreDamaged
 from tq.task import TaskSpec
 
-FLUSH_SECONDS = 0.2
+FLUSH_S = 0.2
 """The longest that rows stay buffered. The intermediate rows of a task that ends sooner are not written."""
 FLUSH_ROWS = 512
 """A buffer with this many rows is full. Encoding it takes about a millisecond."""
 FLUSH_BYTES = 256 * 1024
 """So is one whose log entries had this size."""
-FULL_FLUSH_SECONDS = 0.001
+FULL_FLUSH_S = 0.001
 """A full buffer is flushed during the next commit, or after this delay, by which its replies are written."""
 RECOVERY_CHUNK_ROWS = 128
 """Rows restored between pauses: about a millisecond of work."""
@@ -181,7 +181,7 @@ class Applier:
             self._on_written(buffers, None)
             return outcomes
         if self._timer is None:
-            self._timer = self._loop.call_later(FLUSH_SECONDS, self.flush)
+            self._timer = self._loop.call_later(FLUSH_S, self.flush)
         if index - self._synced >= SYNC_ENTRIES:
             self.sync()
         return outcomes
@@ -230,7 +230,7 @@ class Applier:
         if self._buffered_bytes >= FLUSH_BYTES or rows >= FLUSH_ROWS:
             self._is_full = True
             self._timer.cancel()
-            self._timer = self._loop.call_later(FULL_FLUSH_SECONDS, self.flush)
+            self._timer = self._loop.call_later(FULL_FLUSH_S, self.flush)
 
     def flush_if_full(self) -> None:
         """Called after a proposal, while the loop waits for the fsync."""

@@ -273,7 +273,7 @@ CACHE_ENTRIES_MAX = 100
 """Distinct requests whose replies are cached."""
 PAUSE_FACTOR = 4
 """A full scan pauses for this multiple of each step's duration, using a fifth of the disk thread."""
-PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.001, 0.2
+PAUSE_S_MIN, PAUSE_S_MAX = 0.001, 0.2
 
 CallLater = Callable[[float, Callable[[], None]], object]
 """(delay in seconds, callback)"""
@@ -403,7 +403,7 @@ class DeadLetterGrouper:
         scan.work_ms += took_ms
         scan.take(rows)
         if scan.queue_types and scan.found.rows < FULL_SCAN_ROWS_MAX:
-            pause_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+            pause_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_S_MIN), PAUSE_S_MAX)
             self._call_later(pause_s, lambda: self._advance(scan))
             return
         self._full_scan = None
