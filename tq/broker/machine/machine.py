@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tq.broker.machine import late_reports, parameters
-from tq.broker.machine.commands import (
-    Command,
-)
+from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
 from tq.broker.machine.groups import unlink_groups

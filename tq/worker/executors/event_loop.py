@@ -19,12 +19,7 @@ from contextvars import Context, copy_context
 from functools import partial
 
 from tq.app.app import App
-from tq.app.resources.waits import (
-    PAUSE_S_MAX,
-    resource_blocking,
-    time_limit_paused,
-    with_awaited_resource,
-)
+from tq.app.resources.waits import PAUSE_S_MAX, resource_blocking, time_limit_paused, with_awaited_resource
 from tq.clock import Clock
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt

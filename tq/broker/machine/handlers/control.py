@@ -19,11 +19,7 @@ from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.late_reports import await_report
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
-from tq.broker.machine.versions import (
-    META_ROW_VERSION,
-    PAUSE_RECALL_VERSION,
-    STOPPING_LEASE_VERSION,
-)
+from tq.broker.machine.versions import META_ROW_VERSION, PAUSE_RECALL_VERSION, STOPPING_LEASE_VERSION
 from tq.broker.machine.workflows.owners import begin_stopping
 from tq.broker.machine.workflows.resume import resume
 from tq.broker.machine.workflows.waits import end_sleeps, has_open_wait
@@ -31,16 +27,7 @@ from tq.broker.tables import Table
 from tq.errors import InvalidStatus, TaskNotFound, TqError
 from tq.ids import to_text
 from tq.messages import Done, Purged, TaskRef
-from tq.task import (
-    BLOCKED,
-    CANCELLED,
-    DEAD_LETTER,
-    IN_PROGRESS,
-    RETRYING,
-    SCHEDULED,
-    STATUS_OF_STATE,
-    Cause,
-)
+from tq.task import BLOCKED, CANCELLED, DEAD_LETTER, IN_PROGRESS, RETRYING, SCHEDULED, STATUS_OF_STATE, Cause
 
 
 def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
