@@ -74,7 +74,7 @@ nav:
       - Architecture: architecture.md
       - Changelog: CHANGELOG.md
       - Contributing: CONTRIBUTING.md
-      - Tests of the manual and integrations: tests/README.md
+      - Tests of releases, the manual and integrations: tests/README.md
   - Design notes:
       - State machine: tq/broker/machine/DESIGN.md
       - Durable tasks: tq/app/DESIGN.md

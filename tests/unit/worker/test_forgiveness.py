@@ -23,8 +23,10 @@ APP.batch(name="batch", size=2)(lambda items: None)
 REGISTRY = APP.registry("auto")
 
 
-def delivery(attempt=1, failures=-1, task_type="single"):
-    return Delivery(bytes(16), 1, task_type, b"", attempt, 60_000, "default", 150, 0, 0, failures=failures)
+def delivery(attempt=1, failures=-1, task_type="single", max_retries=9):
+    return Delivery(
+        bytes(16), 1, task_type, b"", attempt, 60_000, "default", 150, 0, max_retries, failures=failures
+    )
 
 
 def attempt_of(delivered):
@@ -33,7 +35,7 @@ def attempt_of(delivered):
 
 
 class World:
-    """A worker whose tasks have no retries, and wait up to `wait_s` for one of `pool` connections."""
+    """A worker whose tasks end at a failure that uses a retry, and wait up to `wait_s` for one of `pool` connections."""
 
     def __init__(self, run_s, *, pool=10**6, wait_s=2.0, ceiling=32):
         self.run_s, self.free, self.wait_s = run_s, pool, wait_s
@@ -194,8 +196,15 @@ def test_other_endings_stand(result):
     assert forgive(attempt_of(delivery()), result) is None
 
 
+def test_a_task_that_allows_no_retry_is_not_run_again_even_in_a_batch():
+    batch = pack_batch([delivery(task_type="batch"), delivery(task_type="batch", max_retries=0)])
+    for delivered in (delivery(max_retries=0), batch):
+        assert forgive(attempt_of(delivered), FAILED) is None
+
+
 def test_a_handler_that_was_told_of_its_last_attempt_is_not_run_again():
-    attempt = attempt_of(delivery())
+    attempt = attempt_of(delivery(2, 1, max_retries=1))
+    assert forgive(attempt, FAILED) is not None
     assert attempt.context.is_out_of_retries
     assert forgive(attempt, FAILED) is None
 

@@ -36,7 +36,7 @@ POSIX_ONLY = {
     "select": "poll POLLIN POLLOUT POLLERR POLLHUP PIPE_BUF",
     "selectors": "PollSelector",
     "signal": "alarm pause setitimer siginterrupt pthread_kill pthread_sigmask sigwait SIG_BLOCK SIG_SETMASK",
-    "socket": "AF_UNIX MSG_DONTWAIT SO_REUSEPORT",
+    "socket": "AF_UNIX MSG_DONTWAIT SO_REUSEPORT send_fds recv_fds",
     "time": "tzset clock_gettime clock_gettime_ns CLOCK_MONOTONIC",
 }
 POSIX_MODULES = ("fcntl", "termios", "tty", "pty", "resource", "pwd", "grp", "syslog", "uvloop")
