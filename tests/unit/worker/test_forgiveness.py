@@ -35,7 +35,7 @@ def attempt_of(delivered):
 
 
 class World:
-    """A worker whose tasks end at a failure that uses a retry, and wait up to `wait_s` for one of `pool` connections."""
+    """A worker whose tasks wait up to `wait_s` for one of `pool` connections. Only forgiveness saves them."""
 
     def __init__(self, run_s, *, pool=10**6, wait_s=2.0, ceiling=32):
         self.run_s, self.free, self.wait_s = run_s, pool, wait_s
