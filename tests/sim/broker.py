@@ -35,7 +35,7 @@ from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, Submit
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.records import EndedRecord
-from tq.broker.machine.versions import SUPPORTED_VERSION
+from tq.broker.machine.versions import INBOX_VERSION, SUPPORTED_VERSION
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
@@ -49,8 +49,9 @@ RAISE_INDEX = 60
 """The cluster version is raised from this index on, so that runs cover the first version and the newest."""
 EARLY_RAISE_INDEX = 10
 """Earlier, so that short runs reach the key-value store too."""
+HELD_VERSION = INBOX_VERSION - 1
 LAST_RAISE_INDEX = 150
-"""Runs with workflows stay at the previous version until then, so that tasks live through the change."""
+"""Runs with workflows stay at HELD_VERSION until then, so that tasks live through the change to inboxes."""
 CHECK_ENTRIES = 400
 """Entries between checks of the machine's invariants."""
 
@@ -221,7 +222,7 @@ class Broker:
             self._proposer.add(ChangeTask(tasks[0].task_id, size % 256, size % 4 == 0), ignore_reply)
         elif self._applied >= (EARLY_RAISE_INDEX if needs_version_2 else RAISE_INDEX):
             is_held_back = options.workflow_rate > 0 and self._applied < LAST_RAISE_INDEX
-            if self.machine.state.version < (version := SUPPORTED_VERSION - is_held_back):
+            if self.machine.state.version < (version := HELD_VERSION if is_held_back else SUPPORTED_VERSION):
                 self._proposer.add(RaiseVersion(version), ignore_reply)
 
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
