@@ -2,6 +2,7 @@
 
 import io
 import runpy
+import sys
 from http.client import parse_headers
 from typing import NamedTuple
 from urllib.error import HTTPError
@@ -14,6 +15,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from tests.support.release import extract_release
 from tq import current
 from tq.app.steps.exceptions import HEADERS_CHARS_MAX, pack_exception, unpack_exception
+from tq.app.values import classes, serialization
 
 URL = "http://vendor.invalid/"
 SECRETS = ("Set-Cookie", "Cookie", "Authorization", "Proxy-Authorization", "X-Api-Key", "X-Auth-Token")
@@ -135,7 +137,9 @@ def test_another_attribute_says_to_read_it_inside_the_step(types):
 
 
 @libraries
-def test_this_version_and_the_last_release_read_each_others_records(tmp_path, types, make):
+def test_this_version_and_0_3_0_read_each_others_records(tmp_path, monkeypatch, types, make):
+    monkeypatch.setitem(sys.modules, "tq.app.serialization", serialization)
+    monkeypatch.setitem(sys.modules, "tq.app.value_types", classes)
     path = "tq/app/steps/exceptions.py"
     old = runpy.run_path(str(extract_release(tmp_path, "0.3.0", [path]).path / path))
 

@@ -16,6 +16,8 @@ REPORT = "report.json"
 PRIVATE_NAMES = {
     "tq.app.serialization:is_unknown_class": "tq.app.values.serialization:is_unknown_class",
     "tq.app.serialization:pack_result": "tq.app.values.serialization:pack_result",
+    "tq.app.serialization:pack_step_value": "tq.app.values.serialization:pack_step_value",
+    "tq.app.serialization:unpack_result": "tq.app.values.serialization:unpack_result",
     "tq.app.serialization:unpack_arguments": "tq.app.values.serialization:unpack_arguments",
     "tq.app.value_types:ValueTypes": "tq.app.values.classes:ValueTypes",
     "tq.app.steps.emit_buffer:BUFFER_VALUES_MAX": "tq.app.streams.buffer:BUFFER_VALUES_MAX",

@@ -362,6 +362,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[bool, Since(4)]": flags,
     "Annotated[str, Since(4)]": lines,
     "Annotated[tuple[str, ...], Since(4)]": listed(lines),
+    "Annotated[tuple[str, ...], Since(5)]": listed(lines),
     "Annotated[tuple[_Follow, ...], Since(4)]": follows,
     "Annotated[tuple[int, LongText], Columns('permille', 'text')] | None": st.none()
     | st.tuples(numbers, texts),

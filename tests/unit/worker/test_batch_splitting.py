@@ -113,7 +113,7 @@ def test_a_failed_call_is_not_repeated_unless_that_is_allowed(split):
 
 
 def test_an_items_own_result_stands():
-    splitter = BatchSplitter([item(0), item(1), item(2)])
+    splitter = BatchSplitter([item(0), item(1), item(2)], split=True)
     undecodable, _, _ = splitter.take()
     own = AttemptResult(FATAL, error="cannot be decoded")
 
