@@ -2,10 +2,10 @@ import typescript from "typescript-eslint";
 
 export default [
   { ignores: ["dist", "src/generated"] },
-  ...typescript.configs.strictTypeChecked.map((config) => ({ ...config, files: ["src/**"] })),
+  ...typescript.configs.strictTypeChecked.map((config) => ({ ...config, files: ["src/**/*.{ts,mts}"] })),
   ...typescript.configs.recommended.map((config) => ({ ...config, files: ["test/**"] })),
   {
-    files: ["src/**"],
+    files: ["src/**/*.{ts,mts}"],
     languageOptions: { parserOptions: { projectService: true } },
     rules: {
       "@typescript-eslint/no-confusing-void-expression": ["error", { ignoreArrowShorthand: true }],

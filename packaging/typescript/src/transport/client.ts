@@ -97,6 +97,7 @@ export class Client {
 
   async #dial(): Promise<Connection> {
     const { addresses } = this.settings;
+    // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-assertion -- tsc needs it
     const address = this.#hint ?? (addresses[this.#turn++ % addresses.length] as Address);
     this.#hint = undefined;
     const connection: Connection = new Connection(address, this.settings, {

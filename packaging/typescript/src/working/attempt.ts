@@ -121,9 +121,14 @@ export class Attempt {
     this.#isSettled = true;
     this.#stopTimer();
     if (settlement.error) log("warning", "task_failed", settlement.error, this.#fields());
-    if (settlement.cause === Cause.DONE) return this.owner.settle(this, settlement);
+    const isDone = settlement.cause === Cause.DONE;
+    this.owner.settle(this, isDone ? settlement : { ...settlement, ...this.#reports() });
+  }
+
+  /** What an attempt that did not complete says about how far it got. */
+  #reports(): Pick<Settlement, "progress" | "failedSteps"> {
     const failedSteps = [...(this.#durable?.replay.unsaved ?? [])].slice(0, FAILED_STEPS_MAX);
-    this.owner.settle(this, { ...settlement, progress: this.report, failedSteps });
+    return { progress: this.report, failedSteps };
   }
 
   async #invoke(end: (settlement: Settlement) => void): Promise<void> {

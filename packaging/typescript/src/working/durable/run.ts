@@ -238,7 +238,10 @@ export class Run implements WaitOwner {
   }
 
   onHandlerEnded(settlement: Settlement, thrown: { error: unknown } | undefined): void {
-    if (this.#isOver) return this.#warnIfCutShort();
+    if (this.#isOver) {
+      this.#warnIfCutShort();
+      return;
+    }
     this.#thrown = thrown;
     this.#end(settlement);
     if (this.#ending?.cause === Cause.DONE) this.waits.withdrawSignals();
