@@ -11,7 +11,8 @@ import { narrow, unpack } from "./unpack.js";
 
 const NO_POSITIONAL_ARGUMENTS = Uint8Array.of(0x92, 0x90);
 const MSGPACK_PAIR_MARKERS = [0x92, 0xdc, 0xdd];
-const JSON_STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+/** A pattern for a whole string would overflow V8's stack on a few million escapes. */
+const JSON_ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
 
 export interface Call {
   input: Record<string, unknown>;
@@ -47,13 +48,18 @@ function parseJson(text: string): unknown {
   try {
     if (!/\d{16}/.test(text)) return JSON.parse(text);
     const mark = randomUUID();
-    const marked = text.replace(JSON_STRING_OR_NUMBER, (token) =>
-      /^-?\d{16,}$/.test(token) ? `"${mark}${token}"` : token,
-    );
-    return JSON.parse(marked, (_key, value: unknown) =>
+    return JSON.parse(markLargeIntegers(text, mark), (_key, value: unknown) =>
       typeof value === "string" && value.startsWith(mark) ? narrow(BigInt(value.slice(mark.length))) : value,
     );
   } catch (error) {
     throw new BadRequest(`the payload is neither a msgpack call nor JSON (${messageOf(error)})`);
   }
+}
+
+function markLargeIntegers(json: string, mark: string): string {
+  let isInString = false;
+  return json.replace(JSON_ESCAPE_QUOTE_OR_NUMBER, (token) => {
+    if (token === '"') isInString = !isInString;
+    return !isInString && /^-?[1-9]\d{15}\d*$/.test(token) ? `"${mark}${token}"` : token;
+  });
 }
