@@ -5,6 +5,7 @@ import type { ConnectionOptions } from "node:tls";
 
 import { AuthenticationFailed, BadRequest, messageOf } from "../errors.js";
 import { show, warnOnce } from "../text.js";
+import { withSystemAuthorities } from "./authorities.js";
 
 export interface ConnectOptions {
   /**
@@ -14,7 +15,10 @@ export interface ConnectOptions {
   address?: string | readonly string[];
   /** Defaults to TQ_API_KEY. */
   apiKey?: string;
-  /** `true` trusts the system's CAs, and an object is passed to `tls.connect`. Defaults to the TQ_TLS variables. */
+  /**
+   * `true`, or the options of `tls.connect`. Without `ca`, both Node's CAs and the system's are trusted.
+   * Defaults to the TQ_TLS variables.
+   */
   tls?: boolean | TlsOptions;
 }
 
@@ -69,7 +73,7 @@ export function settingsOf(options: ConnectOptions, env: NodeJS.ProcessEnv): Set
     addresses: parts,
     namespace,
     apiKey,
-    tls: tls === true ? {} : (tls as ConnectionOptions | false) || undefined,
+    tls: tls ? withSystemAuthorities(tls === true ? {} : (tls as ConnectionOptions), env) : undefined,
   };
 }
 
