@@ -17,7 +17,7 @@ TYPED = """
 import { App, chain, group, Restarted, TaskFailed, type Handle } from "tq-sdk";
 
 const app = new App();
-const add = app.task("add", ({ n }: { n: number }, ctx) => ctx.step("add", async () => n + 1));
+export const add = app.task("add", ({ n }: { n: number }, ctx) => ctx.step("add", async () => n + 1));
 const greet = app.task("greet", { queue: "q" }, () => "hi");
 
 type Results = [Handle<number>, string, [number, string], (number | TaskFailed)[]];
@@ -43,6 +43,12 @@ export async function typed(): Promise<Results> {
   ];
 }
 """
+MIXED = """
+import tq, { type Handle } from "tq-sdk";
+import { add } from "./typed.cjs";
+
+export const send = async (): Promise<Handle<number>> => tq.chain(add.s({ n: 1 })).send();
+"""
 
 
 @pytest.fixture(scope="module")
@@ -67,14 +73,32 @@ def test_it_has_one_dependency(project):
 def test_both_module_systems_get_its_types_and_the_same_classes(project):
     for name in ("typed.mts", "typed.cts"):
         (project / name).write_text(TYPED)
-    run([*TSC.split(), "typed.mts", "typed.cts"], project)
+    (project / "mixed.mts").write_text(MIXED)
+    run([*TSC.split(), "typed.mts", "typed.cts", "mixed.mts"], project)
     source = """
-        import "./typed.mjs"; import "./typed.cjs";
+        import "./typed.mjs"; import "./typed.cjs"; import "./mixed.mjs";
         import { createRequire } from "node:module"; import { TaskFailed } from "tq-sdk";
         console.log(createRequire(import.meta.url)("tq-sdk").TaskFailed === TaskFailed);
     """
 
     assert run([node(), "--input-type=module", "--eval", source], project) == "true\n"
+
+
+def test_a_bundler_gets_es_modules_with_the_same_exports(project):
+    """Node follows a bundler's condition here. tests/interop runs real bundlers."""
+    source = """
+        import { createRequire } from "node:module"; import * as tq from "tq-sdk";
+        const names = Object.keys(tq).filter((name) => !["__esModule", "module.exports"].includes(name));
+        const files = Object.keys(createRequire(import.meta.url).cache);
+        console.log(JSON.stringify([names, files.some((file) => file.includes("/tq-sdk/"))]));
+    """
+    (names, has_commonjs), bundled = (
+        json.loads(run([node(), *flags, "--input-type=module", "--eval", source], project))
+        for flags in ([], ["--conditions=module"])
+    )
+
+    assert has_commonjs
+    assert bundled == [names, False]
 
 
 def test_the_guide_works_as_printed(project):
