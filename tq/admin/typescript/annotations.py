@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import re
-from collections import abc
+from collections import Counter, abc, deque
 from dataclasses import InitVar, fields, is_dataclass
 from datetime import datetime, timedelta
 from enum import Enum, Flag
@@ -13,29 +13,38 @@ from types import NoneType, UnionType
 from typing import (
     Annotated,
     Any,
+    Final,
     Literal,
+    LiteralString,
     NamedTuple,
     NotRequired,
     Required,
+    TypeVar,
     Union,
     get_args,
     get_origin,
 )
 
-from tq.app.values.classes import class_hints, signature_of
+from tq.admin.typescript.generics import alias_value, field_hints, upper_bound
+from tq.admin.typescript.pydantic_types import AwareDatetime, value_hint
+from tq.app.values.classes import signature_of
 from tq.errors import TaskFailed
 from tq.payloads import SCALARS
 
 NO_DEFAULT = inspect.Parameter.empty
 _PRIMITIVES: dict[Any, str] = {
+    **dict.fromkeys(SCALARS, "string"),
     NoneType: "null",
     bool: "boolean",
     str: "string",
+    int: "number",
     float: "number",
     bytes: "Uint8Array",
     timedelta: "number",
     datetime: "Date | string",
+    AwareDatetime: "Date",
 }
+_SEQUENCES = (abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
 _TAKEN_NAMES = ("App", "Array", "Date", "Map", "Record", "Set", "Uint8Array")
 _TASK_FAILED = 'import("tq-sdk").TaskFailed'
 _ALIASES_MAX = 20
@@ -54,7 +63,7 @@ class Translator:
 
     def __init__(self, registered: abc.Mapping[type, object]) -> None:
         self.interfaces: dict[str, str] = {}
-        self._names: dict[tuple[type, bool], str] = {}
+        self._names: dict[tuple[object, ...], str] = {}
         self._registered = registered
 
     def object_type(
@@ -73,37 +82,52 @@ class Translator:
             lines += f"{indent}  {key}: {self.type_of(hint, is_input=as_input)};\n"
         return f"{{\n{lines}{indent}}}" if lines else "Record<string, never>"
 
-    def type_of(self, hint: Any, *, is_input: bool, depth: int = 0) -> str:
-        """is_input: the value is sent to Python, which also converts what is close enough."""
+    def type_of(self, hint: Any, *, is_input: bool, outer: tuple[Any, ...] = ()) -> str:
+        """is_input: the value is sent to Python, which also converts what is close enough.
+
+        outer: the annotations that contain this one. An alias is unknown where it refers to itself.
+        """
 
         def each(hints: abc.Iterable[Any]) -> list[str]:
-            return [self.type_of(one, is_input=is_input, depth=depth + 1) for one in hints]
+            return [self.type_of(one, is_input=is_input, outer=(*outer, hint)) for one in hints]
 
-        hint = bare(hint)
+        hint, metadata = _unwrap(hint)
         origin, args = get_origin(hint) or hint, get_args(hint)
+        if hint in outer or len(outer) > _ALIASES_MAX or self._has_converter(origin):
+            return "unknown"
+        if (value := value_hint(hint, metadata, is_input=is_input)) is not hint:
+            return each([value])[0]
         if origin in (Union, UnionType):  # a task may also return a Snooze, and a batch an exception
             values = each(one for one in args if not _is_subclass(one, BaseException))
             return _union(values + [_TASK_FAILED] * (TaskFailed in args and not is_input))
         if origin is Literal:
             return _union(map(_literal, args))
-        if not isinstance(origin, type) or self._registered.get(origin) or depth > _ALIASES_MAX:
+        if not isinstance(origin, type):
             return "unknown"
         if issubclass(origin, Enum):
             return "number" if issubclass(origin, Flag) else _union(map(_literal, origin))
-        if origin is int:
-            return "number | bigint" if is_input else "number"
-        if origin in _PRIMITIVES or origin in SCALARS or _is_pydantic_text(origin):
-            return _PRIMITIVES.get(origin, "string")
-        if (members := members_of(origin, is_input=is_input)) is not None:
-            return self._interface(origin, members, is_input)
-        return _collection(origin, args, each(one for one in args if one is not ...), is_input)
+        types = each(one for one in args if one is not ...)
+        if (members := members_of(hint, is_input=is_input)) is not None:
+            return self._interface(hint, types, members, is_input)
+        if base := next((one for one in origin.__mro__ if one in _PRIMITIVES), None):
+            return "number | bigint" if base is int and is_input else _PRIMITIVES[base]
+        if origin is Counter and args:
+            types += each([int])
+        return _collection(origin, args, types, is_input)
 
-    def _interface(self, cls: type, members: dict[str, Member], is_input: bool) -> str:
-        if (cls, is_input) not in self._names:
+    def _has_converter(self, cls: Any) -> bool:
+        """The application's converter, which also covers subclasses, may give any value."""
+        return isinstance(cls, type) and any(map(self._registered.get, cls.__mro__))
+
+    def _interface(self, hint: Any, arguments: list[str], members: dict[str, Member], is_input: bool) -> str:
+        """A generic record has a declaration for each list of arguments."""
+        cls = get_origin(hint) or hint
+        key = (cls, is_input, *arguments)
+        if key not in self._names:
             name = re.sub(r"\W", "", cls.__name__) + "Input" * is_input
             while name in self.interfaces or name in _TAKEN_NAMES:
                 name += "_"
-            self._names[cls, is_input], self.interfaces[name] = name, ""  # it may refer to itself
+            self._names[key], self.interfaces[name] = name, ""  # it may refer to itself
             if is_input and is_root_model(cls):
                 # TypeScript refuses an alias that refers to itself through Record.
                 root = self.type_of(members["root"].hint, is_input=True)
@@ -111,47 +135,64 @@ class Translator:
             else:
                 body = self.object_type(_with_required_tags(members), is_input=is_input)
                 if is_input and members.keys() != _keys_of(cls, is_input=False).keys():
-                    body += f" | {self.type_of(cls, is_input=False)}"  # a result has no aliases
+                    body += f" | {self.type_of(hint, is_input=False)}"  # a result has no aliases
             self.interfaces[name] = f"export type {name} = {body};"
-        return self._names[cls, is_input]
+        return self._names[key]
 
 
 def bare(hint: Any) -> Any:
     """Return the type behind `Annotated`, a NewType, an alias and the like."""
+    return _unwrap(hint)[0]
+
+
+def _unwrap(hint: Any) -> tuple[Any, list[object]]:
+    """Return the bare type, and the metadata of each `Annotated` around it."""
+    metadata: list[object] = []
     for _ in range(_ALIASES_MAX):
-        if get_origin(hint) in (Annotated, Required, NotRequired):
-            hint = get_args(hint)[0]
+        origin = get_origin(hint)
+        if origin in (Annotated, Required, NotRequired, Final) or repr(origin).endswith(".ReadOnly"):
+            hint, *added = get_args(hint)
+            metadata += added
         elif isinstance(hint, InitVar):
             hint = hint.type
+        elif isinstance(hint, TypeVar):
+            hint = upper_bound(hint)
+        elif type(origin or hint).__name__ == "TypeAliasType":  # of typing, or of typing_extensions
+            hint = alias_value(hint)
+        elif hint is LiteralString:
+            hint = str
         elif not isinstance(hint, type):
-            hint = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", hint)
-    return NoneType if hint is None else hint
+            hint = getattr(hint, "__supertype__", hint)
+    return NoneType if hint is None else hint, metadata
 
 
-def members_of(cls: Any, *, is_input: bool) -> dict[str, Member] | None:
-    """Return the fields of a record, or None for any other class."""
+def members_of(hint: Any, *, is_input: bool) -> dict[str, Member] | None:
+    """Return the fields of a record, or None for any other annotation."""
+    cls = get_origin(hint) or hint
     if hasattr(cls, "__optional_keys__"):  # is_typeddict misses the TypedDict of typing_extensions
         # Postponed annotations hide NotRequired from the class.
         return {
             name: Member(
-                hint,
-                get_origin(hint) is NotRequired
-                or (name in cls.__optional_keys__ and get_origin(hint) is not Required),
+                each,
+                get_origin(each) is NotRequired
+                or (name in cls.__optional_keys__ and get_origin(each) is not Required),
             )
-            for name, hint in class_hints(cls).items()
+            for name, each in field_hints(hint).items()
         }
     if isinstance(model_fields := getattr(cls, "model_fields", None), dict):
         return {
             _input_name(name, field) if is_input else name: Member(
-                field.annotation, is_input and not field.is_required(), field.default
+                _annotation_of(field), is_input and not field.is_required(), field.default
             )
             for name, field in model_fields.items()
         }
     if not any(hasattr(cls, marker) for marker in ("__dataclass_fields__", "__attrs_attrs__", "_fields")):
         return None
-    hints = class_hints(cls)
-    if is_dataclass(cls) and not is_input:  # it may have fields that its constructor does not take
-        return {each.name: Member(hints.get(each.name, Any)) for each in fields(cls)}
+    hints = field_hints(hint)
+    attributes = fields(cls) if is_dataclass(cls) else getattr(cls, "__attrs_attrs__", None)
+    if attributes is not None and not is_input:  # its constructor may take other names, or fewer
+        return {each.name: Member(hints.get(each.name, Any)) for each in attributes}
+    hints |= {alias: hints.get(name, Any) for name, alias in _constructor_aliases(cls).items() if alias}
     return {
         name: Member(hints.get(name, Any), is_input and each.default is not NO_DEFAULT, each.default)
         for name, each in signature_of(cls).parameters.items()
@@ -166,9 +207,16 @@ def is_root_model(hint: Any) -> bool:
     return bool(getattr(hint, "__pydantic_root_model__", False))
 
 
-def _is_pydantic_text(cls: type) -> bool:
-    is_text = cls.__name__ in ("EmailStr", "SecretStr") or hasattr(cls, "unicode_string")  # a URL
-    return is_text and cls.__module__.startswith("pydantic")
+def _annotation_of(field: Any) -> Any:
+    """A pydantic field keeps the metadata of its `Annotated` apart."""
+    return Annotated[field.annotation, *field.metadata] if field.metadata else field.annotation
+
+
+def _constructor_aliases(cls: type) -> dict[str, str | None]:
+    """Return the parameter for each field of an attrs class or a pydantic dataclass."""
+    named = {each.name: each for each in getattr(cls, "__attrs_attrs__", ())}
+    named |= getattr(cls, "__pydantic_fields__", {})
+    return {name: getattr(field, "alias", None) for name, field in named.items()}
 
 
 def _with_required_tags(members: dict[str, Member]) -> dict[str, Member]:
@@ -206,7 +254,7 @@ def _reachable(hint: Any) -> list[Any]:
         if (each := bare(pending.pop())) not in found:
             found.append(each)
             cls = get_origin(each) or each
-            members = members_of(cls, is_input=False) if isinstance(cls, type) else None
+            members = members_of(each, is_input=False) if isinstance(cls, type) else None
             pending += [*get_args(each), *(member.hint for member in (members or {}).values())]
     return found
 
@@ -225,7 +273,7 @@ def _collection(origin: type, args: tuple[Any, ...], types: list[str], is_input:
         return f"Map<{types[0]}, {item}> | Record<string, never>"  # an empty one has no key to tell by
     if issubclass(origin, abc.Set):
         return f"Set<{item}> | Array<{item}>" if is_input else f"Set<{item}>"
-    is_list = issubclass(origin, list | tuple) or origin in (abc.Sequence, abc.Collection, abc.Iterable)
+    is_list = issubclass(origin, list | tuple | deque) or origin in _SEQUENCES
     return f"Array<{item}>" if is_list else "unknown"
 
 

@@ -1,0 +1,69 @@
+"""Replaces the type variables of generic records and aliases with their arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import InitVar
+from types import UnionType
+from typing import Any, TypeVar, Union, get_args, get_origin
+
+from tq.app.values.classes import class_hints
+
+_NESTING_MAX = 8
+"""A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown."""
+
+
+def field_hints(hint: Any) -> dict[str, Any]:
+    """Return the annotations of a record's fields, as they are in `Box[int]` or in a subclass of that."""
+    cls = get_origin(hint) or hint
+    arguments = _arguments(hint, getattr(cls, "__parameters__", ()))
+    declared = class_hints(cls)
+    hints = {name: _substitute(each, arguments) for name, each in declared.items()}
+    # A base may use the same variable for another argument.
+    for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
+        if isinstance(origin := get_origin(base) or base, type) and class_hints(origin):
+            inherited = field_hints(_substitute(base, arguments))
+            for name, each in class_hints(origin).items():
+                if name in declared and declared[name] == each:
+                    hints[name] = inherited[name]
+    return hints
+
+
+def alias_value(hint: Any) -> Any:
+    """Return what the alias of a `type` statement stands for, with or without arguments."""
+    alias = get_origin(hint) or hint
+    return _substitute(alias.__value__, _arguments(hint, alias.__type_params__))
+
+
+def upper_bound(variable: TypeVar) -> Any:
+    """Return what a variable without an argument can be."""
+    if variable.__constraints__:
+        return Union[variable.__constraints__]  # noqa: UP007
+    return variable.__bound__ or Any
+
+
+def _arguments(hint: Any, parameters: tuple[Any, ...]) -> dict[Any, Any]:
+    """Variadic parameters do not pair up with arguments, so they get none."""
+    if _nesting(hint) > _NESTING_MAX or not all(isinstance(each, TypeVar) for each in parameters):
+        return {}
+    return dict(zip(parameters, get_args(hint), strict=False))
+
+
+def _nesting(hint: Any) -> int:
+    return 1 + max(map(_nesting, get_args(hint)), default=0)
+
+
+def _substitute(hint: Any, arguments: Mapping[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return arguments.get(hint, hint)
+    if isinstance(hint, InitVar):
+        return _substitute(hint.type, arguments)
+    origin, args = get_origin(hint), get_args(hint)
+    if origin is None and (model := getattr(hint, "__pydantic_generic_metadata__", None)):
+        # pydantic's `Page[T]` is a class, which `typing` does not look into.
+        origin, args = hint, model["parameters"]
+    replaced = tuple(_substitute(each, arguments) for each in args)
+    if replaced == args:
+        return hint
+    generic: Any = Union if origin is UnionType else origin
+    return generic[replaced if len(replaced) > 1 else replaced[0]]
