@@ -67,6 +67,9 @@ def test_nothing_released_was_removed_or_changed(release):
 @pytest.mark.parametrize("module", PUBLIC_TESTS)
 def test_the_releases_own_tests_pass(release, module, built, env, tmp_path):
     shutil.copytree(built(release) / "test", tmp_path / "test")
+    # 0.4.0 took a URL as its example of a value that is refused, but a URL has a toJSON.
+    tests = tmp_path / f"test/{module}.test.mjs"
+    tests.write_text(tests.read_text().replace('new URL("tq://x")', "new (class URL {})()"))
     (tmp_path / "node_modules").mkdir()
     (tmp_path / "node_modules/tq-sdk").symlink_to(PACKAGE)
 

@@ -1,6 +1,7 @@
 /** The App: a set of tasks, and the connection through which they are sent. */
 
 import { checkOptions } from "./arguments.js";
+import { shareClasses } from "./classes.js";
 import { type Duration, durationMs } from "./durations.js";
 import { BadRequest } from "./errors.js";
 import { DEFAULT_QUEUE } from "./generated/constants.js";
@@ -23,7 +24,8 @@ export class App {
   readonly #sender: Sender;
   readonly #handlers = new Map<string, Handler<never, unknown>>();
   readonly #queues = new Set([DEFAULT_QUEUE]);
-  #workers = 0;
+  /** The running workers, each with the promise of its end. */
+  readonly #workers = new Map<Worker, Promise<void>>();
 
   constructor(options: AppOptions = {}) {
     checkOptions(options, ["address", "apiKey", "tls", "sendTimeout"], "App");
@@ -48,7 +50,8 @@ export class App {
     if (typeof handler !== "function")
       throw new BadRequest(`the task ${show(name)} needs a function as its last argument`);
     if (this.#handlers.has(name)) throw new BadRequest(`the task ${show(name)} is already registered`);
-    if (this.#workers) throw new BadRequest(`the task ${show(name)} must be registered before app.work()`);
+    if (this.#workers.size)
+      throw new BadRequest(`the task ${show(name)} must be registered before app.work()`);
     const task = new Task(this.#sender, name, options);
     this.#handlers.set(name, handler as Handler<never, unknown>);
     this.#queues.add(options.queue ?? DEFAULT_QUEUE);
@@ -70,19 +73,23 @@ export class App {
   }
 
   /**
-   * Run the registered tasks. Resolves after a drain, which SIGTERM, SIGINT, `tq-admin` or `options.signal` begins.
+   * Run the registered tasks. Resolves after a drain, which a stop signal, `tq-admin`, `drain` or `options.signal` begins.
    * It waits for an unreachable broker, and rejects if the broker refuses the worker.
    */
   async work(options: WorkOptions = {}): Promise<void> {
     if (!this.#handlers.size)
       throw new BadRequest("the App has no tasks; register them with app.task before app.work()");
     this.#sender.role = "worker";
-    this.#workers++;
-    try {
-      await new Worker(this.#sender.settings, this.#handlers, [...this.#queues], options).run();
-    } finally {
-      this.#workers--;
-    }
+    const worker = new Worker(this.#sender.settings, this.#handlers, [...this.#queues], options);
+    const running = worker.run().finally(() => this.#workers.delete(worker));
+    this.#workers.set(worker, running);
+    await running;
+  }
+
+  /** Drain this App's workers. Resolves once their tasks have finished or been requeued. */
+  async drain(): Promise<void> {
+    for (const worker of this.#workers.keys()) worker.drain("app.drain() was called");
+    await Promise.allSettled(this.#workers.values());
   }
 
   /** Close the connection, and reject whatever waits for it. The App connects again if it is used. */
@@ -90,3 +97,5 @@ export class App {
     this.#sender.close();
   }
 }
+
+shareClasses({ App });

@@ -1,6 +1,8 @@
 /** The errors that the SDK raises by itself, and the translation of the broker's. */
 
-import { BadRequest, BrokerUnavailable, ERROR_OF_CODE, OutcomeUnknown } from "./generated/errors.js";
+import { shareClasses } from "./classes.js";
+import * as generated from "./generated/errors.js";
+import { BadRequest, BrokerUnavailable, OutcomeUnknown } from "./generated/errors.js";
 import { type Outcome, TqError } from "./tq-error.js";
 
 export * from "./generated/errors.js";
@@ -45,6 +47,23 @@ export class OffloadFailed extends BadRequest {
 export class TimeoutError extends Error {
   override name = "TimeoutError";
 }
+
+/** So many stopped handlers have not ended that the worker has drained. Restart the process. */
+export class TooManyAbandoned extends TqError {
+  override name = "TooManyAbandoned";
+  override readonly code = "TOO_MANY_ABANDONED";
+}
+
+const { ERROR_OF_CODE, ...brokerErrors } = generated;
+shareClasses({
+  ...brokerErrors,
+  TqError,
+  TaskFailed,
+  DecryptionFailed,
+  OffloadFailed,
+  TimeoutError,
+  TooManyAbandoned,
+});
 
 /** Build the error in a NACK or CLOSE. An unknown code is handled by its outcome. */
 export function errorFromWire(fields: unknown[]): TqError {

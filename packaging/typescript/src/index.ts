@@ -20,15 +20,18 @@ export {
   TaskFailed,
   TaskNotFound,
   TimeoutError,
+  TooManyAbandoned,
   TooManyConnections,
   TqError,
   Unsupported,
 } from "./errors.js";
+export type { ChainMismatch } from "./sending/chain-types.js";
 export type { Breaker, Concurrency, Debounce, Rate } from "./sending/flow.js";
 export { Handle, type Progress, Restarted, type TaskStatus, type WaitOptions } from "./sending/handle.js";
 export type { CallOptions, Retry, TaskOptions } from "./sending/options.js";
 export { type SendOptions, Task } from "./sending/task.js";
 export { chain, group, Workflow, type WorkflowOptions } from "./sending/workflows.js";
 export type { TlsOptions } from "./transport/settings.js";
+export type { Saved } from "./values/saved.js";
 export type { Context, Handler, WorkOptions } from "./working/context.js";
 export { Fatal, RetryLater, Snooze, Stopped } from "./working/outcomes.js";

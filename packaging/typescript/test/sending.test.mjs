@@ -16,10 +16,10 @@ cycle.self = cycle;
 for (const [what, input, options, error, text] of [
   [
     "a class instance",
-    { users: [{ home: new URL("tq://x") }] },
+    { users: [{ home: new WeakMap() }] },
     {},
     tq.BadRequest,
-    "input.users[0].home is a URL",
+    "input.users[0].home is a WeakMap",
   ],
   ["a function", { "a b": () => 1 }, {}, tq.BadRequest, "input['a b'] is a function"],
   ["an invalid Date", { at: new Date(NaN) }, {}, tq.BadRequest, "input.at is Invalid Date"],

@@ -1,5 +1,7 @@
 // For the tests that need a broker at TQ_BROKER_ADDR. `make test-typescript` starts one.
+import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
+import { once } from "node:events";
 import { setTimeout } from "node:timers/promises";
 
 import { App } from "tq-sdk";
@@ -31,3 +33,31 @@ export function gate() {
   let open;
   return Object.assign(new Promise((resolve) => (open = resolve)), { open });
 }
+
+/** Run a worker program in a process group of its own. Its source has `app`, and `task(name, handler)`. */
+export function startProgram(t, source, env = {}) {
+  const queue = env.QUEUE ?? randomUUID();
+  const prelude = `
+    import * as tq from "tq-sdk";
+    const app = new tq.App();
+    const task = (name, handler) => app.task(name, { queue: "${queue}" }, handler);`;
+  const child = spawn(process.execPath, ["--input-type=module", "--eval", prelude + source], {
+    cwd: new URL("..", import.meta.url),
+    env: { ...process.env, NODE_TEST_CONTEXT: undefined, ...env },
+    detached: true,
+  });
+  let output = "";
+  for (const stream of [child.stdout, child.stderr]) stream.on("data", (data) => (output += data));
+  t.after(() => child.kill("SIGKILL"));
+  const app = new App();
+  return {
+    child,
+    queue,
+    exited: once(child, "exit").then(([status, signal]) => status ?? signal),
+    output: () => output,
+    printed: (text) => until(() => output.includes(text)),
+    send: (name, input, options) => app.external(name, { queue, maxRetries: 0 }).send(input, options),
+  };
+}
+
+export const reaches = (handle, status) => until(async () => (await handle.status()) === status);

@@ -19,8 +19,8 @@ test("a snooze uses no retry, and a thrown value need not be an Error", async (t
 });
 
 test("a result that cannot be serialized dead-letters the task at once", async (t) => {
-  const { run } = serve(t, { run: () => ({ page: new URL("tq://x") }) });
-  await assert.rejects(resultOf(run), { cause: "fatal", message: /result.page is a URL/ });
+  const { run } = serve(t, { run: () => ({ page: new WeakMap() }) });
+  await assert.rejects(resultOf(run), { cause: "fatal", message: /result.page is a WeakMap/ });
 });
 
 test("a timeout aborts the signal and refuses steps, and the slot stays taken", async (t) => {

@@ -31,7 +31,9 @@ function addMember(name, member) {
   add(name);
   for (const node of member.declarations) {
     const signature = node.type && ts.isFunctionTypeNode(node.type) ? node.type : node;
-    if (ts.isFunctionLike(signature) && !ts.isAccessor(signature)) addSignature(name, signature);
+    const overloads = node.type?.members?.filter(ts.isCallSignatureDeclaration) ?? [];
+    if (overloads.length) overloads.forEach((each) => addSignature(name, each));
+    else if (ts.isFunctionLike(signature) && !ts.isAccessor(signature)) addSignature(name, signature);
     else add(name, ...alternatives(node.type).map((type) => `type:${type}`));
   }
 }

@@ -24,6 +24,7 @@ export const NAME_CHARS_MAX = 255;
 export const ERROR_CHARS_MAX = 16384;
 export const DEFAULT_QUEUE = "default";
 export const PAUSE_ALL = "*";
+export const DRAIN_KILLS_MAX = 20;
 export const CONVERT = "tq.convert";
 export const INPUT_NAME = "tq.input_name";
 export const LIMITS_OFF = "tq.limits_off";

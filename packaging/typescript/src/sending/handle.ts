@@ -1,6 +1,7 @@
 /** The caller's reference to a task, chain or group. */
 
 import { checkInteger, checkOptions } from "../arguments.js";
+import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
 import { OutcomeUnknown, TaskFailed, TimeoutError, TqError } from "../errors.js";
 import { Cause, Role, State, Status, STEP_BYTES_MAX } from "../generated/constants.js";
@@ -166,6 +167,8 @@ export class Handle<Result = unknown> {
     return new TimeoutError(`task ${this.id} has not ended within ${show(timeout)}${hint}`);
   }
 }
+
+shareClasses({ Handle, Restarted });
 
 /** @internal */
 export function decodeResult(result: Uint8Array | null, isRaw: boolean, what: string): unknown {

@@ -1,6 +1,7 @@
 /** A task type with its options, from which calls are sent. */
 
 import { checkOptions, isPlainObject } from "../arguments.js";
+import { shareClasses } from "../classes.js";
 import { BadRequest, PayloadTooLarge } from "../errors.js";
 import { INPUT_NAME, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX } from "../generated/constants.js";
 import type { TaskSpec } from "../generated/messages.js";
@@ -94,8 +95,12 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
    * result as `ctx.previous`, and a Python task as its first parameter.
    */
   s(
+    ...call: [First] extends [never] ? never : Call<Without<Input, First>, CallOptions>
+  ): Workflow<Result, [Input[First & keyof Input]]>;
+  s(
     ...[input, options]: Call<[First] extends [never] ? Input : Input | Without<Input, First>, CallOptions>
-  ): Workflow<Result> {
+  ): Workflow<Result>;
+  s(input?: unknown, options?: CallOptions): Workflow<Result> {
     return this.#signature(input, options, true);
   }
 
@@ -143,3 +148,5 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
     return bytes;
   }
 }
+
+shareClasses({ Task });

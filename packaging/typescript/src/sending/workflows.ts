@@ -1,12 +1,14 @@
 /** Signatures, chains and groups: descriptions of work that can be sent any number of times. */
 
 import { checkOptions } from "../arguments.js";
+import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
 import { BadRequest, type TaskFailed } from "../errors.js";
 import * as constants from "../generated/constants.js";
 import type { SubmitWorkflow, TaskSpec, WorkflowNode } from "../generated/messages.js";
 import { idFromText, newId } from "../ids.js";
 import { show } from "../text.js";
+import type { Mismatched, Mismatches, ResultOf, TakenBy } from "./chain-types.js";
 import { Handle } from "./handle.js";
 import type { Abortable } from "./options.js";
 import { type Sender, split, withId } from "./sender.js";
@@ -35,8 +37,12 @@ export interface WorkflowOptions extends Abortable {
   resultTtl?: Duration;
 }
 
-/** A call that has not been sent, a chain or a group. */
-export class Workflow<Result = unknown> {
+/**
+ * A call that has not been sent, a chain or a group. `Taken` has a `[Type]` for each parameter that receives the
+ * previous result. Only `chain` reads it, so it does not affect assignments.
+ */
+// eslint-disable-next-line @typescript-eslint/no-unused-vars
+export class Workflow<Result = unknown, Taken = unknown> {
   /** @internal */
   readonly root: Node;
 
@@ -69,12 +75,22 @@ export class Workflow<Result = unknown> {
   }
 }
 
-type ResultOf<Member> = Member extends Workflow<infer Result> ? Result : never;
+shareClasses({ Workflow });
+
 type Results<Members, Extra = never> = {
   -readonly [Index in keyof Members]: ResultOf<Members[Index]> | Extra;
 };
 
 /** Run the members in order, and pass each result to the next. Takes several members or one array. */
+export function chain<const Members extends readonly Workflow[]>(
+  ...members: Mismatched<Members>
+): Mismatches<Members>;
+export function chain<const Members extends readonly Workflow[]>(
+  members: Mismatched<Members>,
+): Mismatches<Members>;
+export function chain<Result, Taken>(
+  ...members: [Workflow<unknown, Taken>, ...Workflow[], Workflow<Result>]
+): Workflow<Result, Taken>;
 export function chain<Result>(...members: [...Workflow[], Workflow<Result>]): Workflow<Result>;
 export function chain(members: readonly Workflow[]): Workflow;
 export function chain(...given: unknown[]): Workflow {
@@ -91,7 +107,10 @@ export function chain(...given: unknown[]): Workflow {
  */
 export function group<const Members extends readonly Workflow[]>(
   ...members: Members
-): Workflow<Results<Members>>;
+): Workflow<Results<Members>, TakenBy<Members[number]>>;
+export function group<const Members extends readonly Workflow[]>(
+  members: Members,
+): Workflow<Results<Members>, TakenBy<Members[number]>>;
 export function group<const Members extends readonly Workflow[]>(
   members: Members,
   options?: { returnExceptions?: false },

@@ -99,6 +99,8 @@ class Writer {
     } else if (types.isSet(value)) {
       this.writeTag(Tag.SET, "");
       this.#writeContainer([...value]);
+    } else if (hasToJson(value)) {
+      this.#writeItem("toJSON", value.toJSON());
     } else if (types.isMap(value) || isPlainObject(value)) {
       const entries = types.isMap(value)
         ? [...value]
@@ -110,7 +112,9 @@ class Writer {
       }
     } else {
       const kind = typeof value === "object" ? (value?.constructor.name ?? "object") : typeof value;
-      throw this.#refusal(`is a ${kind}, which cannot be serialized; convert it to plain data`);
+      throw this.#refusal(
+        `is a ${kind}, which cannot be serialized; convert it to plain data, or give it a toJSON`,
+      );
     }
   }
 
@@ -166,4 +170,10 @@ class ExactWriter extends Writer {
     this.writeTag(Tag.OBJECT, name);
     super.write(contents);
   }
+}
+
+/** Whether it is written as its `toJSON`. That of an HTTP client's error would give the request's credentials. */
+export function hasToJson(value: unknown): value is { toJSON(): unknown } {
+  if (typeof (value as { toJSON?: unknown } | null | undefined)?.toJSON !== "function") return false;
+  return !(value instanceof Error || types.isDate(value) || types.isUint8Array(value) || types.isMap(value));
 }

@@ -16,20 +16,31 @@ import { shorten, show, warnOnce } from "../text.js";
 import type { Client } from "../transport/client.js";
 import { type Call, unpackCall } from "../values/calls.js";
 import { pack } from "../values/pack.js";
-import { type Deferred, deferred } from "../waiting.js";
+import { deferred } from "../waiting.js";
+import { excuseFailure } from "./commands.js";
 import type { Context, Handler } from "./context.js";
 import * as calls from "./durable/calls.js";
 import { Run } from "./durable/run.js";
+import { describe } from "./error-text.js";
 import { log } from "./log.js";
-import { describe, type Settlement, settlementOf, Stopped } from "./outcomes.js";
+import { isFailure, type Settlement, settlementOf, Stopped } from "./outcomes.js";
+import { currentAttempt } from "./stray-errors.js";
 
 const WARNINGS_MAX = 20;
+/** How long a stopped handler keeps its slot. */
+const GRACE_MS = 5_000;
+/** The same for a cancelled durable task. The broker waits this long for its steps and compensations. */
+const DURABLE_GRACE_MS = 60_000;
 
 export interface AttemptOwner {
   readonly client: Client;
   readonly isDraining: boolean;
+  /** By `performance.now`, or infinity. */
+  readonly drainBeganMs: number;
   settle(attempt: Attempt, settlement: Settlement): void;
   onReport(attempt: Attempt): void;
+  /** The handler has not ended in its grace period. */
+  onOverdue(attempt: Attempt): void;
 }
 
 export class Attempt {
@@ -40,8 +51,12 @@ export class Attempt {
   stopped: Stopped | undefined;
   #abort: AbortController | undefined;
   #durable: Run | undefined;
-  #ended: Deferred<Settlement> | undefined;
+  readonly #ended = deferred<Settlement>();
+  #thrown: { error: unknown } | undefined;
+  #graceTimer: NodeJS.Timeout | undefined;
   #warnings: Set<string> | undefined;
+  #hasHandlerEnded = false;
+  #hasStrayError = false;
   #isSettled = false;
   readonly #stopTimer: () => void;
 
@@ -72,18 +87,33 @@ export class Attempt {
     return this.#abort.signal;
   }
 
-  /** Resolves when the slot is free. */
+  /** Resolves when the handler has ended, or a wait has ended its run. */
   async run(): Promise<void> {
-    this.#ended = deferred();
-    void this.#invoke(this.#ended.resolve);
-    const settlement = await this.#ended.promise;
+    const invoking = currentAttempt.run(this, () => this.#invoke(this.#ended.resolve));
+    let settlement = await this.#ended.promise;
+    if (isFailure(settlement)) settlement = (await excuseFailure(this, this.#thrown?.error)) ?? settlement;
     // The broker waits for a cancelled attempt, so that it can still save its step and register a compensation.
-    this.#settle(this.stopped ? { cause: Cause.CANCELLED } : settlement);
+    if (this.stopped) settlement = { cause: Cause.CANCELLED };
+    if (this.#hasStrayError) this.stop("an error of the task was not handled");
+    this.#settle(settlement);
+    if (this.#hasStrayError && !this.#durable) await invoking;
+    clearTimeout(this.#graceTimer);
   }
 
-  cancel(reason: string): void {
-    this.stop(reason);
-    if (!this.#ended) this.#settle({ cause: Cause.CANCELLED });
+  /** Fail the attempt with an unhandled rejection or uncaught exception, unless its outcome is decided. */
+  onStrayError(error: unknown): void {
+    const settlement = settlementOf(error);
+    const isOpen = !(this.#hasHandlerEnded || this.#hasStrayError || this.stopped);
+    if (isOpen && (this.#durable?.onStrayError(settlement, error) ?? true)) {
+      this.#hasStrayError = true;
+      this.#thrown = { error };
+      if (!this.#durable) this.#ended.resolve(settlement);
+    } else {
+      this.warn(
+        "stray_error",
+        `an error was not handled, and came too late to fail its task: ${describe(error)}`,
+      );
+    }
   }
 
   /** Give the task back without using a retry. */
@@ -94,15 +124,25 @@ export class Attempt {
   stop(reason: string): void {
     if (this.stopped || this.#isSettled) return;
     this.stopped = new Stopped(reason);
-    this.#abort?.abort(this.stopped);
+    this.#startGrace(this.#durable ? DURABLE_GRACE_MS : GRACE_MS);
+    // An error of one of the signal's listeners is the task's.
+    currentAttempt.run(this, () => this.#abort?.abort(this.stopped));
     this.#durable?.onStopped(this.stopped);
   }
 
   warn(event: string, message: string): void {
     const warnings = (this.#warnings ??= new Set());
-    if (warnings.size < WARNINGS_MAX && !warnings.has(message))
-      log("warning", event, message, this.#fields());
+    if (warnings.size === WARNINGS_MAX || warnings.has(message)) return;
     warnings.add(message);
+    log("warning", event, message, this.#fields());
+  }
+
+  #startGrace(ms: number): void {
+    clearTimeout(this.#graceTimer);
+    this.#graceTimer = setTimeout(() => {
+      this.#settle({ cause: Cause.CANCELLED });
+      this.owner.onOverdue(this);
+    }, ms).unref();
   }
 
   #timeOut(): void {
@@ -112,7 +152,9 @@ export class Attempt {
 
   /** Settle now, although the handler may still be running. */
   #abandon(reason: string, settlement: Settlement): void {
+    if (this.#isSettled) return;
     this.stop(reason);
+    this.#startGrace(GRACE_MS);
     this.#settle(settlement);
   }
 
@@ -120,7 +162,8 @@ export class Attempt {
     if (this.#isSettled) return;
     this.#isSettled = true;
     this.#stopTimer();
-    if (settlement.error) log("warning", "task_failed", settlement.error, this.#fields());
+    if (isFailure(settlement) || settlement.cause === Cause.TIMEOUT)
+      log("warning", "task_failed", settlement.error ?? "", this.#fields());
     const isDone = settlement.cause === Cause.DONE;
     this.owner.settle(this, isDone ? settlement : { ...settlement, ...this.#reports() });
   }
@@ -154,16 +197,17 @@ export class Attempt {
       return call.previous;
     };
     let settlement: Settlement;
-    let thrown: { error: unknown } | undefined;
     try {
       settlement = completion(
         await this.handler(input as never, new AttemptContext(this, previous, durable)),
       );
       if (isPreviousUnread) warnOfUnreadPrevious(this.delivery.taskType);
     } catch (error) {
-      [settlement, thrown] = [settlementOf(error), { error }];
+      settlement = settlementOf(error);
+      this.#thrown ??= { error };
     }
-    if (this.#durable) this.#durable.onHandlerEnded(settlement, thrown);
+    this.#hasHandlerEnded = true;
+    if (this.#durable) this.#durable.onHandlerEnded(settlement, this.#thrown);
     else end(settlement);
   }
 
@@ -223,11 +267,16 @@ class AttemptContext implements Context {
     return this.#attempt.signal;
   }
 
+  get draining(): boolean {
+    return this.#attempt.owner.isDraining;
+  }
+
   get metadata(): Record<string, string> {
     return this.#attempt.metadata;
   }
 
-  readonly step = ((name, work) => calls.step(this.#run(), name, work)) as Context["step"];
+  readonly step = ((name: string, work: () => unknown) =>
+    calls.step(this.#run(), name, work)) as Context["step"];
   readonly sleep = ((name, until, options) =>
     calls.sleep(this.#run(), name, until, options)) as Context["sleep"];
   readonly call = ((name, child, options) =>

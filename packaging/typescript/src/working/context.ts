@@ -3,6 +3,7 @@
 import type { Duration } from "../durations.js";
 import type { Abortable } from "../sending/options.js";
 import type { Workflow } from "../sending/workflows.js";
+import type { IfConverted, Saved } from "../values/saved.js";
 
 export interface WorkOptions extends Abortable {
   /** The most tasks that run at once, from 1 to 10,000. The default is 4. */
@@ -13,6 +14,8 @@ export interface WorkOptions extends Abortable {
   workerId?: string;
   /** How long running tasks get in a drain before they are requeued. The default is a minute. */
   gracefulShutdownTimeout?: Duration;
+  /** `false` leaves the process's signals and its exit to the program, which calls `app.drain()`. */
+  signals?: boolean;
 }
 
 export type Handler<Input, Result> = (input: Input, ctx: Context) => Result | PromiseLike<Result>;
@@ -47,9 +50,18 @@ export interface Context {
   readonly previous: unknown;
   /** Aborts with Stopped at a timeout, a cancel, a lost lease or the end of a drain. */
   readonly signal: AbortSignal;
+  /** True once the worker drains, so that a long task can save its place and snooze. */
+  readonly draining: boolean;
 
   /** Call the function and save its result. Later runs get the result without the call. */
-  readonly step: <Value>(name: string, work: () => Value | PromiseLike<Value>) => Promise<Value>;
+  readonly step: {
+    <Value>(
+      name: string,
+      work: () => Value | PromiseLike<Value>,
+      ...none: IfConverted<Value>
+    ): Promise<Saved<Value>>;
+    <Value>(name: string, work: () => Value | PromiseLike<Value>): Promise<Value>;
+  };
   /** Wait for a duration, or until a time, without holding a slot. */
   readonly sleep: (name: string, until: Duration | Date, options?: Abortable) => Promise<void>;
   /** Send a child once and wait for its result. Rejects with TaskFailed if it fails. */

@@ -1,16 +1,15 @@
 /** The errors that control what happens to a task, and what any other error means for it. */
 
-import { inspect } from "node:util";
-
 import { checkOptions } from "../arguments.js";
+import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
 import { BadRequest } from "../errors.js";
-import { Cause, ERROR_CHARS_MAX, PAUSE_ALL } from "../generated/constants.js";
+import { Cause, PAUSE_ALL } from "../generated/constants.js";
 import type { SettleItem } from "../generated/messages.js";
-import { fitsName, shorten, show } from "../text.js";
+import { fitsName, show } from "../text.js";
+import { describe } from "./error-text.js";
 
 const DELAY_MS_MAX = 365 * 86_400_000;
-const ORIGINS_MAX = 1_000;
 
 interface PauseOptions {
   /** Also pause a limit's key on all workers for the delay: the named limit, or with `true` the task's rates. */
@@ -61,6 +60,8 @@ export class Stopped extends Error {
   override name = "Stopped";
 }
 
+shareClasses({ Fatal, RetryLater, Snooze, Stopped });
+
 /**
  * How a run has ended.
  * @internal
@@ -96,24 +97,9 @@ export function settlementOf(error: unknown): Settlement {
   return { cause: Cause.ERROR, error: describe(error), ...delay };
 }
 
-/** Return the error, its causes and its members, at any depth. */
-export function originsOf(error: unknown): Set<unknown> {
-  const origins = new Set([error]);
-  for (const each of origins) {
-    if (!(each instanceof Error) || origins.size > ORIGINS_MAX) continue;
-    if (each.cause !== undefined) origins.add(each.cause);
-    if (each instanceof AggregateError) for (const member of each.errors) origins.add(member);
-  }
-  return origins;
-}
-
-/** The first line is `Name: message`, by which the dashboard groups failures. */
-export function describe(error: unknown): string {
-  const details = inspect(error, { depth: 2 });
-  if (!(error instanceof Error)) return shorten(`the handler threw ${details}`, ERROR_CHARS_MAX);
-  const headline = `${error.name === "Error" ? error.constructor.name : error.name}: ${error.message}`;
-  const stackAt = details.indexOf("\n    at ");
-  return shorten(headline + (stackAt < 0 ? "" : details.slice(stackAt)), ERROR_CHARS_MAX);
+/** @internal */
+export function isFailure({ cause }: Settlement): boolean {
+  return cause === Cause.ERROR || cause === Cause.FATAL;
 }
 
 function delayMsOf(delay: Duration, name: string): number {

@@ -4,7 +4,7 @@ import { hostname } from "node:os";
 
 import { checkInteger, checkOptions } from "../arguments.js";
 import { durationMs, startTimer } from "../durations.js";
-import { BrokerUnavailable, LeaseLost, messageOf, NotLeader, TqError } from "../errors.js";
+import { BrokerUnavailable, LeaseLost, messageOf, NotLeader, TooManyAbandoned, TqError } from "../errors.js";
 import * as constants from "../generated/constants.js";
 import type { Abort, Delivery, Rows, SettleItem, Welcomed } from "../generated/messages.js";
 import { newId } from "../ids.js";
@@ -14,10 +14,12 @@ import type { Settings } from "../transport/settings.js";
 import { deferred, onAbort, pause } from "../waiting.js";
 import { Attempt, type AttemptOwner } from "./attempt.js";
 import type { Handler, WorkOptions } from "./context.js";
+import { exitUnlessEnded, onStopSignal, prepareProcess } from "./host-process.js";
 import { log } from "./log.js";
 import type { Settlement } from "./outcomes.js";
 
-const STOP_SIGNALS = ["SIGTERM", "SIGINT"] as const;
+/** Of handlers that have outlived their grace period. The broker tracks as many for a session. */
+const OVERDUE_MAX = 1_000;
 /** How long a worker that has drained still tries to deliver its results. */
 const GOODBYE_MS = 5_000;
 const PROGRESS_MS = 200;
@@ -31,17 +33,22 @@ export class Worker implements AttemptOwner {
   readonly #concurrency: number;
   readonly #shutdownMs: number;
   readonly #signal: AbortSignal | undefined;
+  readonly #ownsProcess: boolean;
   /** By task id and token, until the broker has acknowledged the result or the lease is lost. */
   readonly #leases = new Map<string, Attempt>();
-  /** Each takes a slot until its handler has settled, which may be after its lease has ended. */
+  /** Each takes a slot until its handler has ended or is overdue, which may be after its lease has ended. */
   readonly #running = new Set<Attempt>();
-  readonly #waiting = new Set<Attempt>();
+  readonly #overdue = new Set<Attempt>();
   readonly #reporting = new Set<Attempt>();
   readonly #results = new Map<Attempt, SettleItem>();
   /** Settled while their handlers ran on. The broker counts them against their limits until a second settle. */
   readonly #abandoned = new Set<Attempt>();
   readonly #done = deferred();
   readonly #closing = new AbortController();
+  drainBeganMs = Infinity;
+  /** The stop came from outside the program, which therefore may not expect it. */
+  #mustExit = false;
+  #failure: TooManyAbandoned | undefined;
   #offered = 0;
   #isSettling = false;
   #heartbeat: NodeJS.Timeout | undefined;
@@ -53,11 +60,16 @@ export class Worker implements AttemptOwner {
     queues: string[],
     options: WorkOptions,
   ) {
-    checkOptions(options, ["concurrency", "queues", "workerId", "gracefulShutdownTimeout", "signal"], "work");
+    checkOptions(
+      options,
+      ["concurrency", "queues", "workerId", "gracefulShutdownTimeout", "signal", "signals"],
+      "work",
+    );
     this.#handlers = handlers;
     this.#concurrency = checkInteger(options.concurrency ?? 4, "concurrency", 1, constants.CAPACITY_MAX);
     this.#shutdownMs = durationMs(options.gracefulShutdownTimeout ?? 60, "gracefulShutdownTimeout");
     this.#signal = options.signal;
+    this.#ownsProcess = options.signals ?? true;
     this.#identity = {
       sessionId: newId(),
       workerId: options.workerId ?? `${hostname()}-${process.pid}`,
@@ -73,7 +85,10 @@ export class Worker implements AttemptOwner {
       pushes: {
         Deliver: ({ tasks }) => tasks.forEach((task) => this.#accept(task)),
         Abort: (push) => this.#abort(push),
-        Drain: ({ reason }) => this.#drain(reason || "an operator asked for it"),
+        Drain: ({ reason }) => {
+          this.#mustExit = this.#ownsProcess;
+          this.drain(reason || "an operator asked for it");
+        },
       },
     });
   }
@@ -83,17 +98,18 @@ export class Worker implements AttemptOwner {
   }
 
   async run(): Promise<void> {
-    const onSignal = (name: string): void => (this.isDraining ? this.#requeueAll() : this.#drain(name));
-    for (const name of STOP_SIGNALS) process.on(name, onSignal);
-    const stopListening = this.#signal && onAbort(this.#signal, () => this.#drain("its signal was aborted"));
+    prepareProcess();
+    const releaseSignals = this.#ownsProcess ? onStopSignal((name) => this.#onSignal(name)) : undefined;
+    const stopListening = this.#signal && onAbort(this.#signal, () => this.drain("its signal was aborted"));
     const progressTimer = setInterval(() => this.#reporting.size && this.#beat(), PROGRESS_MS);
     try {
       await Promise.race([this.#done.promise, this.#stayConnected()]);
       if (this.client.hasConnected)
         await this.client.call("Deregister", {}, { timeoutMs: GOODBYE_MS }).catch(() => undefined);
       log("info", "stopped", "the worker has stopped");
+      if (this.#failure) throw this.#failure;
     } finally {
-      for (const name of STOP_SIGNALS) process.off(name, onSignal);
+      releaseSignals?.();
       stopListening?.();
       clearInterval(progressTimer);
       clearInterval(this.#heartbeat);
@@ -101,6 +117,11 @@ export class Worker implements AttemptOwner {
       this.#stopDrainTimer?.();
       this.client.close();
       for (const attempt of this.#leases.values()) attempt.requeue();
+      if (this.#mustExit) {
+        const onExit = (): void =>
+          log("warning", "exiting", "exiting, because stopped handlers are still running");
+        exitUnlessEnded(() => !this.#running.size && !this.#overdue.size, onExit);
+      }
     }
   }
 
@@ -186,21 +207,33 @@ export class Worker implements AttemptOwner {
     if (this.#leases.has(key) || !handler) return;
     const attempt = new Attempt(delivery, handler, this);
     this.#leases.set(key, attempt);
-    if (this.isDraining) attempt.requeue();
-    else if (this.#running.size < this.#concurrency) this.#start(attempt);
-    else this.#waiting.add(attempt);
+    // If a stopped handler has its slot, waiting for that would use up this task's timeout.
+    if (this.isDraining || this.#running.size >= this.#concurrency) attempt.requeue();
+    else this.#start(attempt);
   }
 
   #start(attempt: Attempt): void {
-    this.#waiting.delete(attempt);
     this.#running.add(attempt);
     void attempt.run().then(() => {
       this.#running.delete(attempt);
+      this.#overdue.delete(attempt);
       if (this.#abandoned.delete(attempt)) this.settle(attempt, { cause: constants.Cause.LEASE_LOST });
-      const [next] = this.#waiting;
-      if (next) this.#start(next);
-      else if (this.#offered < this.#concurrency) this.#offerCapacity();
+      if (this.#offered < this.#concurrency) this.#offerCapacity();
     });
+  }
+
+  onOverdue(attempt: Attempt): void {
+    if (!this.#running.delete(attempt)) return;
+    this.#overdue.add(attempt);
+    this.#offerCapacity();
+    const advice = "pass ctx.signal to whatever it awaits";
+    attempt.warn(
+      "handler_abandoned",
+      `the handler has not ended since it was stopped, and loses its slot; ${advice}`,
+    );
+    if (this.#overdue.size < OVERDUE_MAX) return;
+    this.#failure ??= new TooManyAbandoned(`${OVERDUE_MAX} stopped handlers have not ended; ${advice}`);
+    this.drain(this.#failure.message);
   }
 
   /** The broker does not count a handler that has outlived its lease. */
@@ -217,7 +250,7 @@ export class Worker implements AttemptOwner {
   }
 
   #abort({ items }: Abort): void {
-    for (const [taskId, token, reason] of items) this.#leases.get(leaseKey(taskId, token))?.cancel(reason);
+    for (const [taskId, token, reason] of items) this.#leases.get(leaseKey(taskId, token))?.stop(reason);
     this.#offerCapacity();
   }
 
@@ -228,7 +261,6 @@ export class Worker implements AttemptOwner {
   }
 
   settle(attempt: Attempt, settlement: Settlement): void {
-    this.#waiting.delete(attempt);
     this.#reporting.delete(attempt);
     if (attempt.isStopped) this.#offerCapacity();
     this.#results.set(attempt, {
@@ -248,7 +280,9 @@ export class Worker implements AttemptOwner {
       const connection = await this.client.connect().catch(() => undefined);
       try {
         if (!connection) throw new BrokerUnavailable();
-        const abandoned = batch.filter(([attempt]) => attempt.isStopped && this.#running.has(attempt));
+        const abandoned = batch.filter(
+          ([attempt]) => attempt.isStopped && (this.#running.has(attempt) || this.#overdue.has(attempt)),
+        );
         for (const [attempt] of abandoned) this.#abandoned.add(attempt);
         await connection.request("Settle", {
           items: batch.map(([, item]) => item),
@@ -290,12 +324,20 @@ export class Worker implements AttemptOwner {
 
   // Draining
 
-  #drain(why: string): void {
+  /** A terminal that closes sends SIGHUP twice, so only the other signals cut a drain short. */
+  #onSignal(name: NodeJS.Signals): void {
+    const mustRequeue = name === "SIGQUIT" || (this.isDraining && name !== "SIGHUP");
+    this.#mustExit = true;
+    this.drain(name, { signal: name });
+    if (mustRequeue) this.#requeueAll();
+  }
+
+  drain(why: string, fields = {}): void {
     if (this.isDraining || this.#closing.signal.aborted) return;
-    log("info", "draining", `draining ${this.#running.size} running tasks (${why})`);
+    this.drainBeganMs = performance.now();
+    log("info", "draining", `draining ${this.#running.size} running tasks (${why})`, fields);
     this.#stopDrainTimer = startTimer(() => this.#requeueAll(), this.#shutdownMs);
     this.#offerCapacity(true);
-    for (const attempt of this.#waiting) attempt.requeue();
     if (!this.#leases.size) this.#done.resolve(undefined);
   }
 

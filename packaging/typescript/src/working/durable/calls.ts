@@ -2,7 +2,7 @@
 
 import { checkOptions } from "../../arguments.js";
 import { type Duration, durationMs } from "../../durations.js";
-import { BadRequest, messageOf, TimeoutError } from "../../errors.js";
+import { BadRequest, TimeoutError } from "../../errors.js";
 import { STEP_BYTES_MAX, StepKind, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { decodeResult } from "../../sending/handle.js";
@@ -11,10 +11,12 @@ import { hasRawResult, rootOf } from "../../sending/workflows.js";
 import { show } from "../../text.js";
 import { packExactly } from "../../values/pack.js";
 import { unpack } from "../../values/unpack.js";
+import { excuseFailure, excuseResult } from "../commands.js";
 import type { ChildOptions, SignalOptions } from "../context.js";
+import { headline } from "../error-text.js";
 import { markFinal, Stopped } from "../outcomes.js";
 import { Children } from "./children.js";
-import { ForHandler, readable } from "./link.js";
+import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
 
@@ -33,6 +35,8 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     const beganMs = performance.now();
     run.replay.unsaved.add(op.name);
     const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
+    const requeued = await excuseResult(run.attempt, op);
+    if (requeued) throw new EndRun(requeued);
     const position = run.replay.newPosition();
     const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs));
     run.replay.unsaved.delete(op.name);
@@ -52,13 +56,15 @@ async function replayStep(run: Run, op: Operation, saved: Step): Promise<unknown
 
 async function failStep(run: Run, op: Operation, error: unknown): Promise<never> {
   if (op.emitted.length) run.emitter.takeBack(op);
+  const requeued = await excuseFailure(run.attempt, error, op);
   if (run.attempt.stopped) throw run.attempt.stopped; // the stop may be why it failed
+  if (requeued) throw new EndRun(requeued);
   const position = run.replay.newPosition();
   await run.sequencer.turn(position);
   if (run.hasReturned) {
     run.attempt.warn(
       "step_not_awaited",
-      `${op.toString()} failed after the handler had returned, so it is not retried: ${messageOf(error)}`,
+      `${op.toString()} failed after the handler had returned, so it is not retried: ${headline(error)}`,
     );
   }
   run.failures.record(op, error, position);

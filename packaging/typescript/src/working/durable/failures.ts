@@ -5,26 +5,32 @@
  * withdrawn, and the retry calls the step again.
  */
 
-import * as errors from "../../errors.js";
+import { isPlainObject } from "../../arguments.js";
+import { SHARED_PROTOTYPES, sharedName } from "../../classes.js";
 import { NO_PROGRESS, STEP_BYTES_MAX, STEP_ERROR_CHARS_MAX, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
-import { shorten, show } from "../../text.js";
-import { packExactly } from "../../values/pack.js";
+import { shorten } from "../../text.js";
+import { hasToJson, packExactly } from "../../values/pack.js";
 import { unpack } from "../../values/unpack.js";
-import { Fatal, isFinal, markFinal, originsOf, RetryLater, Snooze } from "../outcomes.js";
+import { headline, originsOf } from "../error-text.js";
+import { isFinal, markFinal } from "../outcomes.js";
 import { type Link, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
 
 const CAUSES_MAX = 4;
 const FIELD_BYTES_MAX = 64 * 1024;
-/** The classes that a replay restores. It cannot know the application's. */
-const CLASSES = new Map(
-  [
-    ...[Error, TypeError, RangeError, SyntaxError, ReferenceError, URIError, Fatal, RetryLater, Snooze],
-    ...[errors.TqError, errors.TaskFailed, errors.TimeoutError, ...Object.values(errors.ERROR_OF_CODE)],
-  ].map(({ name, prototype }) => [name, prototype as object]),
+const FIELD_DEPTH_MAX = 32;
+/** A replay restores these and tq's own classes. It cannot know the application's. */
+const BUILT_IN_PROTOTYPES = new Map<string, object>(
+  [Error, TypeError, RangeError, SyntaxError, ReferenceError, URIError].map(({ name, prototype }) => [
+    name,
+    prototype,
+  ]),
 );
+/** The properties in which HTTP and database clients keep the request, and those that are named as credentials. */
+const REQUEST = /^(config|options|req|request|connection|client)$/;
+const CREDENTIAL = /(auth|authorization|cookie|credentials?|password|secret|token|api.?key)$/i;
 
 /** A thrown value that is not an Error has only `value`. */
 interface SavedError {
@@ -105,7 +111,7 @@ export class Failures {
   }
 
   async #save(op: Operation, { error, value, position }: Failure): Promise<void> {
-    const text = error instanceof Error ? `${error.name}: ${error.message}` : show(error);
+    const text = error instanceof Error ? `${error.name}: ${error.message}` : headline(error);
     const step = { ...this.replay.newRef(op), depth: NO_PROGRESS };
     this.#saved.set(op, error);
     await this.link.save("SaveStep", {
@@ -115,7 +121,7 @@ export class Failures {
       error: shorten(text, STEP_ERROR_CHARS_MAX),
       position,
     });
-    if (error instanceof Error && !isRestorable(error)) {
+    if (error instanceof Error && !restorableClass(error)) {
       this.link.attempt.warn(
         "step_failure_incomplete",
         `later runs get the ${error.constructor.name} of ${op.toString()} as a plain Error named '${error.name}',` +
@@ -125,16 +131,19 @@ export class Failures {
   }
 }
 
-function isRestorable(error: Error): boolean {
-  return CLASSES.get(error.constructor.name) === Object.getPrototypeOf(error);
+function restorableClass(error: Error): string | undefined {
+  const [prototype, { name }] = [Object.getPrototypeOf(error) as object, error.constructor];
+  return BUILT_IN_PROTOTYPES.get(name) === prototype ? name : sharedName(prototype);
 }
 
+/** The code may have branched on the error's plain data, so a replay needs that too. */
 function toSaved(error: unknown, depth: number): SavedError {
-  if (!(error instanceof Error)) return { value: isPlain(error) ? error : show(error) };
-  const own = Object.entries(error).filter(([, value]) => isPlain(value));
+  if (!(error instanceof Error))
+    return { value: savedField(error) ?? (error == null ? error : headline(error)) };
+  const own = publicEntries(error).map(([name, value]) => [name, savedField(value)] as const);
   const message = shorten(error.message, FIELD_BYTES_MAX / 4).toWellFormed();
   return {
-    class: isRestorable(error) ? error.constructor.name : "Error",
+    class: restorableClass(error) ?? "Error",
     fields: { ...Object.fromEntries(own), name: error.name, message },
     cause: error.cause !== undefined && depth < CAUSES_MAX ? toSaved(error.cause, depth + 1) : undefined,
     isFinal: isFinal(error),
@@ -144,18 +153,37 @@ function toSaved(error: unknown, depth: number): SavedError {
 function fromSaved(saved: SavedError): unknown {
   if (!saved.fields) return saved.value;
   const error = new Error(String(saved.fields.message), saved.cause && { cause: fromSaved(saved.cause) });
-  Object.assign(
-    Object.setPrototypeOf(error, CLASSES.get(saved.class ?? "") ?? Error.prototype),
-    saved.fields,
+  const name = saved.class ?? "";
+  Object.setPrototypeOf(
+    error,
+    SHARED_PROTOTYPES.get(name) ?? BUILT_IN_PROTOTYPES.get(name) ?? Error.prototype,
   );
+  Object.assign(error, saved.fields);
   return saved.isFinal ? markFinal(error) : error;
 }
 
-function isPlain(value: unknown): boolean {
+/** Returns `undefined` unless the value is plain data of a bounded size. */
+function savedField(value: unknown): unknown {
   try {
-    packExactly(value, "", FIELD_BYTES_MAX);
-    return true;
+    const data = withoutCredentials(value, 0);
+    packExactly(data, "", FIELD_BYTES_MAX);
+    return data;
   } catch {
-    return false;
+    return undefined;
   }
+}
+
+function withoutCredentials(value: unknown, depth: number): unknown {
+  if (depth > FIELD_DEPTH_MAX || hasToJson(value)) throw new RangeError("it is not plain data");
+  if (Array.isArray(value)) return value.map((item) => withoutCredentials(item, depth + 1));
+  if (!isPlainObject(value)) return value;
+  return Object.fromEntries(
+    publicEntries(value).map(([name, item]) => [name, withoutCredentials(item, depth + 1)]),
+  );
+}
+
+function publicEntries(object: object): [string, unknown][] {
+  return Object.entries(object).filter(
+    ([name, value]) => !CREDENTIAL.test(name) && !(REQUEST.test(name) && typeof value === "object"),
+  );
 }

@@ -5,7 +5,8 @@ import { Cause } from "../../generated/constants.js";
 import type { Rows } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
 import type { Attempt } from "../attempt.js";
-import { describe, type Settlement, Stopped } from "../outcomes.js";
+import { describe } from "../error-text.js";
+import { type Settlement, Stopped } from "../outcomes.js";
 
 const TRY_MS = 5_000;
 /** Outlasts a restart of the broker, since giving up discards the result of a step. */

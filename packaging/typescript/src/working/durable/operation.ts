@@ -1,10 +1,15 @@
 /** One use of `ctx.step`, `ctx.sleep` or a relative. Its kind, name and occurrence identify it in every run. */
 
+import { AsyncLocalStorage } from "node:async_hooks";
+
 import { StepKind } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import type { Entry } from "./emitter.js";
 
 export type Kind = (typeof StepKind)[keyof typeof StepKind];
+
+/** The step whose function is running. A callback may inherit that of another task, through a shared socket. */
+export const currentStep = new AsyncLocalStorage<Operation>();
 
 export class Operation {
   /** What an earlier run saved of it. */

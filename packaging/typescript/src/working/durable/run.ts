@@ -3,8 +3,6 @@
  * DESIGN.md in the package's root explains how the five rules of durable tasks hold.
  */
 
-import { AsyncLocalStorage } from "node:async_hooks";
-
 import { BadRequest } from "../../errors.js";
 import { Cause, NAME_CHARS_MAX, StepKind } from "../../generated/constants.js";
 import { fitsName, show } from "../../text.js";
@@ -14,7 +12,7 @@ import { type Settlement, Stopped } from "../outcomes.js";
 import { Emitter } from "./emitter.js";
 import { Failures } from "./failures.js";
 import { EndRun, ForHandler, Link, refusal } from "./link.js";
-import { type Kind, Operation } from "./operation.js";
+import { currentStep, type Kind, Operation } from "./operation.js";
 import { Replay } from "./replay.js";
 import { Sequencer } from "./sequencer.js";
 import { type WaitOwner, Waits } from "./waits.js";
@@ -23,10 +21,9 @@ import { type WaitOwner, Waits } from "./waits.js";
 const LINGER_MS = 1_000;
 /** A handler that catches Stopped in a loop would never yield to the event loop. */
 const REFUSALS_MAX = 100;
+/** How long a step still gets after an uncaught error in its function, which may never settle because of it. */
+const STRAY_STEP_MS = 5_000;
 const SUSPENSION: Settlement = { cause: Cause.SNOOZED, delayMs: 0 };
-
-/** The step whose function is running. A callback may inherit that of another task, through a shared socket. */
-const enclosing = new AsyncLocalStorage<Operation>();
 
 export class Run implements WaitOwner {
   readonly link: Link;
@@ -125,7 +122,7 @@ export class Run implements WaitOwner {
   async work(op: Operation, work: () => unknown): Promise<unknown> {
     this.#working.add(op);
     try {
-      return await enclosing.run(op, work);
+      return await currentStep.run(op, work);
     } finally {
       await this.#finishInnerSteps(op);
       this.#working.delete(op);
@@ -181,7 +178,7 @@ export class Run implements WaitOwner {
   }
 
   #enclosing(): Operation | undefined {
-    let step = enclosing.getStore();
+    let step = currentStep.getStore();
     while (step && !this.#working.has(step)) step = step.outer;
     return step;
   }
@@ -242,9 +239,23 @@ export class Run implements WaitOwner {
       this.#warnIfCutShort();
       return;
     }
-    this.#thrown = thrown;
+    this.#thrown ??= thrown;
     this.#end(settlement);
     if (this.#ending?.cause === Cause.DONE) this.waits.withdrawSignals();
+  }
+
+  /** End the run as if the handler had thrown the error. Returns false if its outcome is decided already. */
+  onStrayError(settlement: Settlement, error: unknown): boolean {
+    if (this.#isOver || this.#thrown || this.hasReturned) return false;
+    const step = this.#enclosing();
+    if (step) {
+      setTimeout(() => {
+        step.isBlocked = true;
+        this.sequencer.schedule();
+      }, STRAY_STEP_MS).unref();
+    }
+    this.onHandlerEnded(settlement, { error });
+    return true;
   }
 
   onStopped(reason: Stopped): void {
@@ -326,6 +337,7 @@ export class Run implements WaitOwner {
 /** When a run has several reasons to end, the strongest decides, and otherwise the first. */
 function strengthOf({ cause }: Settlement): number {
   const weakestFirst: number[] = [
+    Cause.LEASE_LOST,
     Cause.RELEASED,
     Cause.DONE,
     Cause.SNOOZED,

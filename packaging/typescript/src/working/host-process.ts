@@ -1,0 +1,47 @@
+/** What a worker does to the process that it runs in: its signals, its standard streams and its exit. */
+
+import { STOP_SIGNALS, watchCommands } from "./commands.js";
+import { interceptStrayErrors } from "./stray-errors.js";
+
+/** Marks the signal listeners of workers, in every copy of this package. */
+const IS_WORKER = Symbol.for("tq-sdk.worker");
+/** How long the program has for its own clean-up while a handler whose task was given back is still running. */
+const EXIT_MS = 1_000;
+
+let isPrepared = false;
+
+export function prepareProcess(): void {
+  if (isPrepared) return;
+  isPrepared = true;
+  interceptStrayErrors();
+  watchCommands();
+  // Whatever stops a worker often closes its terminal or ends the reader of its output.
+  for (const stream of [process.stdout, process.stderr]) {
+    stream.on("error", (error: NodeJS.ErrnoException) => {
+      if (error.code !== "EPIPE" && error.code !== "EIO" && stream.listenerCount("error") === 1) throw error;
+    });
+  }
+}
+
+/** SIGHUP and SIGQUIT are left to the program if it listens for them. Returns a function that stops listening. */
+export function onStopSignal(callback: (name: NodeJS.Signals) => void): () => void {
+  const listener = (name: NodeJS.Signals): void => {
+    const isOwned = name === "SIGTERM" || name === "SIGINT";
+    if (isOwned || process.listeners(name).every((each) => IS_WORKER in each)) callback(name);
+  };
+  Object.assign(listener, { [IS_WORKER]: true });
+  for (const name of STOP_SIGNALS) process.on(name, listener);
+  return () => STOP_SIGNALS.forEach((name) => process.off(name, listener));
+}
+
+/** Nothing else can stop a handler that ignores its signal. The other workers of the process drain first. */
+export function exitUnlessEnded(haveHandlersEnded: () => boolean, onExit: () => void): void {
+  const timer = setInterval(() => {
+    if (haveHandlersEnded()) {
+      clearInterval(timer);
+    } else if (!process.listeners("SIGTERM").some((each) => IS_WORKER in each)) {
+      onExit();
+      process.exit();
+    }
+  }, EXIT_MS).unref();
+}
