@@ -196,6 +196,14 @@ def test_an_alias_is_unknown_where_it_refers_to_itself():
     assert Translator({}).type_of(names["Tree"][str], is_input=False) == "string | Array<unknown>"
 
 
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="this syntax is new in Python 3.12")
+def test_a_postponed_annotation_may_name_a_type_parameter():
+    names = {"__name__": __name__}
+    exec("class Crate[T]: item: 'list[T]'", names)  # noqa: S102
+
+    assert declarations(dataclass(names["Crate"])[str]) == ["Crate = { item: Array<string>; };"]
+
+
 def test_the_subclass_of_a_class_with_a_converter_is_unknown():
     assert Translator({Box: object()}).type_of(Flags, is_input=False) == "unknown"
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import InitVar
-from types import UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin
+from types import SimpleNamespace, UnionType
+from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from tq.app.values.classes import class_hints
 
@@ -17,13 +19,13 @@ def field_hints(hint: Any) -> dict[str, Any]:
     """Return the annotations of a record's fields, as they are in `Box[int]` or in a subclass of that."""
     cls = get_origin(hint) or hint
     arguments = _arguments(hint, getattr(cls, "__parameters__", ()))
-    declared = class_hints(cls)
+    declared = _declared_hints(cls)
     hints = {name: _substitute(each, arguments) for name, each in declared.items()}
     # A base may use the same variable for another argument.
     for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
-        if isinstance(origin := get_origin(base) or base, type) and class_hints(origin):
+        if isinstance(origin := get_origin(base) or base, type) and _declared_hints(origin):
             inherited = field_hints(_substitute(base, arguments))
-            for name, each in class_hints(origin).items():
+            for name, each in _declared_hints(origin).items():
                 if name in declared and declared[name] == each:
                     hints[name] = inherited[name]
     return hints
@@ -40,6 +42,23 @@ def upper_bound(variable: TypeVar) -> Any:
     if variable.__constraints__:
         return Union[variable.__constraints__]  # noqa: UP007
     return variable.__bound__ or Any
+
+
+def _declared_hints(cls: type) -> dict[str, Any]:
+    """Like `class_hints`, but a postponed annotation may also name the `T` of `class Box[T]`."""
+    hints = class_hints(cls)
+    texts = {
+        name: (text, base)
+        for base in reversed(cls.__mro__)
+        for name, text in vars(base).get("__annotations__", {}).items()
+    }
+    for name, (text, base) in texts.items():
+        if parameters := {each.__name__: each for each in vars(base).get("__type_params__", ())}:
+            names = getattr(sys.modules.get(base.__module__), "__dict__", {})
+            with suppress(NameError, AttributeError, SyntaxError, TypeError):
+                field = SimpleNamespace(__annotations__={name: text})
+                hints |= get_type_hints(field, names, parameters, include_extras=True)
+    return hints
 
 
 def _arguments(hint: Any, parameters: tuple[Any, ...]) -> dict[Any, Any]:
