@@ -69,3 +69,12 @@ def send_to_all(processes, number):
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             process.send_signal(number)
+
+
+def reads_the_gate(process):
+    """A command that opened the gate only after it was closed would wait for ever."""
+    directory = f"/proc/{process.pid}/fd"
+    try:
+        return any(os.readlink(f"{directory}/{fd}").endswith("/gate") for fd in os.listdir(directory))
+    except OSError:
+        return False

@@ -22,6 +22,7 @@ from tests.support.ways_to_stop import (
     WITH_DEFAULT_SIGNALS,
     WayToStop,
     family_of,
+    reads_the_gate,
     send,
     send_to_all,
 )
@@ -136,15 +137,6 @@ def test_no_task_fails(project, way, parent):
     assert not FALSE_ALARMS & {each["event"] for each in events}, worker.log_tail()
     assert way.number.name in [each.get("signal") for each in events]
     assert way.then_kill or exit_code == 0
-
-
-def reads_the_gate(process):
-    """A command that opened the gate only after it was closed would wait for ever."""
-    directory = f"/proc/{process.pid}/fd"
-    try:
-        return any(os.readlink(f"{directory}/{fd}").endswith("/gate") for fd in os.listdir(directory))
-    except OSError:
-        return False
 
 
 def draining_pid(project):
