@@ -5,6 +5,7 @@ import os
 import pytest
 
 from lab.processes import broker_address
+from tests.conformance.node import path_with_broker
 from tests.support.brokers import start_broker
 
 
@@ -16,4 +17,4 @@ def broker(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def env(broker):
-    return os.environ | {"TQ_BROKER_ADDR": broker_address(broker)}
+    return os.environ | {"TQ_BROKER_ADDR": broker_address(broker), "PATH": path_with_broker()}

@@ -1,10 +1,12 @@
 """Runs Node programs that import the SDK of this checkout."""
 
 import json
+import os
 import shutil
 import subprocess
+from pathlib import Path
 
-from lab.processes import Process
+from lab.processes import Process, program
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 
@@ -18,6 +20,19 @@ def node():
     assert found, "these tests need Node (Debian: apt install nodejs npm)"
     assert (PACKAGE / "dist").is_dir(), "run `make typescript` first"
     return found
+
+
+def path_with_broker():
+    """A PATH on which `tq-sdk/testing` finds the broker of this checkout."""
+    return os.pathsep.join([str(Path(program("tq-broker")).parent), os.environ["PATH"]])
+
+
+def pack(directory, scratch):
+    """Write the package's tarball into `directory`, and return its path."""
+    # Packing compiles, which must not rewrite the files that other tests are loading.
+    source = shutil.copytree(PACKAGE, scratch / "sdk", ignore=shutil.ignore_patterns("node_modules", "dist"))
+    (source / "node_modules").symlink_to(PACKAGE / "node_modules")
+    return directory / run(["npm", "pack", "--silent", "--pack-destination", directory], source).strip()
 
 
 def run(command, directory=PACKAGE, env=None):

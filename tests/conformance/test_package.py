@@ -6,7 +6,7 @@ from textwrap import indent
 
 import pytest
 
-from tests.conformance.node import PACKAGE, node, run
+from tests.conformance.node import PACKAGE, node, pack, run
 from tests.support.paths import ROOT
 from tests.system.e2e.newcomer import Newcomer, blocks_of
 from tq.version import VERSION
@@ -15,6 +15,7 @@ TSC = f"{PACKAGE}/node_modules/.bin/tsc --strict --module node16 --target es2022
 EXAMPLE = ROOT / "examples" / "node"
 TYPED = """
 import { App, chain, group, Restarted, TaskFailed, type Handle } from "tq-sdk";
+import { startBroker } from "tq-sdk/testing";
 
 const app = new App();
 export const add = app.task("add", ({ n }: { n: number }, ctx) => ctx.step("add", async () => n + 1));
@@ -23,6 +24,7 @@ const greet = app.task("greet", { queue: "q" }, () => "hi");
 type Results = [Handle<number>, string, [number, string], (number | TaskFailed)[]];
 
 export async function typed(): Promise<Results> {
+  await (await startBroker()).serve(app, { concurrency: 1 });
   // @ts-expect-error: the input is required
   await add.send();
   // @ts-expect-error: it has another type
@@ -54,11 +56,8 @@ export const send = async (): Promise<Handle<number>> => tq.chain(add.s({ n: 1 }
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     """It has neither Node's types nor anything else of the checkout."""
-    directory, source = tmp_path_factory.mktemp("project"), tmp_path_factory.mktemp("source") / "sdk"
-    # Packing compiles, which must not rewrite the files that other tests are loading.
-    shutil.copytree(PACKAGE, source, ignore=shutil.ignore_patterns("node_modules", "dist"))
-    (source / "node_modules").symlink_to(PACKAGE / "node_modules")
-    run(["npm", "pack", "--silent", "--pack-destination", directory], source)
+    directory = tmp_path_factory.mktemp("project")
+    pack(directory, tmp_path_factory.mktemp("source"))
     (directory / "package.json").write_text('{"type": "module"}')
     run(["npm", "install", "--no-audit", "--no-fund", f"./tq-sdk-{VERSION}.tgz"], directory)
     return directory

@@ -1,0 +1,75 @@
+/** `tq-sdk/testing`: a private `tq-broker`, and workers for it, in any test runner. */
+
+import type { App } from "./app.js";
+import { BadRequest } from "./errors.js";
+import type { Sender } from "./sending/sender.js";
+import { BrokerProcess } from "./testing/broker-process.js";
+import { settingsOf } from "./transport/settings.js";
+import type { WorkOptions } from "./working/context.js";
+
+export { BrokerNotStarted } from "./testing/broker-process.js";
+
+export interface TestBroker {
+  /** Its `host:port` on loopback, for the TQ_BROKER_ADDR of another program. */
+  readonly address: string;
+  /** Point an App and its tasks at this broker, in place of their own address, namespace, key and TLS. */
+  readonly connect: (app: App) => void;
+  /** Connect an App, and run its tasks until `stop`. Rejects if `app.work` refuses the App or the options. */
+  readonly serve: (app: App, options?: Omit<WorkOptions, "signal" | "signals">) => Promise<void>;
+  /**
+   * Abort the running tasks, stop the broker and delete its data. Rejects if a worker has failed.
+   * The Apps keep its address, so that code which outlives a test cannot reach a real broker.
+   */
+  readonly stop: () => Promise<void>;
+}
+
+/** The Apps of the brokers that have not been stopped. */
+const connected = new WeakSet<App>();
+
+/** Start an empty broker. Rejects with BrokerNotStarted if `tq-broker` is missing, exits or takes over a minute. */
+export async function startBroker(): Promise<TestBroker> {
+  const broker = new BrokerProcess();
+  const address = await broker.start();
+  const apps = new Set<App>();
+  const workers: Promise<void>[] = [];
+  const stopping = new AbortController();
+  let stopped: Promise<void> | undefined;
+
+  function connect(app: App): void {
+    if (stopped) throw new BadRequest("the test broker has been stopped; start another");
+    if (apps.has(app)) return;
+    if (connected.has(app))
+      throw new BadRequest("the App is connected to another test broker; await that broker's stop() first");
+    app.close();
+    Object.assign(senderOf(app).settings, settingsOf({ address }, {}));
+    apps.add(app);
+    connected.add(app);
+  }
+
+  async function serve(app: App, options: WorkOptions = {}): Promise<void> {
+    connect(app);
+    const { signal } = stopping;
+    const working = app.work({ gracefulShutdownTimeout: 0, ...options, signal, signals: false });
+    // Invalid options reject before any I/O. A later failure is for `stop` to report.
+    await Promise.race([working, new Promise(setImmediate)]);
+    workers.push(working);
+  }
+
+  async function stop(): Promise<void> {
+    stopping.abort();
+    await Promise.allSettled(workers);
+    for (const app of apps) {
+      app.close();
+      connected.delete(app);
+    }
+    await broker.stop();
+    await Promise.all(workers);
+  }
+
+  return { address, connect, serve, stop: () => (stopped ??= stop()) };
+}
+
+/** An App shares its sender only with its calls. */
+function senderOf(app: App): Sender {
+  return (app.external("unsent").si().root as { sender: Sender }).sender;
+}
