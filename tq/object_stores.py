@@ -7,6 +7,7 @@ import re
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, TypeVar
 
@@ -16,6 +17,7 @@ SCHEMES = ("s3", "gs", "az", "file")
 URL_EXAMPLES = "s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or file:///absolute/directory"
 REQUEST_RETRIES_MAX = 3
 """obstore's own retries of a request."""
+_VARIABLE_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 
 
 def is_url(text: str) -> bool:
@@ -28,13 +30,32 @@ def is_store_url(text: str) -> bool:
     return scheme in SCHEMES and bool(path.strip("/")) and path.startswith("/") == (scheme == "file")
 
 
-def open_store(url: str, *, create: bool = True) -> Any:
-    """Return an obstore store, without making a request. create: make a missing directory."""
+def open_store(url: str, *, create: bool = True, timeout_s: float | None = None) -> Any:
+    """Return an obstore store, without making a request.
+
+    create: make a missing directory. timeout_s: the limit of a request, unless the environment sets one.
+    """
     from obstore import store  # deferred: tq-sdk has it only as an extra
 
     if url.startswith("file:"):
         return store.LocalStore.from_url(url, mkdir=create)
-    return store.from_url(url, retry_config={"max_retries": REQUEST_RETRIES_MAX})
+    options: Any = timeout_s and {"timeout": f"{timeout_s:.0f}s", **_client_options(url.partition(":")[0])}
+    return store.from_url(url, retry_config={"max_retries": REQUEST_RETRIES_MAX}, client_options=options)
+
+
+def _client_options(scheme: str) -> dict[str, str]:
+    """Return the HTTP options in the environment. obstore ignores them all once it is given any."""
+    from obstore import exceptions, store  # deferred: as above
+
+    prefix = _VARIABLE_PREFIXES[scheme]
+    options: dict[str, str] = {}
+    for name, value in os.environ.items():
+        if name.startswith(prefix):
+            option: Any = {name.removeprefix(prefix).lower(): value}
+            with suppress(ValueError, exceptions.UnknownConfigurationKeyError):
+                store.HTTPStore("http://localhost", client_options=option)  # makes no request
+                options |= option
+    return options
 
 
 def directory_of(opened: object) -> str | None:

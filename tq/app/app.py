@@ -54,12 +54,13 @@ from tq.app.limit_checks import LimitChecks
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
 from tq.app.options import ReplayMode, SubmitOptions, TaskDefaults, TaskOptions, check_options, is_strict
 from tq.app.send_hooks import SendHook
-from tq.app.submitter import Prepared, check_calls, prepared_calls
+from tq.app.submitter import Prepared, check_calls, prepared_calls, upload_calls
 from tq.app.task_function import TaskFunction
 from tq.app.values.classes import Converter, ValueTypes, builtin_converter
 from tq.app.values.encryption import Encryption
 from tq.app.values.object_store import in_thread
 from tq.app.values.offload import Offload
+from tq.app.values.offloader import Offloader
 from tq.app.values.typed import unpacker_for
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
@@ -137,6 +138,8 @@ class App(AppConnection):
             raise BadRequest(f"offload is a {type(offload).__name__}; pass tq.Offload('s3://bucket/prefix')")
         self._encryption = encryption
         self._offload = offload
+        if offload is not None:
+            self._offloader = Offloader(offload._store, offload._earlier, lambda: self.client)
         self._is_strict = is_strict(replay)
         self.clock: Clock = clock or SystemClock()
         self.async_middleware: list[AsyncMiddleware] = []
@@ -233,7 +236,9 @@ class App(AppConnection):
                 types=ValueTypes([function], self._converters, is_confidential=self._types.is_confidential),
                 encryption=self._encryption,
             )
-            definition = external_definition(replace(definition, offload=self._offload))
+            definition = external_definition(
+                replace(definition, offload=self._offload, _offloader=self._offloader)
+            )
             self._add(definition)
             self._functions.append(function)
             return ExternalFunction(self, definition)
@@ -372,6 +377,7 @@ class App(AppConnection):
                 missed=policies[1],
                 batch=batch,
                 offload=self._offload,
+                _offloader=self._offloader,
                 is_strict=has_strict_replay,
             )
             if batch is not None:
@@ -422,6 +428,7 @@ class App(AppConnection):
                     is_strict=self._is_strict,
                     encryption=self._encryption,
                     offload=self._offload,
+                    _offloader=self._offloader,
                 )
             )
             return function
@@ -588,8 +595,8 @@ class App(AppConnection):
     async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """`submit_many` for async code."""
         prepared = prepared_calls(calls)
-        if large := [each for each in prepared if each.upload is not None]:
-            await in_thread(lambda: [each.task for each in large])
+        if any(each.upload is not None for each in prepared):
+            await in_thread(upload_calls, prepared)
         return self._handles(prepared, await self.asubmit_specs(self._specs(prepared)))
 
     def submit_specs(self, specs: list[TaskSpec]) -> list[str]:
@@ -672,6 +679,7 @@ class App(AppConnection):
         check_calls(self, prepared, "submit_many")
         for call in prepared if self._send_hooks else ():
             call._run_hooks(self._send_hooks)
+        upload_calls(prepared)
         return to_specs([each.task for each in prepared], self.clock.now_ms(), os.urandom)
 
     def _deduplicated(self, specs: list[TaskSpec], task_ids: list[str]) -> list[tuple[str, str]]:

@@ -25,6 +25,7 @@ from tq.parsing import Address, Duration, Location, duration_s, parse_location
 if TYPE_CHECKING:
     from tq.app.values.encryption import Encryption
     from tq.app.values.offload import Offload
+    from tq.app.values.offloader import Offloader
     from tq.client.aio import AsyncClient
     from tq.client.sync import Client
     from tq.workflow import Node
@@ -85,6 +86,7 @@ class AppConnection:
     _replaced: ClassVar[_Replaced | None] = None
     _encryption: Encryption | None = None
     _offload: Offload | None = None
+    _offloader: Offloader | None = None
     _given_connection: _Arguments
     """As the application gave them. A worker replaces them without changing this."""
     _is_served = False

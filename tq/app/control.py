@@ -105,7 +105,12 @@ class Mismatched(ReplayFailed):
 
 
 class EndedByTransfer(ReplayFailed):
-    """Fails the attempt, because an offloaded value could not be written or read in time."""
+    """Ends the attempt, because an offloaded value could not be written or read.
+
+    reason: what is wrong with the store. If there is one, the task is parked with it.
+    """
+
+    reason = ""
 
 
 class EndedByLostObject(EndedByTransfer):

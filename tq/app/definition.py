@@ -18,7 +18,8 @@ from tq.app.parameters import item_parameters, parameters_of
 from tq.app.values.classes import ValueTypes, function_hints, signature_of, underlying
 from tq.app.values.encryption import Encryption, encrypt
 from tq.app.values.object_store import Deadline
-from tq.app.values.offload import Offload
+from tq.app.values.offload import Offload, Uploads
+from tq.app.values.offloader import Offloader
 from tq.app.values.serialization import STANDARD_TYPES, unpack_arguments
 from tq.app.values.stored import from_stored, size_limit, to_stored
 from tq.clock import SystemClock
@@ -82,6 +83,7 @@ class Definition:
     offload: Offload | None = None
     is_external: bool = False
     is_strict: bool = False
+    _offloader: Offloader | None = None
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -144,7 +146,14 @@ class Definition:
                 self._call_problems[shape] = problem
         return problem
 
-    def store_call(self, payload: bytes, deadline: Deadline = None, *, is_template: bool = False) -> bytes:
+    def store_call(
+        self,
+        payload: bytes,
+        deadline: Deadline = None,
+        *,
+        is_template: bool = False,
+        uploads: Uploads | None = None,
+    ) -> bytes:
         """Return a serialized call as it is sent. Raises PayloadTooLarge or OffloadFailed.
 
         is_template: it is for a schedule, which outlives any object and must not look changed each time.
@@ -152,7 +161,9 @@ class Definition:
         what, is_call = f"{self.name}: the call", not self.is_raw
         if is_template:
             return encrypt(payload, self.encryption, what, is_call=is_call, is_deterministic=True)
-        return to_stored(payload, self, what, deadline, is_call=is_call)
+        if self.is_external and len(payload) <= PAYLOAD_BYTES_MAX and self.encryption is None:
+            return payload  # its worker may have no store
+        return to_stored(payload, self, what, deadline, is_call=is_call, uploads=uploads)
 
     def decode_arguments(
         self, payload: bytes, metadata: Mapping[str, str] | None = None, deadline: Deadline = None

@@ -9,6 +9,7 @@ from tq.app.handle import ClientProvider, Handle
 from tq.app.namespace_checks import Origin, check_task
 from tq.app.send_hooks import SendHooks
 from tq.app.values.classes import ValueTypes
+from tq.app.values.offload import Uploads
 from tq.app.values.serialization import STANDARD_TYPES, unpack_result
 from tq.app.values.typed import Unpack
 from tq.client.task import Task
@@ -23,7 +24,8 @@ R = TypeVar("R")
 class Prepared(Generic[R]):
     """A validated, serialized call with its task id, ready for `App.submit_many`.
 
-    upload: offloads a large call and returns its payload. Until then, `draft` is the task without one.
+    upload: offloads a large call and returns its payload, as `Definition.store_call` does. Until then,
+    `draft` is the task without one.
     """
 
     __slots__ = ("_has_run_hooks", "app", "draft", "is_raw", "types", "unpack", "upload")
@@ -35,7 +37,7 @@ class Prepared(Generic[R]):
         is_raw: bool,
         types: ValueTypes = STANDARD_TYPES,
         app: Origin | None = None,
-        upload: Callable[[], bytes] | None = None,
+        upload: Callable[..., bytes] | None = None,
         unpack: Unpack = unpack_result,
     ) -> None:
         self.app = app
@@ -49,9 +51,8 @@ class Prepared(Generic[R]):
     @property
     def task(self) -> Task:
         """The task to submit. For a large call, the first use blocks and may raise OffloadFailed."""
-        if (upload := self.upload) is not None:
-            self.draft = Task.from_spec(self.draft.spec_with(b"")._replace(payload=upload()))
-            self.upload = None
+        if self.upload is not None:
+            upload_calls([self])
         return self.draft
 
     def _run_hooks(self, hooks: SendHooks) -> None:
@@ -71,6 +72,16 @@ def prepared_calls(calls: Iterable[Prepared[R]]) -> list[Prepared[R]]:
                 " together, use tq.group(...).send()"
             )
     return prepared
+
+
+def upload_calls(calls: Iterable[Prepared[R]]) -> None:
+    """Offload the large calls. Blocks, and raises OffloadFailed."""
+    uploads = Uploads()
+    payloads = [(call, upload(uploads=uploads)) for call in calls if (upload := call.upload) is not None]
+    uploads.write()
+    for call, payload in payloads:
+        call.draft = Task.from_spec(call.draft.spec_with(b"")._replace(payload=payload))
+        call.upload = None
 
 
 def check_calls(sender: Origin, calls: Iterable[Prepared[R]], sent_with: str) -> None:

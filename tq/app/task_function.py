@@ -32,6 +32,7 @@ from tq.app.submitter import Prepared as Prepared
 from tq.app.submitter import Submitter
 from tq.app.values.classes import ValueTypes
 from tq.app.values.object_store import in_thread
+from tq.app.values.offload import Uploads
 from tq.app.values.serialization import pack_arguments, unpack_result
 from tq.app.values.stored import is_large
 from tq.app.workflows import Signature, Target
@@ -240,8 +241,10 @@ class Sender(Generic[P, R]):
     def _stored(self, specs: list[TaskSpec]) -> list[TaskSpec]:
         if self._is_plain:
             return specs
-        store, seconds = self._definition.store_call, self._app.send_timeout_s
-        return [spec._replace(payload=store(spec.payload, seconds)) for spec in specs]
+        store, seconds, uploads = self._definition.store_call, self._app.send_timeout_s, Uploads()
+        stored = [spec._replace(payload=store(spec.payload, seconds, uploads=uploads)) for spec in specs]
+        uploads.write()
+        return stored
 
     async def _astored(self, specs: list[TaskSpec]) -> list[TaskSpec]:
         definition = self._definition

@@ -33,6 +33,7 @@ from tq.app.running import RunningTask
 from tq.app.submitter import Prepared, Submitter
 from tq.app.values.classes import ValueTypes
 from tq.app.values.object_store import in_thread
+from tq.app.values.offload import Uploads
 from tq.app.values.serialization import unpack_result
 from tq.app.values.stored import is_large
 from tq.app.values.typed import Unpack, convert_value
@@ -120,7 +121,7 @@ class Build:
     is_template: it is for a schedule, which must not look changed each time that it is declared.
     """
 
-    __slots__ = ("attempt", "fields", "is_template", "may_block")
+    __slots__ = ("attempt", "fields", "is_template", "may_block", "uploads")
 
     def __init__(
         self, *, is_template: bool = False, may_block: bool = True, attempt: RunningTask | None = None
@@ -129,6 +130,7 @@ class Build:
         self.is_template = is_template
         self.may_block = may_block
         self.attempt = attempt
+        self.uploads = Uploads()
 
 
 class Workflow(ABC, Generic[R_co]):
@@ -206,6 +208,7 @@ class Workflow(ABC, Generic[R_co]):
             sent_with = sent_with or next(own_names, "a workflow")
             for target in others:
                 check_task(sender, target.app, target.definition.name, sent_with)
+        build.uploads.write()
         return converting(node) if any(each.definition.is_external for each in build.fields) else node
 
     def to_template(self, *, sender: Origin | None = None, sent_with: str = "") -> Task | Node:
@@ -375,7 +378,8 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
     def _new_spec(self, *, is_template: bool = False) -> TaskSpec:
         if self._handlers:
             raise BadRequest(f"{self!r} has an error handler, so it can be sent only as a workflow")
-        spec = self._node(Build(is_template=is_template), has_input=False).task
+        spec = self._node(build := Build(is_template=is_template), has_input=False).task
+        build.uploads.write()
         return spec if spec.task_id else spec._replace(task_id=self._target.app.new_ids(1)[0])
 
     def _node(self, build: Build, *, has_input: bool) -> Call:
@@ -393,7 +397,9 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
             if not build.may_block and is_large(payload, definition):
                 raise NeedsUpload
             deadline = build.attempt or target.app.send_timeout_s
-            payload = definition.store_call(payload, deadline, is_template=build.is_template)
+            payload = definition.store_call(
+                payload, deadline, is_template=build.is_template, uploads=build.uploads
+            )
         spec = TaskSpec._make((task_id, definition.name, payload, *rest))
         if keys is not _NO_KEYS:
             spec = spec._replace(flow=keys.flow, unique_key=keys.unique_key or spec.unique_key)

@@ -20,6 +20,7 @@ from tq.app.values.offload import ERROR_PREFIX
 from tq.app.values.serialization import checked_result, pack_result
 from tq.app.values.stored import is_large, to_stored
 from tq.errors import TaskFailed, TqError
+from tq.limits import PARK_REASON_CHARS_MAX
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause
 from tq.worker.commands import has_ended_commands
@@ -34,6 +35,8 @@ DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (
 
 FAILURES = frozenset({ERROR, TIMEOUT, CRASH, LEASE_LOST, CANCELLED, FATAL})
 """The causes whose attempts keep their logs."""
+STORE_DELAY_MS = 10_000
+"""Below cluster version 5, a task whose object store fails snoozes for this long instead of being parked."""
 _CANCELLED_ERROR = "asyncio.exceptions.CancelledError"
 _STEP_RUNTIME = tuple(
     os.path.join(tq.app.__path__[0], *parts) for parts in (("steps", ""), ("streams", ""), ("context.py",))
@@ -103,20 +106,27 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
 
 
 def upload_result(definition: Definition, result: AttemptResult, context: TaskContext) -> AttemptResult:
-    """Offload a LargeResult. It keeps trying until the attempt's deadline, since the work is done."""
+    """Offload a LargeResult. It keeps trying for a while, since the work is done."""
     try:
         return AttemptResult(DONE, to_stored(result.result, definition, "the result", context))
     except OffloadFailed as error:
         return result_from_exception(OffloadError(error))
 
 
+def result_of_transfer(text: str, reason: str, *, is_lost: bool) -> AttemptResult:
+    """Return the result of a failed transfer. A fault of the store, which has a `reason`, parks the task."""
+    error = truncate_error(ERROR_PREFIX + text)
+    if not reason:
+        return AttemptResult(FATAL if is_lost else ERROR, error=error)
+    reason = truncate_error(reason[:PARK_REASON_CHARS_MAX])
+    return AttemptResult(SNOOZED, error=error, delay_ms=STORE_DELAY_MS, park_reason=reason)
+
+
 def result_from_exception(error: BaseException, definition: Definition | None = None) -> AttemptResult:
     """Convert a handler's exception. Even SystemExit and KeyboardInterrupt fail only the attempt."""
     if isinstance(error, OffloadError):
         sentry.report_exception(failure := error.args[0])
-        return AttemptResult(
-            FATAL if isinstance(failure, ObjectLost) else ERROR, error=ERROR_PREFIX + failure.text
-        )
+        return result_of_transfer(failure.text, failure._reason, is_lost=isinstance(failure, ObjectLost))
     meaning, member, delay_ms, pause, is_unexpected = decide(error, definition)
     if meaning is Meaning.SNOOZE:
         return AttemptResult(SNOOZED, delay_ms=delay_ms, pause=pause)

@@ -25,7 +25,6 @@ from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
 from tq.app.resources.users import begin_use
 from tq.app.values.encryption import MissingKey
 from tq.app.values.object_store import OffloadFailed, in_thread
-from tq.app.values.offload import ERROR_PREFIX
 from tq.app.values.serialization import is_unknown_class
 from tq.app.values.stored import from_stored, needs_download
 from tq.errors import BadRequest
@@ -42,6 +41,7 @@ from tq.worker.attempt import (
     OffloadError,
     result_from_exception,
     result_from_value,
+    result_of_transfer,
     truncate_error,
     upload_result,
 )
@@ -96,7 +96,7 @@ async def invoke_async(
 
 async def _run_async(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
     try:
-        if definition.offload is not None and needs_download(payload, definition):
+        if definition.offload is not None and _needs_store(definition, context, payload):
             call = cast("AsyncCall", await in_thread(_bound, definition, context, payload))
         else:
             call = cast("AsyncCall", _bound(definition, context, payload))
@@ -115,7 +115,7 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
         keep_command_errors(error)
         result = _suspended(context) or result_from_exception(error, definition)
-        if isinstance(error, GeneratorExit):
+        if isinstance(error, GeneratorExit) or _has_not_begun(error, result):
             return result
         result = await aexcuse(context, result)
         if (steps := _steps_of(context, has_raised=True)) is None:
@@ -177,7 +177,7 @@ def _run_sync(
     except BaseException as error:  # noqa: BLE001  as above
         keep_command_errors(error)
         result = excuse(context, _suspended(context) or result_from_exception(error, definition))
-        if (steps := _steps_of(context, has_raised=True)) is None:
+        if _has_not_begun(error, result) or (steps := _steps_of(context, has_raised=True)) is None:
             return result
         steps.finish(error, is_final=_is_final(result, context))
         return _parked(steps, result)
@@ -216,8 +216,8 @@ def _suspended(context: TaskContext) -> AttemptResult | None:
     if context.steps is None or (suspension := context.steps.suspension) is None:
         return None
     if isinstance(suspension, EndedByTransfer):
-        cause = FATAL if isinstance(suspension, EndedByLostObject) else ERROR
-        return AttemptResult(cause, error=truncate_error(f"{ERROR_PREFIX}{suspension}"))
+        is_lost = isinstance(suspension, EndedByLostObject)
+        return result_of_transfer(str(suspension), suspension.reason, is_lost=is_lost)
     if isinstance(suspension, ReplayFailed):  # a broker that cannot park retries it, whatever `retry_on` says
         error = truncate_error(f"ReplayFailed: {suspension}")
         return AttemptResult(ERROR, error=error, park_reason=_park_reason(str(suspension)))
@@ -226,6 +226,11 @@ def _suspended(context: TaskContext) -> AttemptResult | None:
     if isinstance(suspension, Drained):
         return AttemptResult(RELEASED, error=str(suspension), delay_ms=0)
     return AttemptResult(SNOOZED, delay_ms=suspension.delay_ms)
+
+
+def _has_not_begun(error: BaseException, result: AttemptResult) -> bool:
+    """Whether the store failed before the handler was called, which says nothing about the code."""
+    return isinstance(error, OffloadError) and bool(result.park_reason)
 
 
 def _steps_of(context: TaskContext, *, has_raised: bool = False) -> Steps | None:
@@ -284,8 +289,19 @@ def _call_to_completion(call: Callable[[], object]) -> object:
     return asyncio.run(value) if type(value) is CoroutineType else value
 
 
+def _needs_store(definition: Definition, context: TaskContext, payload: bytes) -> bool:
+    """Whether `_bound` blocks."""
+    offloader = definition._offloader
+    is_unwritten = offloader is not None and context.delivery.task_id in offloader.unwritten
+    return is_unwritten or needs_download(payload, definition)
+
+
 def _bound(definition: Definition, context: TaskContext, payload: bytes) -> Callable[[], object]:
     try:
+        if (
+            offloader := definition._offloader
+        ) is not None and context.delivery.task_id in offloader.unwritten:
+            offloader.check_writable(context)
         if definition.is_raw:
             context._call = (definition,)
             return partial(definition.function, from_stored(payload, definition, context))

@@ -32,13 +32,14 @@ class Directory:
     def __init__(self, path):
         self.path, self._link = path / "aside", path / "objects"
         self.offload = Offload(self._link.as_uri(), above="1KiB")
-        self.offload._store.location()  # opens it, which resolves links
+        self._link.mkdir()
+        self.offload._store._opened()  # which resolves links
         self._link.rename(self.path)
         (path / "file").touch()
         self.start()
 
     def objects(self):
-        return sorted(self.path.iterdir())
+        return sorted(self.path.glob("[!.]*"))
 
     def stop(self):
         self._point_to(self.path.with_name("file"))
@@ -423,12 +424,12 @@ def test_values_that_together_exceed_the_limit_are_not_read(tq_app, app):
 
 
 @pytest.mark.parametrize("name", ["echo", "aecho", "upper"])
-def test_a_worker_without_offload_retries_whatever_retry_on_says(work, store, name):
+def test_a_worker_without_offload_parks_the_task(work, store, name):
     sender, value = deploy(store.offload), BIG.upper().encode()
     handle = getattr(sender, name).send(value)
 
     work(plain := deploy(None))
-    assert (handle.status(), "this App has none" in handle.info().error) == ("failed", True)
+    assert (handle.status(), "this App has none" in handle.info().state_reason) == ("scheduled", True)
 
     work(sender)
     assert handle.result() == value
@@ -443,7 +444,7 @@ def test_a_step_waits_for_a_worker_with_offload(work, store):
     handle.signal("go", 1)
 
     work(deploy(None))
-    assert handle.status() == "failed"
+    assert handle.info().state_reason.startswith("parked:")
 
     work(app)
     assert handle.result() == [True, 1, BIG + "child"]
@@ -533,21 +534,35 @@ def test_a_worker_outlasts_an_outage_without_repeating_work(
     assert app.calls.count("produce") == 1
 
 
-def test_a_worker_waits_for_the_store_before_it_calls_the_handler(tq_app, store, restart_after_a_failure):
-    handle = deploy(store.offload).aecho.send(BIG)
+def test_a_task_is_parked_until_its_argument_can_be_read(tq_app, store):
+    handle = deploy(store.offload).aecho.options(max_retries=0).send(BIG)
     store.stop()
+    tq_app.drain()
+    assert "is unavailable" in handle.info().state_reason
 
+    store.start()
+    tq_app.advance("1s")
     assert tq_app.finish(handle) == BIG
     assert len(handle.info().attempts) == 1
 
 
 @pytest.mark.parametrize(("where", "is_async"), PLACES)
-def test_an_outage_past_the_deadline_fails_the_attempt_and_not_the_step(tq_app, store, where, is_async):
-    handle = outage_task(deploy(store.offload), store, where, is_async, timeout="300ms").send()
-    tq_app.drain()
+def test_a_long_outage_parks_the_task_and_its_work_is_not_lost_twice(tq_app, store, where, is_async):
+    handle = outage_task(app := deploy(store.offload), store, where, is_async, timeout="150ms").send()
+    for _ in range(5):
+        tq_app.drain()
+        assert handle.info().state_reason.startswith(f"parked: the object store {store.offload._store.name}")
+        tq_app.advance("1m")
 
-    assert handle.status() == "failed"
-    assert handle.info().error.startswith("OffloadFailed: ")
+    assert app.calls == ["produce"]
+
+
+def test_a_task_without_retries_keeps_its_result_past_its_timeout(tq_app, store, restart_after_a_failure):
+    handle = outage_task(
+        app := deploy(store.offload), store, "result", False, timeout="1ms", max_retries=0
+    ).send()
+
+    assert (tq_app.finish(handle), app.calls) == (BIG, ["produce"])
 
 
 # Configuration

@@ -85,6 +85,17 @@ def pytest_runtest_setup(item):
     """A starting broker collects garbage, and 0.1.0's scenarios make it scan all of pytest each time."""
     if "/scenarios/" in item.nodeid:
         gc.freeze()
+    if item.module.__name__.endswith(".test_offload"):
+        _adapt_directory(item.module.Directory)
+
+
+def _adapt_directory(cls):
+    """0.4.0's test store has a private method create its directory, and takes every entry for an object."""
+    if "is_adapted" not in vars(cls):
+        create = cls.__init__
+        cls.__init__ = lambda self, path: ((path / "objects").mkdir(), create(self, path), None)[-1]
+        cls.objects = lambda self: sorted(self.path.glob("[!.]*"))
+        cls.is_adapted = True
 
 
 def pytest_collectreport(report):

@@ -60,6 +60,7 @@ class Replay:
 
     def __init__(self, context: RunningTask, app: ValueOwner) -> None:
         self.encryption, self.offload = app.encryption, app.offload
+        self._offloader = app._offloader
         self.bytes_max = size_limit(app, STEP_BYTES_MAX)
         self.saved: dict[Key, Step] = {}
         self.history: Sequence[Step] = ()

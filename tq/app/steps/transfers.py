@@ -39,5 +39,7 @@ class _Transfer(Generic[T]):
         try:
             return self._work()
         except OffloadFailed as error:
-            ending = EndedByLostObject if isinstance(error, ObjectLost) else EndedByTransfer
-            raise EndRun(ending(f"{self._key}: {error.text}")) from None
+            cls = EndedByLostObject if isinstance(error, ObjectLost) else EndedByTransfer
+            ending = cls(f"{self._key}: {error.text}")
+            ending.reason = error._reason
+            raise EndRun(ending) from None

@@ -1,15 +1,19 @@
-"""Reads and writes objects through obstore, for a bounded time."""
+"""Reads and writes objects through obstore, and tells one store from another."""
 
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable
-from concurrent.futures import wait
+from contextlib import suppress
 from functools import partial
+from hashlib import sha256
 from typing import Any, TypeVar
+from urllib.parse import unquote, urlsplit
 
-from tq.app.running import RunningTask
+from tq.app.values.transfer_time import WRITE_SECONDS_MAX, Progress, TransferTime
+from tq.app.values.transfer_time import Deadline as Deadline
 from tq.errors import BadRequest, Outcome, TqError
 from tq.installation import install_extra
 from tq.object_stores import REQUEST_RETRIES_MAX as REQUEST_RETRIES_MAX
@@ -19,17 +23,22 @@ from tq.object_stores import in_thread as in_thread
 from tq.object_stores import start_thread as start_thread
 
 T = TypeVar("T")
-Deadline = RunningTask | float | None
-"""An attempt repeats a transfer until its own deadline. Other callers try once, for this many seconds."""
 
-TRY_SECONDS, TRY_BYTES_PER_SECOND = 30.0, 1024 * 1024
-"""The default time for a single try is the first, plus the object's size at this rate."""
-PAUSE_SECONDS, PAUSE_SECONDS_MAX = 0.1, 2.0
-UNWIND_SECONDS = 0.3
-"""The tries end this long before the attempt's timeout, so that its error names the store."""
-LATE_SECONDS = 5.0
-"""An attempt that is cancelled or out of time still waits this long for a try, to save finished work."""
+MARKER = ".tq-store"
+"""In a directory store, holds a directory whose name is the store's id. Deleting old files leaves it."""
+CHUNK_BYTES = 256 * 1024
+"""A read makes progress with each of these."""
+PARTS_AT_ONCE = 4
+"""Of 5 MiB each. At 1 MiB/s, they end within obstore's default timeout, which a caller's store may have."""
+RECENT_SECONDS = 3600
+"""A write that fails is not needed if an equal object is this young."""
 
+_OBJECT_NAME = re.compile(r"[0-9a-f]{64}")
+_SCHEME_OF_CLASS = {"S3Store": "s3", "GCSStore": "gs", "AzureStore": "az"}
+_ADDRESS_VARIABLES = {
+    "s3": re.compile(r"AWS_ENDPOINT(_URL(_S3)?)?"),
+    "az": re.compile(r"AZURE_(STORAGE_)?(ENDPOINT|ACCOUNT_NAME)"),
+}
 _runtime_pid = 0
 """The process in which obstore has started its threads. A fork does not copy them, and would hang."""
 
@@ -39,6 +48,10 @@ class OffloadFailed(TqError):
 
     code = "OFFLOAD_FAILED"
     outcome = Outcome.UNAVAILABLE
+    _reason = ""
+    """What is wrong with the store, whatever the object. A worker parks the task with it."""
+    _is_refusal = False
+    """Trying again soon will not help."""
 
 
 class ObjectLost(OffloadFailed):
@@ -47,8 +60,18 @@ class ObjectLost(OffloadFailed):
     outcome = Outcome.REJECTED
 
 
+def store_fault(what: str, reason: str, details: str = "", *, is_refusal: bool = False) -> OffloadFailed:
+    """Return a failure that is the deployment's, and not the task's."""
+    error = OffloadFailed(": ".join(filter(None, (what, reason, details))))
+    error._reason, error._is_refusal = reason, is_refusal
+    return error
+
+
 class ObjectStore:
-    """A store that is opened on first use. Its methods block, and raise OffloadFailed."""
+    """A store that is opened on first use. Its methods block for one try, and raise OffloadFailed.
+
+    name: what messages call it. directory: its path, if it is one.
+    """
 
     def __init__(self, given: object) -> None:
         """Raises BadRequest unless it is given a URL or an obstore store, or ImportError."""
@@ -61,84 +84,160 @@ class ObjectStore:
         if not (is_store_url(self._url) or isinstance(given, store.ObjectStore)):
             # A URL may hold a secret, so it is not quoted.
             raise BadRequest(f"Offload needs an obstore store, or a URL such as {URL_EXAMPLES}")
+        url = urlsplit(self._url or _url_of(given))
+        self.directory = directory_of(given)
+        if url.scheme == "file" and os.name == "posix":
+            self.directory = os.path.normpath(unquote(url.path))
+        bucket = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}".removesuffix("/")
+        self.name = f"file://{self.directory}" if self.directory else bucket
+        self._has_answered = False
+        self._outage: tuple[float, str, str] = (0.0, "", "")
+        """Until when an attempt's reads fail at once, with their reason and details."""
 
-    def location(self) -> tuple[str, object]:
+    def location(self) -> str:
         """Return what tells this store from another, whichever way they were given."""
+        if self.directory:
+            return os.path.realpath(self.directory)
+        variables = _ADDRESS_VARIABLES.get(self.name.partition(":")[0])
+        config = {} if self._url else getattr(self._store, "config", {})
+        given = {config[name] for name in ("endpoint", "account_name") if name in config}
+        inherited = {value for name, value in os.environ.items() if variables and variables.fullmatch(name)}
+        return " ".join([self.name, *sorted(given or inherited)])
+
+    def ids(self, what: str, limit: TransferTime) -> set[str]:
+        """Return a hash of a bucket's address, or the markers of a directory: none, one or, rarely, more."""
+        if not self.directory:
+            return {sha256(self.location().encode()).hexdigest()[:32]}
+        return self._try(lambda _: self._markers(), what, limit)
+
+    def mark(self, what: str, limit: TransferTime, *, may_create: bool, may_be_empty: bool) -> set[str]:
+        """Give a directory an id unless it has one, and return its ids. Return none if it may not get one."""
+        return self._try(lambda _: self._mark(may_create, may_be_empty), what, limit)
+
+    def write(self, name: str, data: bytes, limit: TransferTime) -> None:
+        self._try(lambda _: self._put(name, data), f"cannot write the object {name}", limit, len(data))
+
+    def read(self, name: str, size: int, limit: TransferTime) -> bytes:
+        """Raises ObjectLost unless the object exists, and has this size and its name as its hash.
+
+        After an attempt has waited in vain, others fail at once for as long, so that they free their slots.
+        """
+        what, began_s = f"cannot read the object {name}", time.monotonic()
+        until_s, reason, details = self._outage
+        if limit.attempt is not None and began_s < until_s:
+            raise store_fault(what, reason, details)
         try:
-            store = self._opened()
-        except Exception:  # noqa: BLE001  a transfer will report it
-            return self._url, None
-        return repr(store), getattr(store, "config", {}).get("endpoint")
-
-    def write(self, name: str, data: bytes, deadline: Deadline) -> None:
-        _transfer(partial(self._put, name, data), f"cannot write the object {name}", len(data), deadline)
-
-    def read(self, name: str, size: int, deadline: Deadline) -> bytes:
-        """Raises ObjectLost unless the object exists and has this size."""
-        return _transfer(partial(self._get, name, size), f"cannot read the object {name}", size, deadline)
+            return self._try(partial(self._get, name, size), what, limit)
+        except OffloadFailed as error:
+            if error._reason and limit.attempt is not None and not limit.attempt.cancelled:
+                self._outage = (2 * time.monotonic() - began_s, error._reason, "another read has just failed")
+            raise
 
     def _opened(self) -> Any:
         if self._store is None:
-            self._store = open_store(self._url)
+            self._store = open_store(self._url, create=not self.directory, timeout_s=WRITE_SECONDS_MAX)
         return self._store
+
+    def _markers(self) -> set[str]:
+        try:
+            return set(os.listdir(os.path.join(self.directory or "", MARKER)))
+        except FileNotFoundError:
+            return set()
+
+    def _mark(self, may_create: bool, may_be_empty: bool) -> set[str]:
+        directory, has_objects = self.directory or "", False
+        if exists := os.path.exists(directory):
+            with os.scandir(directory) as entries:
+                has_objects = any(_OBJECT_NAME.fullmatch(each.name) for each in entries)
+        if (has_objects or (may_be_empty if exists else may_create)) and not self._markers():
+            os.makedirs(os.path.join(directory, MARKER, os.urandom(16).hex()))
+            sync_paths(os.path.join(directory, MARKER))
+        return self._markers()
 
     def _put(self, name: str, data: bytes) -> None:
         store = self._opened()
-        store.put(name, data)
-        if (directory := directory_of(store)) is not None:  # the broker is about to promise that it is kept
-            sync_paths(os.path.join(directory, name), directory)
-
-    def _get(self, name: str, size: int) -> bytes:
-        store = self._opened()
         try:
-            found = store.get(name)
-        except FileNotFoundError:
+            store.put(name, data, max_concurrency=PARTS_AT_ONCE)
+        except Exception:
+            # GCS refuses a second write to a name within a second, and Azure one that overlaps another.
+            if self.directory or not self._is_recent(name, len(data)):
+                raise
+        if self.directory:  # the broker is about to promise that it is kept
+            sync_paths(os.path.join(self.directory, name), self.directory)
+
+    def _is_recent(self, name: str, size: int) -> bool:
+        with suppress(Exception):  # the write's error says more
+            found = self._opened().head(name)
+            age_s = time.time() - found["last_modified"].timestamp()
+            return bool(found["size"] == size and age_s < RECENT_SECONDS)
+        return False
+
+    def _get(self, name: str, size: int, progress: Progress) -> bytes:
+        """A request that breaks off after it has made progress is followed by one for the rest."""
+        missing = ObjectLost(f"the object {name} is missing from {self.name}")
+        if self._store is None and self.directory and not os.path.exists(self.directory):
+            raise missing
+        chunks: list[bytes] = []
+        while (offset := sum(map(len, chunks))) < size:
+            count = len(chunks)
+            try:
+                found = self._opened().get(name, options={"range": {"offset": offset}} if offset else None)
+                if found.meta["size"] != size:
+                    break
+                for chunk in found.stream(CHUNK_BYTES):
+                    chunks.append(bytes(chunk))
+                    progress()
+                break
+            except FileNotFoundError:
+                raise missing from None
+            except Exception:
+                if len(chunks) == count:
+                    raise
+        if sha256(data := b"".join(chunks)).hexdigest() != name:
             raise ObjectLost(
-                f"the object {name} is missing from {store!r}; give every App the same store, and keep"
-                " objects for longer than their tasks"
+                f"the object {name} has been changed in {self.name}: its SHA-256 is not its name"
+            )
+        return data
+
+    def _try(self, work: Callable[[Progress], T], what: str, limit: TransferTime, upload_bytes: int = 0) -> T:
+        from obstore.exceptions import PermissionDeniedError, UnauthenticatedError  # deferred: as above
+
+        _check_not_forked(what)
+        store = f"the object store {self.name}"
+        future, took_s = limit.run(work, upload_bytes)
+        if not future.done():
+            hint = (
+                "" if self._has_answered else "; obstore also hangs in a process that forked after using it"
+            )
+            raise store_fault(
+                what, f"{store} does not answer", f"it has not answered in {took_s:.1f} s{hint}"
+            )
+        self._has_answered = True
+        try:
+            return future.result()
+        except ObjectLost:
+            raise
+        except (PermissionDeniedError, UnauthenticatedError, PermissionError) as error:
+            needs = "" if self.directory else "; on S3, tq needs s3:GetObject, s3:PutObject and s3:ListBucket"
+            raise store_fault(
+                what, f"{store} refuses access{needs}", summarize(error), is_refusal=True
             ) from None
-        if found.meta["size"] != size:
-            raise ObjectLost(f"the object {name} has been changed: its size is not {size:,} bytes")
-        return bytes(found.bytes())
+        except Exception as error:  # noqa: BLE001  a credential provider may raise anything
+            raise store_fault(what, f"{store} is unavailable", summarize(error)) from None
 
 
-def _transfer(work: Callable[[], T], what: str, size: int, deadline: Deadline) -> T:
+def _url_of(store: Any) -> str:
+    """obstore's `repr` panics for an Azure store whose account comes from the environment."""
+    config, name = getattr(store, "config", {}), type(store).__name__
+    bucket = config.get("bucket") or config.get("container_name") or ""
+    built = f"{_SCHEME_OF_CLASS.get(name, name)}://{bucket}/{getattr(store, 'prefix', None) or ''}"
+    return getattr(store, "url", built)
+
+
+def _check_not_forked(what: str) -> None:
     global _runtime_pid
     if (_runtime_pid := _runtime_pid or os.getpid()) != os.getpid():
         raise OffloadFailed(
             f"{what}: this process was forked after a transfer, and obstore does not survive that; fork"
             " before the first large value, or use multiprocessing's `spawn` method"
         )
-    if deadline is None or isinstance(deadline, float | int):
-        return _try(work, what, deadline or TRY_SECONDS + size / TRY_BYTES_PER_SECOND)
-    # Real time, because the clock of `tq_app` stands still.
-    ends_s, pause_s = time.monotonic() + deadline.remaining - UNWIND_SECONDS, PAUSE_SECONDS
-    seconds = max(ends_s - time.monotonic(), LATE_SECONDS)
-    while True:
-        try:
-            return _try(work, what, seconds, deadline)
-        except ObjectLost:
-            raise
-        except OffloadFailed as error:
-            if deadline.cancelled or (seconds := ends_s - time.monotonic() - pause_s) < PAUSE_SECONDS:
-                raise
-            if pause_s == PAUSE_SECONDS:
-                deadline.logger.warning("offload_retried", f"{error.text}; retrying until the task's timeout")
-        time.sleep(pause_s)
-        pause_s = min(2 * pause_s, PAUSE_SECONDS_MAX)
-
-
-def _try(work: Callable[[], T], what: str, seconds: float, attempt: RunningTask | None = None) -> T:
-    """obstore cannot be interrupted, so it runs in a thread that can be left behind."""
-    future, began_s = start_thread(work), time.monotonic()
-    while not wait([future], PAUSE_SECONDS).done:
-        if (took_s := time.monotonic() - began_s) >= seconds:
-            raise OffloadFailed(f"{what}: the store has not answered in {took_s:.1f} s")
-        if attempt is not None and attempt.cancelled:
-            seconds = min(seconds, took_s + LATE_SECONDS)
-    try:
-        return future.result()
-    except ObjectLost:
-        raise
-    except Exception as error:  # noqa: BLE001  a credential provider may raise anything
-        raise OffloadFailed(f"{what}: {summarize(error)}") from None

@@ -8,12 +8,14 @@ the hash, and holds the bytes that the broker would have stored.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
 import msgpack
 
-from tq.app.values.object_store import Deadline, ObjectLost, ObjectStore, OffloadFailed
+from tq.app.values.object_store import Deadline, ObjectLost, ObjectStore, OffloadFailed, store_fault
+from tq.app.values.offloader import Offloader
 from tq.app.values.spliced import joined_call, raw_result, split_items
 from tq.errors import BadRequest, TaskFailed
 from tq.limits import OFFLOAD_ABOVE_BYTES_MAX, OFFLOAD_ABOVE_BYTES_MIN, OFFLOADED_TOTAL_BYTES_MAX
@@ -21,6 +23,7 @@ from tq.payloads import CALL_WITHOUT_INPUT, OFFLOADED_PREFIX
 
 ERROR_PREFIX = "OffloadFailed: "
 """Begins the error of an attempt that could not write or read a value."""
+EARLIER_STORES_MAX = 4
 
 _UNIT_BYTES = {"B": 1, "kB": 1000, "KB": 1000, "KiB": 1024, "MB": 1000**2, "MiB": 1024**2}
 _SIZE = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,9}})?) ?({'|'.join(_UNIT_BYTES)})")
@@ -30,17 +33,24 @@ _GROUP_TOO_LARGE = re.compile(r"the results of a group of [\d,]+ are too large t
 class Offload:
     """The object store in which an App keeps large arguments, results, steps, signals and emitted values."""
 
-    __slots__ = ("_store", "above")
+    __slots__ = ("_earlier", "_store", "above")
 
-    def __init__(self, store: object, *, above: int | str = "512KiB") -> None:
+    def __init__(self, store: object, *, above: int | str = "512KiB", read_from: object = None) -> None:
         """store: an `s3://`, `gs://`, `az://` or `file://` URL, or an obstore store. tq deletes no object.
 
         above: a value whose serialized size exceeds this is offloaded. From 1 KiB to 1,000 KiB, as a number
         of bytes or as text. A value can have up to 256 MiB.
+        read_from: a store, or a list of up to four, in which to look for an object that `store` lacks.
         Raises BadRequest, or ImportError without the `offload` extra.
         """
         self.above = _threshold_bytes(above)
         self._store = ObjectStore(store)
+        earlier = (
+            read_from if isinstance(read_from, list | tuple) else [] if read_from is None else [read_from]
+        )
+        if len(earlier) > EARLIER_STORES_MAX:
+            raise BadRequest(f"read_from has {len(earlier)} stores, and the limit is {EARLIER_STORES_MAX}")
+        self._earlier: Sequence[ObjectStore] = tuple(map(ObjectStore, earlier))
 
     def __repr__(self) -> str:
         return f"<Offload above {self.above:,} bytes>"
@@ -56,34 +66,45 @@ class _Reference(NamedTuple):
     is_call: bool
 
 
-def upload(data: bytes, offload: Offload, deadline: Deadline, *, is_call: bool) -> bytes:
-    """Write an object and return its reference. One that exists is written again, to renew its age."""
-    digest = sha256(data).digest()
-    offload._store.write(digest.hex(), data, deadline)
-    reference: bytes = OFFLOADED_PREFIX + msgpack.packb([digest, len(data), is_call])
-    return CALL_WITHOUT_INPUT + reference if is_call else reference
+class Uploads:
+    """Collects the objects of one request, to write each once and several at a time."""
+
+    def __init__(self) -> None:
+        self._objects: dict[tuple[Offloader, Deadline], dict[bytes, bytes]] = {}
+
+    def add(self, data: bytes, offloader: Offloader, deadline: Deadline, *, is_call: bool) -> bytes:
+        """Return the object's reference, which must not be sent before `write` has returned."""
+        digest = sha256(data).digest()
+        self._objects.setdefault((offloader, deadline), {})[digest] = data
+        reference: bytes = OFFLOADED_PREFIX + msgpack.packb([digest, len(data), is_call])
+        return CALL_WITHOUT_INPUT + reference if is_call else reference
+
+    def write(self) -> None:
+        """Blocks, unless there is no object. Raises OffloadFailed."""
+        for (offloader, deadline), objects in self._objects.items():
+            offloader.write(objects, deadline)
 
 
-def download(data: bytes, offload: Offload | None, deadline: Deadline) -> bytes:
+def download(data: bytes, offloader: Offloader | None, deadline: Deadline) -> bytes:
     """Replace the references in a payload or result by their objects. Raises OffloadFailed."""
     items = split_items(data)
     references = _references(items)
     if not references:
         return data  # a raw payload, such as an archive, that merely contains references
-    if offload is None:
-        raise OffloadFailed(
+    if offloader is None:
+        raise store_fault(
+            "",
             "a value is in an object store, but this App has none; pass App(offload=tq.Offload(...)) the"
-            " store of the App that wrote it"
+            " store of the App that wrote it",
         )
     if (total := sum(each.size for each in references.values())) > OFFLOADED_TOTAL_BYTES_MAX:
         raise ObjectLost(
             f"its offloaded values take {total:,} bytes together, and the limit is"
             f" {OFFLOADED_TOTAL_BYTES_MAX:,}; use smaller groups"
         )
-    for position, (digest, size, is_call) in references.items():
-        value = offload._store.read(digest.hex(), size, deadline)
-        if sha256(value).digest() != digest:
-            raise ObjectLost(f"the object {digest.hex()} has been changed: its SHA-256 is not its name")
+    objects = offloader.read({each.digest: each.size for each in references.values()}, deadline)
+    for position, (digest, _, is_call) in references.items():
+        value = objects[digest]
         if is_call:
             if position != len(items) - 1 or (call := joined_call(b"".join(items[:-1]), value)) is None:
                 raise _malformed()
@@ -101,7 +122,11 @@ def offloaded_bytes(data: bytes) -> int:
 
 
 def is_same_store(first: Offload, second: Offload) -> bool:
-    return first is second or first._store.location() == second._store.location()
+    """Whether each reads what the other writes."""
+    return first is second or all(
+        writer._store.location() in [each.location() for each in (reader._store, *reader._earlier)]
+        for writer, reader in ((first, second), (second, first))
+    )
 
 
 def explain_failure(failure: TaskFailed, offload: Offload | None) -> None:

@@ -11,7 +11,8 @@ from typing import Protocol
 
 from tq.app.values.encryption import Encryption, decrypt, encrypt
 from tq.app.values.object_store import Deadline
-from tq.app.values.offload import Offload, download, upload
+from tq.app.values.offload import Offload, Uploads, download
+from tq.app.values.offloader import Offloader
 from tq.errors import PayloadTooLarge
 from tq.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tq.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX
@@ -29,6 +30,9 @@ class ValueOwner(Protocol):
     @property
     def offload(self) -> Offload | None: ...
 
+    @property
+    def _offloader(self) -> Offloader | None: ...
+
 
 def to_stored(
     data: bytes,
@@ -38,18 +42,24 @@ def to_stored(
     *,
     bytes_max: int = PAYLOAD_BYTES_MAX,
     is_call: bool = False,
+    uploads: Uploads | None = None,
 ) -> bytes:
     """Return what to send to the broker. Raises OffloadFailed, or PayloadTooLarge naming `what`.
 
     bytes_max: the limit if it is not offloaded.
     is_call: the data is `[args, kwargs]`.
+    uploads: takes the object, which the caller then writes.
     """
-    if (offload := owner.offload) is None or len(data) <= offload.above:
+    if (offloader := owner._offloader) is None or not is_large(data, owner):
         return encrypt(data, owner.encryption, what, bytes_max=bytes_max, is_call=is_call)
     if len(data) > OFFLOADED_BYTES_MAX:
         raise PayloadTooLarge(f"{what} takes {len(data):,} bytes, and the limit is {OFFLOADED_BYTES_MAX:,}")
     data = encrypt(data, owner.encryption, what, bytes_max=2 * OFFLOADED_BYTES_MAX, is_call=is_call)
-    return upload(data, offload, deadline, is_call=is_call)
+    pending = uploads or Uploads()
+    reference = pending.add(data, offloader, deadline, is_call=is_call)
+    if uploads is None:
+        pending.write()
+    return reference
 
 
 def from_stored(data: bytes, owner: ValueOwner, deadline: Deadline = None) -> bytes:
@@ -57,7 +67,7 @@ def from_stored(data: bytes, owner: ValueOwner, deadline: Deadline = None) -> by
     if _EITHER_PREFIX not in data and owner.encryption is None:
         return data
     if OFFLOADED_PREFIX in data:
-        data = download(data, owner.offload, deadline)
+        data = download(data, owner._offloader, deadline)
     return decrypt(data, owner.encryption)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from tq.app.context import TaskContext
@@ -10,6 +11,8 @@ from tq.app.control import Fatal
 from tq.app.definition import Definition
 from tq.app.hints import warn_once
 from tq.app.outcomes import decide
+from tq.app.values.stored import needs_download
+from tq.app.values.transfer_time import at_once
 from tq.messages import Delivery
 from tq.worker.attempt import (
     DONE,
@@ -43,12 +46,20 @@ class BatchCall:
         items = unpack_batch(delivery.payload)
         self._is_packed = items is not None
         self._undecoded: dict[int, AttemptResult] = {}
-        self.values: list[object] = []
-        for position, item in enumerate(items or [delivery]):
+
+        def decoded(position: int, item: Delivery) -> object:
             try:
-                self.values.append(self._sole_argument(*decode(definition, context, item)))
+                return self._sole_argument(*decode(definition, context, item))
             except Exception as error:  # noqa: BLE001  an application's decoder may raise anything
                 self._undecoded[position] = result_from_exception(error, definition)
+                return None
+
+        numbered = list(enumerate(items or [delivery]))
+        if needs_download(delivery.payload, definition):  # a batch of several has at most 8 MiB
+            values = at_once([partial(decoded, *each) for each in numbered], 0)
+        else:
+            values = [decoded(*each) for each in numbered]
+        self.values = [value for position, value in enumerate(values) if position not in self._undecoded]
         self._given = tuple(self.values)  # the handler may change its list
         self._count = len(self._given)
 
@@ -79,10 +90,11 @@ class BatchCall:
                 " the results in the original order"
             )
         if self._definition.offload is not None:
-            results = [
-                upload_result(self._definition, each, self._context) if type(each) is LargeResult else each
-                for each in results
-            ]
+            large = list({each for each in results if type(each) is LargeResult})
+            uploads = [partial(upload_result, self._definition, each, self._context) for each in large]
+            size = max((len(each.result) for each in large), default=0)
+            stored = dict(zip(large, at_once(uploads, size), strict=True))
+            results = [stored[each] if type(each) is LargeResult else each for each in results]
         return self._combine(_DONE, results)
 
     def raised(self, error: BaseException) -> AttemptResult:
@@ -115,6 +127,6 @@ class BatchCall:
         return self._combine(result, [result] * self._count)
 
     def _combine(self, overall: AttemptResult, results: list[AttemptResult | None]) -> AttemptResult:
-        for position, result in self._undecoded.items():
+        for position, result in sorted(self._undecoded.items()):
             results.insert(position, result)
         return pack_results(overall, results) if self._is_packed else results[0] or overall

@@ -21,7 +21,6 @@ from tq.clock import SystemClock
 from tq.errors import Unsupported
 from tq.messages import AwaitStep, Delivery, LoadSteps, Request, SaveStep, Step, StepPage
 from tq.messages.workflows import DONE, STEP, WAITING
-from tq.task import Cause
 from tq.telemetry.task_logger import TaskLogger
 from tq.worker.attempt import AttemptResult
 from tq.worker.invoke import invoke_async, invoke_sync
@@ -53,7 +52,7 @@ def check_history_sync(app: App, definition: Definition, history: History) -> st
 
 def _mismatch(result: AttemptResult) -> str:
     """An offloaded value that cannot be read leaves the history unchecked, which must not pass as a fit."""
-    is_unread = result.cause in (Cause.ERROR, Cause.FATAL) and result.error.startswith(ERROR_PREFIX)
+    is_unread = result.error.startswith(ERROR_PREFIX)
     return result.error.partition("\n")[0] if is_unread else result.park_reason
 
 

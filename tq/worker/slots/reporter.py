@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from tq.app.context import TaskContext
+from tq.app.values.offload import ERROR_PREFIX
 from tq.messages import Delivery
 from tq.task import Cause
 from tq.task_metadata import log_fields
@@ -159,9 +160,10 @@ class AttemptReporter:
         if frames := traceback_frames(result.error):
             fields["exception"] = result.error if shows_text else frames
         reason = result.park_reason if shows_text else "`tq-admin list --parked` says why"
-        self._log.error(
-            "task_parked", f"{attempt.name} is parked until code can replay it: {reason}", **fields
-        )
+        text = f"{attempt.name} is parked until code can replay it: {reason}"
+        if result.error.startswith(ERROR_PREFIX):  # it quotes nothing of the task's
+            text = f"{attempt.name} is parked: {result.error.removeprefix(ERROR_PREFIX)}"
+        self._log.error("task_parked", text, **fields)
 
     def _report_slow(self, attempt: RunningAttempt, took_ms: int) -> None:
         if self._throttle.allows("warning", "task_slow", attempt.name):
