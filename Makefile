@@ -49,7 +49,7 @@ MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/p
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup uv node typescript typescript-package tools tracers h2load chromium servers seaweedfs demo $(AREAS) test-all test-changed coverage coverage-html test-ranges test-celery interop bench-stackduck protoc buildah bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
+.PHONY: help setup uv node typescript typescript-package tools tracers h2load chromium servers seaweedfs azurite demo $(AREAS) test-all test-changed coverage coverage-html test-ranges test-celery interop bench-stackduck protoc buildah bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -123,6 +123,8 @@ servers:  ## install Redis, RabbitMQ, PostgreSQL, MariaDB and the proxies; tests
 
 seaweedfs: build/seaweedfs/.installed  ## install SeaweedFS from conda-forge, for the tests of large values
 
+azurite: lab/azure_emulator/node_modules/.installed  ## install Azurite from npm, for the tests of large values
+
 build/seaweedfs/.installed:
 	@command -v micromamba >/dev/null \
 	  || { echo "micromamba is required, to install SeaweedFS from conda-forge; put it on PATH" >&2; exit 1; }
@@ -144,7 +146,7 @@ test: setup  ## checks, unit and integration tests, and real brokers and workers
 test-cluster: bytecode tracers servers  ## replication, upgrades, namespaces, full disks, the simulator and fault campaigns
 	@$(PYTEST_AREA)
 
-test-integrations: bytecode servers seaweedfs  ## Celery, Django, SQLAlchemy, S3, StackDuck, rustq, proxies and the releases' own tests
+test-integrations: bytecode servers seaweedfs azurite  ## Celery, Django, SQLAlchemy, object stores, StackDuck, rustq, proxies and the releases' own tests
 	@$(MEASURED) $(PYTEST_AREA)
 
 test-web: bytecode dashboard chromium servers  ## the dashboard in Chromium, the REST fuzzer and the gRPC example worker

@@ -1,7 +1,8 @@
-"""Large values through SeaweedFS's S3 server, with a real broker and workers."""
+"""Large values through SeaweedFS's S3 server and Azurite, with a real broker and workers."""
 
 import json
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from itertools import product
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ import pytest
 from obstore.store import from_url
 
 import tq
+from lab.azurite import AzureServer
 from lab.processes import broker_address, start_worker
 from lab.seaweedfs import S3Server
 from tests.support.admin import Admin
@@ -23,12 +25,12 @@ MIB = 1024**2
 MODES = ("plain", "encrypted")
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory):
+@pytest.fixture(scope="module", params=[S3Server, AzureServer], ids=["s3", "azure"])
+def site(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("offload")
     with ExitStack() as stack:
         broker = stack.enter_context(start_broker(directory, "--grpc-port", "null"))
-        store = stack.enter_context(S3Server())
+        store = stack.enter_context(request.param())
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         for name, value in store.client_env.items():
             patch.setenv(name, value)
@@ -129,6 +131,30 @@ def test_objects_are_readable_only_without_encryption_and_are_shown_by_their_siz
     assert json.loads(admin.run("stream", handle.id).out) == result
 
 
+def test_equal_values_can_be_sent_at_once(site):
+    send, value = site.tasks["plain"]["thread"].consume.send, content("equal", 12 * MIB)
+    with ThreadPoolExecutor(4) as pool:
+        handles = list(pool.map(send, [[]] * 4, [value] * 4))
+
+    assert [each.result(DEADLINE_S) for each in handles] == [[zlib.crc32(value)]] * 4
+
+
+def test_a_worker_with_a_wrong_prefix_or_bucket_parks_the_task(site, tq_app):
+    def declare(url):
+        return (app := tq.App(offload=tq.Offload(url))), app.task(name="length")(lambda value: len(value))
+
+    right, length = declare(f"{site.store.url}/right")
+    handle = length.send(bytes(MIB))
+    for url in (f"{site.store.url}/wrong", f"{site.store.url}-wrong/right"):
+        tq_app.serve(declare(url)[0])
+        tq_app.drain()
+        assert handle.info().state_reason.startswith(f"parked: the object store {url} may be the wrong one")
+
+    tq_app.serve(right)
+    tq_app.advance("1m")
+    assert tq_app.finish(handle) == MIB
+
+
 def test_async_tasks_run_while_transfers_hang(site, tmp_path):
     tasks = site.tasks["plain"]["async"]
     call = uploaded(tasks.consume, content("download", MIB))
@@ -148,7 +174,7 @@ def test_async_tasks_run_while_transfers_hang(site, tmp_path):
 
 
 def test_an_outage_of_the_store_loses_nothing_and_repeats_no_handler(site, tmp_path):
-    """The store needs more than 15 s to accept writes again."""
+    """SeaweedFS needs more than 15 s to accept writes again."""
     argument, plain = content("download", MIB), site.apps["plain"]
     calls = {mode: [uploaded(site.tasks[mode][kind].consume, argument) for kind in KINDS] for mode in MODES}
     uploads = start_held(site, tmp_path, product(MODES, KINDS, (False, True)))
