@@ -44,7 +44,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/system/e2e/test_production_guide.py",
             "tests/model/real.py",  # its faults have a schedule
             "tests/differential/stalls.py",  # its tasks sleep until they time out
-            "tq/app/values/object_store.py",  # the pause before the next try
+            "tq/app/values/transfer_time.py",  # the pause before the next try
             "tq/app/steps/operations.py",
             "tq/app/streams/buffer.py",
             "tq/broker/engine/commit/applier.py",
