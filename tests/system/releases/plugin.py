@@ -91,11 +91,15 @@ def pytest_runtest_setup(item):
 
 def _adapt_directory(cls):
     """0.4.0's test store has a private method create its directory, and takes every entry for an object."""
-    if "is_adapted" not in vars(cls):
-        create = cls.__init__
-        cls.__init__ = lambda self, path: ((path / "objects").mkdir(), create(self, path), None)[-1]
+    original = cls.__init__
+
+    def create(self, path):
+        (path / "objects").mkdir()
+        original(self, path)
+
+    if original.__name__ != create.__name__:
+        cls.__init__ = create
         cls.objects = lambda self: sorted(self.path.glob("[!.]*"))
-        cls.is_adapted = True
 
 
 def pytest_collectreport(report):

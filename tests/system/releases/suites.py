@@ -49,6 +49,24 @@ _PARKED = tuple(
         "test_step_failures.py::test_a_class_that_is_not_loaded_fails_the_attempt_and_takes_no_branch",
     )
 )
+_STORE_FAULTS = tuple(
+    Difference(
+        f"app/test_offload.py::{test}",
+        "'scheduled'",
+        "A task whose store fails is parked, and uses no retry.",
+    )
+    for test in (
+        "test_a_step_waits_for_a_worker_with_offload",
+        *(
+            f"test_a_worker_without_offload_retries_whatever_retry_on_says[{name}]"
+            for name in ("echo", "aecho", "upper")
+        ),
+        *(
+            f"test_an_outage_past_the_deadline_fails_the_attempt_and_not_the_step[{case}]"
+            for case in ("result-False", "step-False", "emit-False", "call-False", "result-True", "step-True")
+        ),
+    )
+)
 _WARNED = tuple(
     Difference(
         f"app/test_step_deploys.py::{test}", symptom, "A step that runs in the past now has a warning first."
@@ -127,6 +145,7 @@ SUITES = {
         "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
         tests_min=1_226,
         differences=(
+            *_STORE_FAULTS,
             _LONG_NAME,
             *_PARKED,
             *_WARNED,
