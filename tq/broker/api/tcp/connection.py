@@ -27,7 +27,7 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
-from tq.messages import Deliver, Push, Reply, Settle, Submitted, TaskEnded
+from tq.messages import Deliver, Push, Reply, Request, Settle, Submitted, TaskEnded
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
@@ -40,10 +40,6 @@ _log = get_logger("tcp")
 # Stages: awaiting HELLO, authenticating, open, closing, closed.
 _HELLO, _AUTHENTICATING, _OPEN, _LINGERING, _CLOSED = range(5)
 
-LONE_REQUEST_BYTES_MAX = 4096
-"""A connection's only request does not count as in flight up to this size, which is less than the connection
-itself takes. The limit on connections bounds these.
-"""
 _AWAITED_PUSHES = frozenset((Deliver, TaskEnded))
 _LONG_POLLS = requests_where(lambda op: op.long_poll)
 """Small requests that may wait for minutes. If they held their read's bytes in flight, the server could fill
@@ -161,10 +157,8 @@ class TcpConnection(asyncio.Protocol):
         # This method flushes at its end, so replies need not schedule a flush.
         self._is_dirty = True
         server, caller = self._server, self._caller
-        may_be_lone = len(data) <= LONE_REQUEST_BYTES_MAX and not server.is_full
-        if may_be_lone and caller is not None and (lone := self._core.receive_lone_request(data)):
-            self._last_frame_ms = server.now_ms()
-            self._service.handle(caller, lone[1], partial(self._reply, None, lone[0]))
+        if caller is not None and (lone := self._core.receive_lone_request(data)):
+            self._dispatch_lone(caller, *lone, len(data))
         else:
             self._received_bytes += len(data)
             if events := self._core.receive(data):
@@ -217,6 +211,18 @@ class TcpConnection(asyncio.Protocol):
                 return
         self._release(read)
         self.update_flow_control()
+
+    def _dispatch_lone(self, caller: Caller, request_id: int, request: Request, read_bytes: int) -> None:
+        """`_dispatch` for a read that holds the connection's only request."""
+        server, read = self._server, None
+        self._last_frame_ms = server.now_ms()
+        if type(request) not in _LONG_POLLS:
+            read = _Read(read_bytes)
+            self._bytes_in_flight += read_bytes
+            server.reserve_bytes(self.namespace, read_bytes)
+        self._service.handle(caller, request, partial(self._reply, read, request_id))
+        if server.is_full:
+            self.update_flow_control()
 
     def _handle_event(self, event: Event) -> None:
         """Handle any event other than a valid request."""

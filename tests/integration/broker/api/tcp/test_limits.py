@@ -120,6 +120,22 @@ async def test_total_bytes_in_flight_are_limited() -> None:
         assert not api.server.is_full
 
 
+async def test_small_requests_that_come_alone_count_as_in_flight() -> None:
+    async with serving(Limits(bytes_in_flight_total_max=5000)) as api:
+        clients = [await api.dial(), await api.dial()]
+        api.backend.hold = True
+        sent = [client.send(Submit((TaskSpec(new_id(), "t", b"x" * 3000),))) for client in clients]
+        await api.until_held(2)
+        assert api.server.is_full
+
+        api.backend.release()
+
+        for client, request_id in zip(clients, sent, strict=True):
+            assert isinstance(await client.reply_to(request_id), Submitted)
+            assert await client.ask(Ping()) == Done()
+        assert not api.server.is_full
+
+
 async def test_long_poll_does_not_hold_bytes_in_flight() -> None:
     async with serving(Limits(bytes_in_flight_total_max=300_000)) as api:
         client = await api.dial()
