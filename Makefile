@@ -188,7 +188,7 @@ test-ranges: setup servers  ## test on the lowest and newest dependencies and Py
 test-celery: uv servers  ## run Celery's own integration suite on tq, with the newest and the oldest Celery
 	@$(BIN)/python -m tests.system.integrations.celery.upstream
 
-interop: setup servers protoc buildah  ## test against StackDuck, Go, Rust, Kubernetes, systemd, the image, generated clients, real applications and other versions
+interop: setup servers protoc buildah typescript  ## test against StackDuck, Go, Rust, Node, Kubernetes, systemd, the image, generated clients, real applications and other versions
 	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
 	@$(PYTEST_SERIAL) --timeout 3600 tests/interop </dev/null
 

@@ -40,6 +40,7 @@ nav:
       - Reference application: reference-application.md
   - Integrate:
       - TypeScript and Node: typescript.md
+      - Test and deploy Node applications: typescript-applications.md
       - Run Celery applications: celery.md
       - Django: django.md
       - Flask: flask.md
