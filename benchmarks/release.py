@@ -1,8 +1,8 @@
 """Compare rates, latency and CPU time with a release: `python -m benchmarks.release [BASELINE]`.
 
 Each side runs its own broker, client, worker and benchmark code on the same installed libraries. The sides
-alternate, so that drift in the machine's speed affects both. Both use this tree's `unbatched` and
-`production` modules.
+alternate, so that drift in the machine's speed affects both. Both use this tree's `unbatched`,
+`production` and `senders` modules.
 """
 
 from __future__ import annotations
@@ -36,6 +36,10 @@ MEASURES = {
     "single": (("submit one at a time, per second",), "rates_of(submit_single.measure(quick=True))"),
     "send": (("`send` one at a time, per second",), "[send_rate()]"),
     "production": (("the same with TLS, a key, quotas and limits",), "[production.send_rate(3_000)]"),
+    "senders": (
+        ("`asend` one at a time, per second", "Django's `enqueue`", "Celery's `apply_async`"),
+        "sender_rates()",
+    ),
     "many": (
         ("submit in batches, per second", "submit with 256 in flight, per second"),
         "rates_of(submit_many.measure(quick=True))",
@@ -95,6 +99,11 @@ def send_rate():
     with unbatched.serving(1):
         unbatched.send_rate(unbatched.WARM_UP)
         return unbatched.send_rate(3_000)
+
+def sender_rates():
+    from benchmarks.senders import send_rates
+
+    return send_rates(2_000)
 
 def result_latency(nodes):
     with unbatched.serving(nodes):
@@ -157,7 +166,7 @@ def main() -> None:
         commit = RELEASES.get(arguments.baseline, arguments.baseline)
         archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=baseline, check=True)
-        for module in ("unbatched.py", "production.py"):
+        for module in ("unbatched.py", "production.py", "senders.py"):
             shutil.copy(ROOT / "benchmarks" / module, baseline / "benchmarks")
         print(f"| measure | {arguments.baseline} | this tree | median ratio | range |")
         print("|---|--:|--:|--:|---|")
