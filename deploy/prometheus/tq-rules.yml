@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: >-
             {{ $value }} tasks of type {{ $labels.task_type }} in namespace {{ or $labels.tq_namespace "default" }}
-            are parked, because the workers' code cannot replay them.
+            are parked, because the workers' code cannot replay them or their object store fails.
       - alert: TqFailureRatio
         expr: tq:failure_ratio:rate5m > 0.1
         for: 10m

@@ -125,7 +125,8 @@ def list_tasks(
         str, typer.Option(metavar="NAME", help="Only tasks that wait for this signal.")
     ] = "",
     parked: Annotated[
-        bool, typer.Option("--parked", help="Only tasks that wait for code that can replay them, by cause.")
+        bool,
+        typer.Option("--parked", help="Only tasks that wait for other code or an object store, by cause."),
     ] = False,
 ) -> None:
     """List tasks, newest first."""

@@ -20,7 +20,7 @@ def warnings_of(stats: Stats) -> Iterator[str]:
         yield f"{_count(stats.pending_count, 'pending task')}, and no worker is connected"
     if stats.parked_count:
         parked = _count(stats.parked_count, "parked task")
-        yield f"{parked}, which the workers' code cannot replay; see `tq-admin list --parked`"
+        yield f"{parked}, because of the workers' code or object store; see `tq-admin list --parked`"
     if stats.workers_needing_slots:
         yield slots_advice(stats.workers_needing_slots)
     paused = [

@@ -63,7 +63,7 @@ def _of_namespace(measures: BackendSamples) -> Iterator[Metric]:
     yield _gauges("tq_tasks_stored", "Tasks the broker keeps, by status.", "status", measures.stored)
     if measures.parked is not None:
         yield _gauges(
-            "tq_parked_tasks", "Tasks that wait for code that can replay them.", "task_type", measures.parked
+            "tq_parked_tasks", "Tasks that wait for other code or a store.", "task_type", measures.parked
         )
     yield _gauge("tq_workers_connected", "Workers with a connection.", measures.workers)
     yield _gauges(

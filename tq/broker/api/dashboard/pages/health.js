@@ -118,7 +118,7 @@ function warningsFor(stats, workers) {
       ? [
           [
             link('/parked', pluralize(stats.parked_count, 'parked task')),
-            ", which the workers' code cannot replay.",
+            ", because of the workers' code or object store.",
           ],
         ]
       : []),

@@ -75,7 +75,8 @@ function draw(view, page) {
       : notice(
           'warn',
           'advice',
-          "The workers' code cannot replay these tasks. They have not failed, and nothing is compensated. ",
+          "The workers' code cannot replay these tasks, or their object store fails. ",
+          'They have not failed, and nothing is compensated. ',
           'Roll back or fix the deploy, and they go on by themselves.',
         ),
     page.tasks.length < page.total
