@@ -482,6 +482,21 @@ class TaskContext:
         """
         return nullcontext() if self._origin is None else self._durable().keep_running()
 
+    def optional_steps(self) -> AbstractContextManager[None]:
+        """Let a replay add or leave out the steps of a `with` block without a mismatch.
+
+        It is for a library's steps that come and go with its configuration, such as one that lists tools.
+        """
+        return nullcontext() if self._origin is None else self._durable().optional()
+
+    async def asaved_steps(self) -> list[str]:
+        """Return the names of the steps and waits that earlier runs saved at this level, oldest first.
+
+        A library uses it to find a step that it named otherwise before a deploy. A name is listed once for
+        each use. Steps that are to be retried, and those inside a finished step, are left out.
+        """
+        return [] if self._origin is None else await self._durable().saved_names()
+
     @property
     def suspension(self) -> Suspended | None:
         """The exception with which a wait has ended this run, if any. Lets `finally` blocks tell."""

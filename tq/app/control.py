@@ -18,6 +18,7 @@ E = TypeVar("E", bound=BaseException)
 _DURATION = re.compile(r"([\d.]+ ?(ms|s|m|h|d|(sec|second|min|minute|hour|day)s?)? ?){1,4}")
 _DURATION_CHARS_MAX = 20
 HANDLED_ATTRIBUTE = "_tq_handled"
+UNSERIALIZABLE_ATTRIBUTE = "_tq_is_unserializable"
 _OUTCOME_ATTRIBUTE = "_tq_outcome"
 
 
@@ -65,6 +66,10 @@ class RetryLater(Exception):
 
 class Fatal(Exception):
     """Dead-letter the task immediately, even if it has retries left."""
+
+
+class Misconfigured(Fatal):
+    """For `if_uncaught`: the deployment is at fault. A task that would be compensated is parked instead."""
 
 
 class Stopped(BaseException):
@@ -153,6 +158,12 @@ def mark_final(error: E) -> E:
     """Mark an error that a replay would raise again. If the handler does not catch it, it is not retried."""
     error.__dict__["_tq_is_final"] = True
     return error
+
+
+def mark_unserializable(error: E) -> E:
+    """Mark a library's error about a step's result. It is final even if the code raises another for it."""
+    vars(error)[UNSERIALIZABLE_ATTRIBUTE] = True
+    return mark_final(error)
 
 
 def is_final(error: BaseException) -> bool:

@@ -63,8 +63,15 @@ def is_snooze(error: BaseException) -> bool:
 
 
 def is_deliberate(error: BaseException) -> bool:
-    """Whether the code asked for an outcome with Fatal, Snooze or RetryLater, or was stopped."""
-    return isinstance(decide(error).error, Fatal | Snooze | RetryLater | Stopped)
+    """Whether the code raised Fatal, Snooze or RetryLater, or was stopped. `if_uncaught` does not count."""
+    member = decide(error).error
+    return isinstance(member, Fatal | Snooze | RetryLater | Stopped) and _contains(error, member)
+
+
+def _contains(error: BaseException, member: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return error.subgroup(lambda each: each is member) is not None
+    return error is member
 
 
 def _members(error: BaseException, definition: Definition | None) -> Iterator[tuple[Meaning, BaseException]]:

@@ -120,8 +120,8 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
         result = await aexcuse(context, result)
         if (steps := _steps_of(context, has_raised=True)) is None:
             return result
-        await steps.afinish(error, is_final=_is_final(result, context))
-        return _parked(steps, result)
+        await steps.afinish(error, is_final=_is_final(_unless_repeating(steps, error, result), context))
+        return _parked(steps, _unless_repeating(steps, error, result))
 
 
 def invoke_sync(
@@ -179,8 +179,8 @@ def _run_sync(
         result = excuse(context, _suspended(context) or result_from_exception(error, definition))
         if _has_not_begun(error, result) or (steps := _steps_of(context, has_raised=True)) is None:
             return result
-        steps.finish(error, is_final=_is_final(result, context))
-        return _parked(steps, result)
+        steps.finish(error, is_final=_is_final(_unless_repeating(steps, error, result), context))
+        return _parked(steps, _unless_repeating(steps, error, result))
 
 
 async def _run_batch_async(app: App, definition: Definition, context: TaskContext) -> AttemptResult:
@@ -239,6 +239,14 @@ def _steps_of(context: TaskContext, *, has_raised: bool = False) -> Steps | None
     if context.steps is None and (delivery.saved_steps or (has_raised and delivery.restarts)):
         return context._durable()
     return context.steps
+
+
+def _unless_repeating(steps: Steps, error: BaseException, result: AttemptResult) -> AttemptResult:
+    """Dead-letter the task if its next run would repeat a step whose result cannot be saved."""
+    is_run_again = result.cause in (ERROR, SNOOZED) and steps.suspension is None
+    if is_run_again and (unsaved := steps.find_unsaved_result(error)) is not None:
+        return result_from_exception(unsaved)
+    return result
 
 
 def _parked(steps: Steps, result: AttemptResult) -> AttemptResult:

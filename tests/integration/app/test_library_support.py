@@ -1,6 +1,7 @@
 """What a library needs to run its own code in a durable task."""
 
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -88,3 +89,66 @@ def test_a_busy_branch_that_does_nothing_lets_the_run_end(tq_app, monkeypatch):
     tq_app.drain()
 
     assert handle.status() == "blocked"
+
+
+@pytest.mark.parametrize("outcome", [ValueError("wrapped"), tq.RetryLater(), tq.Snooze(1)], ids=repr)
+@pytest.mark.parametrize("place", ["task", "outer step", "after the block"])
+def test_a_result_that_cannot_be_saved_is_final_whatever_leaves_the_task(tq_app, outcome, place):
+    calls = []
+
+    def library():
+        try:
+            tq.current().step("work", lambda: calls.append(1) or object())
+        except tq.TqError:
+            if place != "after the block":
+                raise outcome from None
+        raise outcome
+
+    task = tq.App().task(
+        lambda: tq.current().step("outer", library) if place == "outer step" else library(), name="t"
+    )
+
+    with pytest.raises(tq.TaskFailed, match="step '.*work': cannot serialize"):
+        tq_app.finish(task.send())
+    assert calls == [1]
+
+
+def test_an_error_long_after_a_result_that_was_not_saved_is_retried(tq_app):
+    calls = []
+
+    @tq.App().task
+    def careless():
+        ctx = tq.current()
+        with suppress(tq.TqError):
+            ctx.step("work", lambda: calls.append(1) or object())
+        ctx.step("next", int)
+        return 1 / (ctx.attempt - 1)
+
+    assert (tq_app.finish(careless.send()), calls) == (1, [1])
+
+
+def test_a_deploy_may_add_and_remove_optional_steps_and_sees_what_is_saved(tq_app):
+    calls = []
+
+    def deploy(optional):
+        app = tq.App(replay="strict")
+
+        @app.task(name="t")
+        async def task():
+            ctx = tq.current()
+            saved = await ctx.asaved_steps()
+            with ctx.optional_steps():
+                await ctx.astep(optional, calls.append, optional)
+            for _ in range(2):
+                await ctx.astep("outer", lambda: ctx.astep("inner", int))
+            await ctx.asleep("pause", 1)
+            return saved
+
+        tq_app.serve(app)
+        return task
+
+    handle = deploy("old").send()
+    tq_app.drain()
+    deploy("new")
+
+    assert (tq_app.finish(handle), calls) == (["old", "outer", "outer", "pause"], ["old", "new"])

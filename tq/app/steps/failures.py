@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass, field
 
-from tq.app.control import Fatal, RetryLater, Snooze, handled_by
+from tq.app.control import UNSERIALIZABLE_ATTRIBUTE, Fatal, RetryLater, Snooze, handled_by, is_final
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
@@ -59,6 +59,8 @@ class Failures:
         self._last_raised: dict[int, _Failure] = {}
         """The earliest and the latest failure of each exception object, by its id."""
         self._unsaved_results: dict[Key, TqError] = {}
+        self._repeated_results: dict[Key, TqError] = {}
+        """Those whose steps a retry would call again."""
         self._replay = replay
         self._tracker = tracker
 
@@ -88,7 +90,7 @@ class Failures:
             failure.value = encrypt(packed, encryption, "it", bytes_max=STEP_BYTES_MAX)
         except Exception as problem:  # noqa: BLE001  it must not replace the step's exception
             failure.problem = f"its {type(replay_as).__name__} cannot be saved ({safe_text(problem)})"
-        self.forget_inside(key)
+        self._forget_inside(key)
         failure.inner = [each for each in self._saved_in(error) if each.key.name.startswith(key.scope)]
         self._last_raised[id(error)] = self.unsaved[key] = failure
         self._first_raised.setdefault(id(error), failure)
@@ -100,8 +102,14 @@ class Failures:
 
     def mark_unsaved_result(self, key: Key, error: TqError) -> None:
         """Note that a step has succeeded, and raises `error` only because its result cannot be saved."""
-        self._unsaved_results[key] = error
+        self._unsaved_results[key] = self._repeated_results[key] = error
         vars(error)[_UNSAVED_RESULT] = True  # it is saved with the error
+
+    def find_unsaved_result(self, error: BaseException) -> BaseException | None:
+        """Return such an error if `error`, which has left the task, would make a retry repeat its step."""
+        causes = [each for handled in contexts(error) for each in origins(handled)]
+        marked = [each for each in causes if vars(each).keys() & {_UNSAVED_RESULT, UNSERIALIZABLE_ATTRIBUTE}]
+        return next(filter(is_final, [*self._repeated_results.values(), *marked]), None)
 
     def check_not_fallback(self) -> None:
         """Raise such an error again, if a step or call is about to begin in an `except` block for it."""
@@ -127,7 +135,16 @@ class Failures:
                     f" put `except {name}: raise` before `except Exception`",
                 )
 
-    def forget_inside(self, key: Key) -> None:
+    def note_returned(self, key: Key) -> None:
+        self._forget_inside(key)
+        self._note_not_repeated(key)
+
+    def _note_not_repeated(self, key: Key) -> None:
+        for each in list(self._repeated_results):
+            if each == key or each.name.startswith(key.scope):
+                self._repeated_results.pop(each, None)
+
+    def _forget_inside(self, key: Key) -> None:
         """Drop the unsaved failures inside a step that has ended. Its own outcome covers them."""
         for each in list(self.unsaved):
             if each.name.startswith(key.scope):
@@ -173,6 +190,7 @@ class Failures:
         if self._replay.stored(key) not in self._replay.saved:
             self._replay.on_saved(saving.step)
         self._saved[key] = failure
+        self._note_not_repeated(key)
         for each in failure.inner:
             yield from self._withdraw(each)
         if failure.has_outside_values:

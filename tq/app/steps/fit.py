@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cached_property, partial
 
-from tq.app.control import Mismatched, Suspended
-from tq.app.outcomes import is_deliberate
+from tq.app.control import Misconfigured, Mismatched, Suspended
+from tq.app.outcomes import decide, is_deliberate
 from tq.app.running import RunningTask
 from tq.app.steps import digests
 from tq.app.steps.exceptions import safe_text
@@ -35,10 +37,22 @@ from tq.app.steps.signatures import (
 from tq.app.steps.stand_by import StandBy
 from tq.app.steps.task_facts import TaskCall, TaskFacts
 from tq.app.steps.value_facts import SCALAR_TYPES, describe_change
-from tq.messages.workflows import CALL, DONE, SIGNAL, STEP, Step
+from tq.messages.workflows import CALL, COMPENSATION, DONE, SIGNAL, STEP, Step
 
 _QUOTES_NO_VALUE = re.compile(r"cannot (deserialize a value|decrypt)|a value is encrypted with the key")
 _ADVICE = 'declare the change with ctx.patched or ctx.renamed; replay="strict" would park the task instead'
+_IS_OPTIONAL: ContextVar[bool] = ContextVar("tq_optional_steps", default=False)
+
+
+@contextmanager
+def optional_steps() -> Iterator[None]:
+    """See `TaskContext.optional_steps`."""
+    outer = _IS_OPTIONAL.get()
+    _IS_OPTIONAL.set(True)
+    try:
+        yield
+    finally:
+        _IS_OPTIONAL.set(outer)  # `reset` fails if the garbage collector closes the coroutine
 
 
 class Fit:
@@ -88,6 +102,11 @@ class Fit:
     def is_replaying(self) -> bool:
         """Without the strict rules, an earlier run may have left steps behind for good."""
         return self.is_behind and (self.is_strict or not self._replay.is_as_deep)
+
+    @property
+    def is_inserting(self) -> bool:
+        """Whether an operation that is new here is an optional one among the saved steps."""
+        return _IS_OPTIONAL.get() and self.is_behind
 
     def unreached(self) -> list[Key]:
         return self._required.everywhere.all()
@@ -142,6 +161,8 @@ class Fit:
         replay, key = self._replay, op.key
         if not op.is_in_function:
             signature.flags |= IN_BRANCH
+        if _IS_OPTIONAL.get():
+            signature.flags |= OPTIONAL
         if (handled := sys.exception()) is not None:  # only the exception of an operation is replayed
             is_replayed = any(map(self._origin_of, contexts(handled)))
             signature.flags |= IN_HANDLER if is_replayed else OPTIONAL
@@ -169,10 +190,11 @@ class Fit:
         """Call before an operation that was not saved has any effect, once other branches have replayed."""
         if self._other_arguments and (text := self._other_arguments.pop(op.key[:2], "")):
             self._report("step_arguments_changed", text)
-        if self.is_behind and self._replay.stored(op.key) not in self._replay.saved:
+        is_compared = self.is_behind and not self.is_inserting
+        if is_compared and self._replay.stored(op.key) not in self._replay.saved:
             if ahead := await self._find_ahead(op):
                 self._report_new(op.key, ahead)
-        elif op.key.kind == STEP and self.is_behind and (skipped := self._find_skipped(op)):
+        elif op.key.kind == STEP and is_compared and (skipped := self._find_skipped(op)):
             self._report(
                 "replay_mismatch", f"this code starts {op.key} again without reaching the saved {skipped}"
             )
@@ -347,6 +369,9 @@ class Fit:
             is_withheld = is_secret and call.problem and not _QUOTES_NO_VALUE.match(call.problem)
             self.mismatch = "this code cannot read the saved arguments" + f": {problem}" * (not is_withheld)
             return
+        if isinstance(fault := decide(error).error, Misconfigured) and self._would_compensate():
+            self.mismatch = "the worker is misconfigured" + f": {fault}".partition("\n")[0] * (not is_secret)
+            return
         has_gone_on = self._context.has_progressed and not self.is_strict
         if (
             is_deliberate(error)
@@ -358,6 +383,14 @@ class Fit:
         message = "" if is_secret else safe_text(error).partition("\n")[0]
         raised = f"{type(error).__name__}: {message}".removesuffix(": ")
         self.mismatch = f"before the saved {ahead}, this code raises {raised}"
+
+    def _would_compensate(self) -> bool:
+        """With `max_retries=0` it does not count, because parking would repeat a failed call."""
+        keys = [*self._replay.saved, *self._replay.reached]
+        has_compensation = any(key.kind == COMPENSATION for key in keys) or any(
+            each.compensation for each in list(self._replay.signatures.values())
+        )
+        return has_compensation and self._context.delivery.max_retries != 0
 
     def _find_missed(self, error: BaseException) -> Key | None:
         """Return a saved step that the run would have reached, had its code fitted."""

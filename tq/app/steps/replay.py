@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from itertools import islice
+from math import inf
 from typing import Any
 
 from tq.app.control import ReplayFailed
@@ -231,6 +232,18 @@ class Replay:
         """Return the saved steps that are inside these."""
         scopes = {each.scope for key in keys for each in self.names.spellings(key)}
         return [key for key in self.saved if not scopes.isdisjoint(self._scopes_of(key))] if scopes else []
+
+    def names_in(self, scope: str) -> list[str]:
+        """See `TaskContext.asaved_steps`. In `saved`, a retried step keeps the place of its first try."""
+        steps = [
+            step
+            for key, step in self.saved.items()
+            if key.name.startswith(scope)
+            and ((key.kind, step.state) != (STEP, WAITING) or step.is_cancelled)
+            and not self.is_inside_saved(key)
+        ]
+        steps.sort(key=lambda step: (step.ended_ms or step.created_ms, step.position or inf))
+        return [step.name.removeprefix(scope) for step in steps]
 
     def is_inside_saved(self, key: Key) -> bool:
         """Whether a step around this one has an outcome."""

@@ -29,10 +29,10 @@ from tq.app.steps.ending import Ending, urgency
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
 from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, current_runner
 from tq.app.steps.failures import Failures
-from tq.app.steps.fit import Fit
+from tq.app.steps.fit import Fit, optional_steps
 from tq.app.steps.flows import Flows, check_flow
 from tq.app.steps.in_progress import StepsInProgress
-from tq.app.steps.keys import STREAM, Key, function_name, refusal
+from tq.app.steps.keys import SAVED_STEPS, STREAM, Key, function_name, refusal
 from tq.app.steps.operations import (
     HOLD_POLL_SECONDS,
     AsyncOperation,
@@ -135,6 +135,22 @@ class Steps:
 
     def keep_running(self) -> AbstractContextManager[None]:
         return self._shared.sequencer().keep_running()
+
+    optional = staticmethod(optional_steps)
+
+    async def saved_names(self) -> list[str]:
+        if not self.replay.is_loaded:
+            op = AsyncOperation(self._shared, SAVED_STEPS, _ENCLOSING.get(), current_runner())
+            try:
+                await op.catch_up(self.replay.load)
+            except EndRun as end:
+                raise self._ending.suspend(op, end) from None
+            finally:
+                op.leave()
+        return self.replay.names_in(self.prefix)
+
+    def find_unsaved_result(self, error: BaseException) -> BaseException | None:
+        return self._failures.find_unsaved_result(error)
 
     def emit(self, value: object) -> None:
         if adding := self._stream.on_emit(value, self._emitting_steps()):
@@ -394,7 +410,8 @@ class Steps:
             await op.await_start()
             if replay.saved or self.fit.is_dry:
                 await self.fit.check_new(op)
-                await self.compensations.flush(op)
+                if not self.fit.is_inserting:
+                    await self.compensations.flush(op)
         self.fit.sign(op, signature)
         await self._stream.on_step_starting(op, is_resumed=is_resumed)
         self._context.check_cancelled()  # all this may have taken a while
@@ -441,7 +458,7 @@ class Steps:
             if self._waiting_emits:  # they may be the step's own values, passed on through a queue
                 await op.catch_up(_nothing)
             if self._failures.unsaved:
-                self._failures.forget_inside(key)
+                self._failures.note_returned(key)
                 if self._stream.outside_count and not op.enclosing:  # the step will refer to those values
                     await op.catch_up(lambda: self._failures.save_before_values(self._stream.outside_count))
             stored = stored or await op.run(self.replay.upload(key, plain), is_save=True)
