@@ -5,6 +5,9 @@ agent = Agent(model, name="support", tools=[lookup], capabilities=[TqDurability(
 @app.task(timeout="30m")
 async def answer(question: str) -> str:
     return (await agent.run(question)).output
+
+The rule: a finished model request or tool call is found again by its run, turn and call id, whatever else has
+changed, and is never paid for twice. An output function counts as a tool.
 """
 
 from tq.installation import install_extra, missing_libraries

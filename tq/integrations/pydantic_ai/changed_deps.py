@@ -29,22 +29,27 @@ class DepsCheckingToolset(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        before, ended, logger = _Snapshot(ctx.deps), self.ended, tq.current().logger
+        before, ended = Snapshot(ctx.deps), self.ended
         try:
             return await super().call_tool(name, tool_args, ctx, tool)
         finally:
             # Once a parallel call has ended, a change may come from its hooks, which a replay runs too.
             is_first, self.ended = self.ended == ended, self.ended + 1
-            if is_first and name not in self.warned and _Snapshot(ctx.deps).contents != before.contents:
+            if is_first and name not in self.warned and Snapshot(ctx.deps).contents != before.contents:
                 self.warned.add(name)
-                logger.warning(
-                    "deps_changed",
-                    f"ctx.deps changed while the tool {name!r} ran; after a wait or a retry, a finished tool"
-                    " is skipped and its change is missing, so return the data from the tool instead",
-                )
+                warn_of_changed_deps(name)
 
 
-class _Snapshot:
+def warn_of_changed_deps(tool: str) -> None:
+    if tq.in_task():  # the garbage collector may be closing the call
+        tq.current().logger.warning(
+            "deps_changed",
+            f"ctx.deps changed while the tool {tool!r} ran; after a wait or a retry, a finished tool"
+            " is skipped and its change is missing, so return the data from the tool instead",
+        )
+
+
+class Snapshot:
     """The identities and sizes of what deps hold. It keeps the values alive, so that no id is used again."""
 
     def __init__(self, deps: object) -> None:

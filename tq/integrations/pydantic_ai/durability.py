@@ -10,7 +10,17 @@ from functools import partial
 from typing import Any
 
 from pydantic import ValidationError
-from pydantic_ai import AbstractToolset, AgentRunResult, ModelRetry, RunContext, UserError
+from pydantic_ai import (
+    AbstractToolset,
+    AgentRunResult,
+    CallToolsNode,
+    FunctionToolset,
+    ModelRequestNode,
+    ModelRetry,
+    RunContext,
+    UnexpectedModelBehavior,
+    UserError,
+)
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import (
     AbstractCapability,
@@ -21,33 +31,40 @@ from pydantic_ai.capabilities import (
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
+    CapabilityOperationId,
     DurabilityEngineSpec,
     DurableOperationId,
     EventStreamHandlerId,
     ExternalEventWaiter,
     JournalCallableOperationBackend,
+    ModelCancelSuspendedResponseId,
+    ModelCompactMessagesId,
+    ModelRequestId,
     RoleBasedOperationConfig,
     ToolsetCallToolId,
     conversation_id_from_run_id,
-    is_non_retryable,
-    model_error_retry_after,
     record_durable_unit,
     replay_scope,
 )
 from pydantic_ai.messages import ToolCallPart
 from pydantic_ai.models import Model
+from pydantic_ai.output import OutputContext
 from pydantic_ai.tools import AgentDepsT
 
 import tq
+from tq.app.control import Misconfigured, mark_unserializable
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.approvals import PendingCalls, SignalWaiter
 from tq.integrations.pydantic_ai.changed_deps import DepsCheckingToolset
-from tq.integrations.pydantic_ai.streaming import emit_text
-from tq.integrations.pydantic_ai.tool_calls import CURRENT_CALL, tool_call
+from tq.integrations.pydantic_ai.errors import ask_again, classify
+from tq.integrations.pydantic_ai.missing_tools import ListingToolset, PlaceholderToolset
+from tq.integrations.pydantic_ai.outputs import save_output
+from tq.integrations.pydantic_ai.saved_runs import SAVED_RUN, saved_run
+from tq.integrations.pydantic_ai.streaming import emit_text, warn_of_buffering
+from tq.integrations.pydantic_ai.tool_calls import CURRENT_CALL, ToolCall, tool_call
 from tq.integrations.pydantic_ai.tool_usage import CALL_USAGE, CallUsage, UsageToolset
 
-RETRY_AFTER_SECONDS_MAX = 3_600
-"""A provider's longer delay is cut to this."""
+_MODEL_OPERATIONS = (ModelRequestId, ModelCompactMessagesId, ModelCancelSuspendedResponseId)
 
 
 class TqDurability(BaseDurabilityCapability[AgentDepsT]):
@@ -64,7 +81,9 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         durable_unit_noun="step",
         durable_container_noun="task",
         codec=JSON_CODEC,
-        serialization_failure=lambda error: UserError(f"the result cannot be saved as JSON: {error}"),
+        serialization_failure=lambda error: mark_unserializable(
+            UserError(f"the result cannot be saved as JSON: {error}")
+        ),
         # A replay then connects to no MCP server, and a failed connection is a failed step.
         toolset_lifecycles={
             "function": "enter-always",
@@ -86,6 +105,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         handler = partial(emit_text, event_stream_handler) if stream else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
         self._has_user_handler = event_stream_handler is not None
+        self._streams = handler is not None
 
     @property
     def in_durable_context(self) -> bool:
@@ -107,11 +127,22 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         return CombinedCapability([pending, bound]) if asking else bound
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[AgentDepsT]) -> AbstractToolset[AgentDepsT] | None:
-        durable = super().get_wrapper_toolset(toolset)
-        return UsageToolset(DepsCheckingToolset(durable)) if durable is not None and tq.in_task() else durable
+        try:
+            durable = super().get_wrapper_toolset(toolset)
+        except UserError as error:  # this comes before `wrap_run`
+            tq.if_uncaught(error, Misconfigured(f"UserError: {error}"))
+            raise
+        if not tq.in_task():
+            return durable
+        return ListingToolset(toolset if durable is None else UsageToolset(DepsCheckingToolset(durable)))
+
+    def _durable_placeholders(self, toolset: FunctionToolset[Any]) -> AbstractToolset[Any]:
+        return UsageToolset(self._build_function_toolset(toolset))
 
     def get_durable_operation_backend(self) -> JournalCallableOperationBackend[None]:
-        return _StepBackend(self.name, self.default_model_id, saves_events=self._has_user_handler)
+        return _StepBackend(
+            self.name, self.default_model_id, saves_events=self._has_user_handler, streams=self._streams
+        )
 
     def external_event_waiter(self) -> ExternalEventWaiter:
         return SignalWaiter(self.name)
@@ -130,7 +161,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
     async def get_run_start_time(self, run_id: str) -> datetime | None:
         if not tq.in_task():
             return None
-        with runs.agent_run(self.name, run_id):
+        with runs.agent_run(self.name, run_id), tq.current().optional_steps():
             return await tq.current().astep(runs.step_name(f"{self.name}__start_time"), datetime.now, UTC)
 
     async def wrap_run(self, ctx: RunContext[AgentDepsT], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
@@ -138,10 +169,47 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
             return await super().wrap_run(ctx, handler=handler)
         try:
             with runs.agent_run(self.name, ctx.run_id or ""), tq.current().keep_running(), replay_scope():
-                return await super().wrap_run(ctx, handler=handler)
+                async with saved_run(self.name):
+                    return await super().wrap_run(ctx, handler=handler)
         except Exception as error:
-            _classify(error)
+            classify(error)
             raise
+
+    async def before_node_run(self, ctx: RunContext[AgentDepsT], *, node: Any) -> Any:
+        """Called by pydantic-ai. Keeps the outcomes of calls whose tools have come or gone."""
+        if tq.in_task() and (manager := ctx.tool_manager) is not None:
+            if not isinstance(manager.toolset, PlaceholderToolset):
+                manager.toolset = PlaceholderToolset(manager.toolset, self._durable_placeholders)
+            for part in node.model_response.tool_calls if isinstance(node, CallToolsNode) else ():
+                if manager.tools is not None and part.tool_name not in manager.tools:
+                    with tool_call(self.name, ctx.run_step, part) as call:
+                        await call.note_unknown()
+        return await super().before_node_run(ctx, node=node)
+
+    async def on_node_run_error(self, ctx: RunContext[AgentDepsT], *, node: Any, error: Exception) -> Any:
+        """Called by pydantic-ai. Lets a retry of the task ask again after a rejected answer."""
+        run = SAVED_RUN.get() if tq.in_task() else None
+        if run and isinstance(node, CallToolsNode) and isinstance(error, UnexpectedModelBehavior):
+            return ModelRequestNode(await ask_again(run, ctx, error))
+        raise error
+
+    async def wrap_output_process(
+        self,
+        ctx: RunContext[AgentDepsT],
+        *,
+        output_context: OutputContext,
+        output: Any,
+        handler: Callable[[Any], Awaitable[Any]],
+    ) -> Any:
+        """Called by pydantic-ai. Makes the call of an output function a step."""
+        if (
+            tq.in_task()
+            and (run := SAVED_RUN.get())
+            and output_context.has_function
+            and not ctx.partial_output
+        ):
+            return await save_output(run, ctx, output_context, partial(handler, output))
+        return await handler(output)
 
     async def wrap_tool_validate(
         self, ctx: RunContext[AgentDepsT], *, call: ToolCallPart, **rest: Any
@@ -162,10 +230,13 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
 
 
 class _StepBackend(JournalCallableOperationBackend[None]):
-    def __init__(self, agent: str, default_model_id: str | None, *, saves_events: bool) -> None:
+    def __init__(
+        self, agent: str, default_model_id: str | None, *, saves_events: bool, streams: bool
+    ) -> None:
         config = RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
         super().__init__(agent_name=agent, default_model_id=default_model_id, config=config)
         self._saves_events = saves_events
+        self._streams = streams
 
     def execution_attempt(self) -> int:
         return tq.current().attempt
@@ -183,11 +254,22 @@ class _StepBackend(JournalCallableOperationBackend[None]):
             return None  # text is emitted inside the model's step, and no other event is wanted
         is_tool = isinstance(operation_id, ToolsetCallToolId)
         usage = CALL_USAGE.get() if is_tool else None
-        operation = _Operation(body, usage)
-        if is_tool and (call := CURRENT_CALL.get()) is not None:
+        call = CURRENT_CALL.get() if is_tool else None
+        operation = _Operation(body, usage, call)
+        if call is not None:
             result, used = await call.execute(operation.run)
+        elif isinstance(operation_id, _MODEL_OPERATIONS) and (run := SAVED_RUN.get()) is not None:
+            result, used = await tq.current().astep(run.model_step(name), operation.run)
         else:
-            result, used = await tq.current().astep(runs.step_name(name), operation.run)
+            # The other steps list tools, validate arguments, count tokens or pass events on.
+            is_work = is_tool or isinstance(operation_id, (CapabilityOperationId, *_MODEL_OPERATIONS))
+            with nullcontext() if is_work else tq.current().optional_steps():
+                result, used = await tq.current().astep(runs.step_name(name), operation.run)
+        if isinstance(operation_id, ModelRequestId):
+            if not operation_id.streaming:  # a streamed request may have saved more than the response
+                result = result.get("response", result)
+            elif operation.has_run and not self._streams:
+                warn_of_buffering()
         if usage is not None and not operation.has_run:
             usage.restore(used)
         record_durable_unit(executed=operation.has_run)  # so that a replay adds no spans or token counts
@@ -198,19 +280,15 @@ class _StepBackend(JournalCallableOperationBackend[None]):
 class _Operation:
     body: Callable[[], Awaitable[object]]
     usage: CallUsage | None
+    call: ToolCall | None
     has_run: bool = False
 
-    async def run(self) -> list[object]:
+    async def run(self) -> Any:
         """Return the step's value: the result, and the usage that a tool added."""
         self.has_run = True
-        return [await self.body(), self.usage and self.usage.dump()]
-
-
-def _classify(error: Exception) -> None:
-    text = f"{type(error).__name__}: {error}"
-    if is_non_retryable(error):
-        tq.if_uncaught(error, tq.Fatal(text))
-    elif not isinstance(error, tq.Fatal | tq.RetryLater | tq.Snooze):  # a tool's own choice stands
-        seconds = model_error_retry_after(error, maximum=RETRY_AFTER_SECONDS_MAX)
-        if seconds is not None:
-            tq.if_uncaught(error, tq.RetryLater(text, after=max(0, seconds)))
+        try:
+            return [await self.body(), self.usage and self.usage.dump()]
+        except UserError as error:
+            if self.call is not None and (refusal := self.call.refuse_if_changed(error)):
+                return refusal
+            raise

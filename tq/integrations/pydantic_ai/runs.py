@@ -84,10 +84,20 @@ def naming(suffix: str) -> Iterator[None]:
         _SUFFIX.set(outer)  # `reset` fails if the garbage collector closes the coroutine
 
 
+def current_suffix() -> str:
+    return _SUFFIX.get()
+
+
+def name_chars_max() -> int:
+    """A third of the room is left for the steps inside one, such as those of a tool."""
+    return (NAME_CHARS_MAX - len(tq.current().step_prefix)) * 2 // 3
+
+
 def step_name(operation: str) -> str:
-    """A third of the room is left for the steps inside this one, such as those of a tool."""
-    name = operation + _SUFFIX.get()
-    chars_max = (NAME_CHARS_MAX - len(tq.current().step_prefix)) * 2 // 3
+    return shorten(operation + _SUFFIX.get(), name_chars_max())
+
+
+def shorten(name: str, chars_max: int) -> str:
     if len(name) <= chars_max and name.isprintable():
         return name
     return "".join(filter(str.isprintable, name[: max(0, chars_max - DIGEST_CHARS)])) + digest(name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterable, AsyncIterator, Sequence
 from typing import Any
+from weakref import WeakSet
 
 from pydantic_ai import RunContext
 from pydantic_ai.agent import EventStreamHandler
@@ -20,6 +21,8 @@ from pydantic_ai.messages import (
 )
 
 import tq
+
+_WARNED: WeakSet[object] = WeakSet()
 
 
 async def emit_text(
@@ -44,6 +47,17 @@ async def emit_text(
         await handler(ctx, stream)
     async for _ in stream:
         pass
+
+
+def warn_of_buffering() -> None:
+    """Call for a streamed request that no handler reads inside its step. Warns once in a run of the task."""
+    if (task := tq.current()) not in _WARNED:
+        _WARNED.add(task)
+        task.logger.warning(
+            "agent_stream_buffered",
+            "in a task, run_stream and its relatives get each response only once it is complete and saved; to"
+            " pass the text on as it arrives, use TqDurability(stream=True) and read handle.stream()",
+        )
 
 
 def _new_text(event: AgentStreamEvent) -> str:

@@ -1,25 +1,29 @@
 """Gives a tool call in a replay the outcome that it had before, even if its checks now decide otherwise.
 
-pydantic-ai validates a call, and looks whether it needs approval, in every replay. A deploy or the time of
-day can change both answers. So a call that is held back saves that under the name of the tool's step, and
+In every replay, pydantic-ai looks for the tool, validates the call and decides whether it needs approval. A
+deploy or the time of day can change each answer. So a call that is held back saves that in a step, and
 whichever outcome is saved first stands: a finished call is not repeated, and a refused one does not run.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from pydantic_ai import ApprovalRequired, ModelRetry
+from pydantic_ai import ApprovalRequired, ModelRetry, UserError
 from pydantic_ai.messages import ToolCallPart
 
 import tq
 from tq.integrations.pydantic_ai import runs
+from tq.integrations.pydantic_ai.missing_tools import unknown_tool
+from tq.integrations.pydantic_ai.saved_runs import SAVED_RUN
 
 REASON_CHARS_MAX = 4_000
+_CHANGED_TOOL = re.compile(r"Tool \S+ (not found )?in dynamic toolset ")
 
 Outcome = list[Any] | dict[str, str]
 """The value of the step: a list if the tool ran, or else `{"held": why, "reason": text}`."""
@@ -28,24 +32,55 @@ Outcome = list[Any] | dict[str, str]
 class ToolCall:
     """One call, in one run of the task."""
 
-    def __init__(self, step: str) -> None:
-        self._step = step
+    def __init__(self, agent: str, tool: str) -> None:
+        self.step = runs.step_name(f"{agent}__tool:{tool}")
+        self._unknown_step = runs.step_name(f"{agent}__unknown_tool")
+        self._tool = tool
+        run = SAVED_RUN.get()
+        self._was_unknown = (
+            run is not None
+            and self.step not in run.names
+            and (run.is_in_past_turn or self._unknown_step in run.names)
+        )
         self._has_begun = False
         self._saved: Outcome | Exception | None = None
         """An earlier outcome that a check has come upon. `execute` gives it, and calls nothing."""
 
+    async def note_unknown(self) -> None:
+        """Save that the agent has no such tool, so that the call does not run once it has."""
+        if not self._was_unknown:
+            with tq.current().optional_steps():
+                await tq.current().astep(self._unknown_step, lambda: None)
+
+    def refuse_if_changed(self, error: UserError) -> Outcome | None:
+        """Return the outcome if the error says that a dynamic toolset no longer has the tool that it listed.
+
+        The list is saved, so no retry could run the call.
+        """
+        if not _CHANGED_TOOL.match(error.message):
+            return None
+        tq.current().logger.warning("tool_changed", f"the model is asked for another call: {error.message}")
+        return {
+            "held": "invalid",
+            "reason": f"Tool {self._tool!r} has changed or is gone, so it was not run.",
+        }
+
     async def reject(self, error: Exception) -> bool:
         """Save that its arguments are invalid. False means that an earlier run accepted them."""
-        return await self._hold("invalid", f"{error!s:.{REASON_CHARS_MAX}}")
+        return self._was_unknown or await self._hold("invalid", f"{error!s:.{REASON_CHARS_MAX}}")
 
     async def hold_for_approval(self) -> bool:
         """Save that it needs approval. False means that an earlier run decided it without asking."""
+        if self._was_unknown:
+            return False
         return self._has_begun or await self._hold("approval")  # then the step itself has asked
 
     async def execute(self, run: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
         """Return the value of the tool's step, or raise what held the call back before."""
+        if self._was_unknown:
+            raise unknown_tool(self._tool)
         saved, self._saved, self._has_begun = self._saved, None, True
-        outcome: Outcome | Exception = await tq.current().astep(self._step, run) if saved is None else saved
+        outcome: Outcome | Exception = await tq.current().astep(self.step, run) if saved is None else saved
         if isinstance(outcome, Exception):
             raise outcome
         if isinstance(outcome, dict):
@@ -55,7 +90,7 @@ class ToolCall:
     async def _hold(self, why: str, reason: str = "") -> bool:
         if self._saved is None:
             try:
-                self._saved = await tq.current().astep(self._step, lambda: {"held": why, "reason": reason})
+                self._saved = await tq.current().astep(self.step, lambda: {"held": why, "reason": reason})
             except Exception as error:  # noqa: BLE001  the tool had raised it, and a hook had handled it
                 self._saved = error
         is_held = isinstance(self._saved, dict) and self._saved["held"] == why
@@ -74,8 +109,8 @@ def tool_call(agent: str, turn: int, part: ToolCallPart) -> Iterator[ToolCall]:
     """Enter a call, so that the steps of the block have its turn and id in their names."""
     ctx, outer = tq.current(), CURRENT_CALL.get()
     with runs.naming(f" turn {turn} {part.tool_call_id}"):
-        step = runs.step_name(f"{agent}__tool:{part.tool_name}")
-        call = _CALLS.setdefault(ctx, {}).setdefault(ctx.step_prefix + step, ToolCall(step))
+        call = ToolCall(agent, part.tool_name)
+        call = _CALLS.setdefault(ctx, {}).setdefault(ctx.step_prefix + call.step, call)
         CURRENT_CALL.set(call)
         try:
             yield call

@@ -1,5 +1,6 @@
 """A model that follows a script, and the steps that a task has saved."""
 
+import asyncio
 import json
 
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
@@ -7,19 +8,21 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from tq import ids
 from tq.messages.workflows import DONE, STEP, ListSteps
+from tq.worker.replay_check.command import CheckOptions, check_replay
 
 
 def call(tool, call_id=None, **arguments):
     return ToolCallPart(tool, arguments, tool_call_id=call_id or f"{tool}-id")
 
 
-def scripted(*turns, requests=None):
+def scripted(*turns, requests=None, before=lambda: None):
     """Each turn is a list of calls. Then it answers with the tools' results, or else with the prompt.
 
-    requests: gets the number of each turn that is requested.
+    requests: gets the number of each turn that is requested. before: is called first.
     """
 
     async def respond(messages, info):
+        before()
         turn = sum(isinstance(each, ModelResponse) for each in messages)
         if requests is not None:
             requests.append(turn)
@@ -40,6 +43,12 @@ def scripted(*turns, requests=None):
                 }
 
     return FunctionModel(respond, stream_function=stream)
+
+
+def mismatches(app):
+    """Return the report of `tq-worker --check-replay`, if it would exit with 1."""
+    report = asyncio.run(check_replay(app, CheckOptions()))
+    return "\n".join(report.lines()) if report.mismatches else ""
 
 
 def list_steps(client, task_id):
