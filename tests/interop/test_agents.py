@@ -46,7 +46,18 @@ def frameworks(tmp_path_factory):
     return sdk_environment(tmp_path_factory.mktemp("frameworks") / "env", *packages)
 
 
-@pytest.mark.parametrize(("name", "steps", "requests"), [("openai", 2, 2), ("langgraph", 0, 0)])
+def test_the_examples_for_other_frameworks_are_right_or_refuse(tmp_path):
+    environment = empty_environment(tmp_path / "env")
+    environment.install("--editable", str(ROOT), "openai-agents", "langgraph", *TEST_TOOLS)
+
+    options = ("-p", "no:cacheprovider", "--tb=short", "-W", "ignore::DeprecationWarning")
+    path = "tests/interop/agents/framework_examples.py"
+    output = run(environment.python, "-m", "pytest", *options, path, directory=ROOT, env=NO_TELEMETRY)
+
+    assert " passed" in output and " skipped" not in output
+
+
+@pytest.mark.parametrize(("name", "steps", "requests"), [("openai", 2, 2), ("langgraph", 2, 0)])
 def test_another_framework_resumes_after_its_worker_is_killed(frameworks, tmp_path, name, steps, requests):
     calls = tmp_path / "calls"
     calls.touch()

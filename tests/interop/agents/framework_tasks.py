@@ -5,17 +5,17 @@ import operator
 from pathlib import Path
 from typing import Annotated, TypedDict
 
-from agents import Agent, Model, ModelResponse, Runner, Usage, function_tool, set_tracing_disabled
+from agents import Agent, Model, ModelResponse, Usage, function_tool, set_tracing_disabled
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.graph import START, StateGraph
 from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
 
 import tq
 from examples.agent.with_langgraph import run_graph
-from examples.agent.with_openai_agents import durable
+from examples.agent.with_openai_agents import run_agent
 
 set_tracing_disabled(True)
-app = tq.App()
+app = tq.App(replay="strict")
 CALLS = Path("calls")
 
 
@@ -54,12 +54,12 @@ async def tool(name: str) -> str:
     return await work(name)
 
 
-agent = durable(Agent(name="support", model=Scripted(), tools=[tool]))
+agent = Agent(name="support", model=Scripted(), tools=[tool])
 
 
 @app.task(name="openai")
 async def with_openai_agents() -> str:
-    result = await Runner.run(agent, "hi")
+    result = await run_agent("answer", agent, "hi")
     await tq.current().asleep("replay it all", 0.1)
     assert result.context_wrapper.usage.total_tokens == 10
     return result.final_output
@@ -81,6 +81,6 @@ async def slow(state):
 async def with_langgraph() -> str:
     builder = StateGraph(State).add_sequence([quick, slow]).add_edge(START, "quick")
     async with AsyncSqliteSaver.from_conn_string("checkpoints.db") as saver:
-        state = await run_graph(builder.compile(checkpointer=saver), {"done": []})
+        state = await run_graph("graph", builder.compile(checkpointer=saver), {"done": []})
     await tq.current().asleep("replay it all", 0.1)
     return " ".join(state["done"])

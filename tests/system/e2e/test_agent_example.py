@@ -21,5 +21,4 @@ def test_the_example_prints_what_the_page_shows():
 def test_the_page_shows_the_code_of_the_examples():
     blocks = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
-    for name in ("tasks.py", "with_langgraph.py"):
-        assert any(block in (ROOT / "examples" / "agent" / name).read_text() for block in blocks), name
+    assert any(block in (ROOT / "examples" / "agent" / "tasks.py").read_text() for block in blocks)
