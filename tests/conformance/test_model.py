@@ -1,5 +1,6 @@
-"""The short form of `python -m tests.model.real --typescript`."""
+"""The short form of `python -m tests.model.real --typescript` and of `tests.model.typescript_deploys`."""
 
+from tests.model import typescript_deploys
 from tests.model.real import WAVE_PROGRAMS, run
 from tests.model.typescript_workers import TypeScriptWorkers
 
@@ -9,3 +10,10 @@ def test_generated_programs_obey_the_rules_on_typescript_workers(tmp_path):
 
     assert violations == []
     assert counts["runs interrupted by a kill"]
+
+
+def test_generated_deploys_obey_the_sixth_rule_on_typescript_workers(tmp_path):
+    violations, counts = typescript_deploys.run(tmp_path, 3 * WAVE_PROGRAMS)
+
+    assert violations == []
+    assert counts["programs that were parked"]

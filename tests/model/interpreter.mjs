@@ -4,9 +4,12 @@ import { join } from "node:path";
 import { setTimeout } from "node:timers/promises";
 
 import { App, Fatal, RetryLater, Snooze } from "../../packaging/typescript/dist/index.mjs";
+import { NEW, Rollout } from "./rollout.mjs";
 
-const { MODEL_DIRECTORY, MODEL_URL, MODEL_WORKER } = process.env;
+const { MODEL_DEPLOYS = "[]", MODEL_DIRECTORY, MODEL_URL, MODEL_WORKER } = process.env;
 const [SOON, WAIT, LOOP_TURNS, PAUSES_MS] = ["2ms", "5ms", 2, [0, 3, 12, 30]];
+
+const DURABLE_KINDS = ["step", "flaky", "call", "book", "work", "sleep", "signal", "approval"];
 
 class Refused extends Error {
   name = "Refused";
@@ -31,6 +34,10 @@ function crc32(text, start) {
 
 const observe = (seen, value) => crc32(repr(value), seen);
 
+function appendEvent(seed, event) {
+  appendFileSync(join(MODEL_DIRECTORY, `${seed}.jsonl`), `${JSON.stringify(event)}\n`);
+}
+
 /** One run's view of the outside world, like `real_tasks.World`. */
 class World {
   static async open(seed, ctx) {
@@ -39,7 +46,17 @@ class World {
   }
 
   append(...event) {
-    appendFileSync(join(MODEL_DIRECTORY, `${this.seed}.jsonl`), `${JSON.stringify([this.ctx.taskId, this.ctx.token, ...event])}\n`);
+    appendEvent(this.seed, [this.ctx.taskId, this.ctx.token, ...event]);
+  }
+
+  /** A deploy may begin at each point. */
+  passPoint() {
+    rollouts.get(this.seed)?.passPoint();
+  }
+
+  onWaitEnded(path) {
+    this.append("note", "wait ended", path);
+    this.passPoint();
   }
 
   async pause(path) {
@@ -50,6 +67,7 @@ class World {
   record(path, seen, hasFailed = false, isSavedLater = true) {
     if (hasFailed) this.failed.push(path);
     this.append("effect", [path, seen, hasFailed], isSavedLater);
+    this.passPoint();
     this.dieIfAsked();
   }
 
@@ -67,9 +85,9 @@ class World {
 
 const app = new App();
 
-function task(name, handler, options = {}) {
+function task(name, handler, options = {}, owner = app) {
   const retry = { strategy: "fixed", base: SOON };
-  return app.task(name, { maxRetries: 20, retry, ...options }, async (input, ctx) => handler(input, ctx, await World.open(input.seed, ctx)));
+  return owner.task(name, { maxRetries: 20, retry, ...options }, async (input, ctx) => handler(input, ctx, await World.open(input.seed, ctx)));
 }
 
 const work = task("work", async ({ path, seen, failure }, ctx, world) => {
@@ -80,7 +98,8 @@ const work = task("work", async ({ path, seen, failure }, ctx, world) => {
   return path;
 });
 
-function release({ path }, ctx, world) {
+function release({ path, isCorrected }, ctx, world) {
+  if (isCorrected) world.append("note", "corrected", path);
   world.append("undo", path ?? ctx.previous);
   world.dieIfAsked();
 }
@@ -93,24 +112,30 @@ const saga = task("saga", async ({ seed, path, seen }, ctx, world) => {
   return path;
 });
 
-task("root", async (_, ctx, world) => {
+/** `start` is the statement at which the task has continued as new. */
+const root = (version) => async ({ start = 0, seen = 0 }, ctx, world) => {
+  world.append("note", "run", version);
+  world.passPoint();
+  if (start) world.append("choice", `/${start - 1}`, "done");
   try {
-    return await new Interpreter(ctx, world).block(world.body, { path: "", label: "", seen: 0 });
+    return await new Interpreter(ctx, world, version).block(world.body, { path: "", label: "", seen }, start);
   } catch (error) {
     if (error.name !== "Stopped") world.append("raise", [error.name]);
     throw error;
   }
-});
+};
+
+task("root", root(0));
 
 /** Each statement gets its place: a path, the label of its branch, the checksum, and the signal of its race. */
 class Interpreter {
-  constructor(ctx, world) {
-    Object.assign(this, { ctx, world });
+  constructor(ctx, world, version) {
+    Object.assign(this, { ctx, world, version });
   }
 
-  async block(block, at) {
+  async block(block, at, start = 0) {
     let { seen } = at;
-    for (const [number, [kind, option, emits, blocks]] of block.entries()) {
+    for (const [number, [kind, option, emits, blocks]] of [...block.entries()].slice(start)) {
       seen = observe(seen, await this[kind]({ ...at, path: `${at.path}/${number}`, seen }, { option, emits, blocks }));
     }
     return seen;
@@ -197,11 +222,18 @@ class Interpreter {
     return step;
   }
 
-  sleep({ signal }) {
-    return this.ctx.sleep("sleep", WAIT, { signal });
+  /** Branches can share a name only if they come to it in the same order in every run. */
+  sleep({ path, label, signal }) {
+    return this.ctx.sleep(`${rollouts.size ? label : ""}sleep`, WAIT, { signal }).then(() => this.world.onWaitEnded(path));
   }
 
-  async signal({ path, label, signal }, { option }) {
+  async signal(at, statement) {
+    const value = await this.receive(at, statement);
+    this.world.onWaitEnded(at.path);
+    return value;
+  }
+
+  async receive({ path, label, signal }, { option }) {
     if (option !== "timeout") return this.ctx.waitForSignal(label + option, { signal });
     const value = await this.ctx.waitForSignal(`${label}a`, { timeout: WAIT }).catch(only("TimeoutError", () => null));
     this.world.append("choice", path, value !== null);
@@ -216,8 +248,9 @@ class Interpreter {
     const [{ ctx }, { seed }, { path, seen }, name] = [this, this.world, at, `book ${at.path}.`];
     if (option === "saga") return ctx.call(name, saga.s({ seed, path, seen }));
     if (option === "compensate") return ctx.call(name, this.child(at), { compensate: undo.s({ seed }) });
-    const booking = await (option === "call" ? ctx.call(name, this.child(at)) : ctx.step(name, () => this.act(at)));
-    await ctx.compensate(`${at.label}undo`, (option === "unique" ? uniqueUndo : undo).si({ seed, path: booking }));
+    const booking = await (option.endsWith("call") ? ctx.call(name, this.child(at)) : ctx.step(name, () => this.act(at)));
+    if (option.startsWith("bare")) return booking;
+    await ctx.compensate(`${at.label}undo`, (option === "unique" ? uniqueUndo : undo).si({ seed, path: booking, isCorrected: option === "corrected" }));
     return booking;
   }
 
@@ -272,11 +305,58 @@ class Interpreter {
     await both.finally(() => losers.abort()).catch(only("Refused", () => this.world.append("choice", at.path, 0)));
     return this.ctx.step(`${at.label}step`, () => this.act({ ...at, path: `${at.path}/0/0-after` }));
   }
+
+  restart({ path, seen }) {
+    this.world.append("choice", path, "asked");
+    return this.ctx.continueAsNew({ seed: this.world.seed, start: Number(path.slice(1)) + 1, seen: observe(seen, null) });
+  }
+
+  // The statements of `mutations`
+
+  async change(at, { option, blocks }) {
+    const isPatched = this.version === NEW && option.endsWith(" patched");
+    const [side, values] = [isPatched ? Number(await this.ctx.patched(`${at.label}patch`)) : this.version, {}];
+    this.world.append("note", "side", at.path, side);
+    for (const [kind, option, emits, inner, key, name] of blocks[side]) {
+      const path = `${at.path}/${key}`;
+      if (DURABLE_KINDS.includes(kind)) this.world.append("note", "began", path, side);
+      values[key] = await this[kind]({ ...at, path, label: `${at.label}${name}:` }, { option, emits, blocks: inner });
+    }
+    const keys = Object.keys(values).filter((key) => blocks[1 - side].some((each) => each[4] === key));
+    return keys.sort().map((key) => values[key]);
+  }
+
+  work(at, { option }) {
+    if (option === "call") return this.ctx.call(`${at.label}work`, this.child(at));
+    const run = () => this.ctx.step(`${at.label}work`, () => this.act(at));
+    return option === "moved" ? this.ctx.step(`${at.label}outer`, run) : run();
+  }
+
+  async approval({ path, label }) {
+    const value = await this.ctx.waitForSignal(`${label}ok`);
+    this.world.append("choice", path, value);
+    this.world.onWaitEnded(path);
+    return value;
+  }
+
+  broken({ path }) {
+    throw new ReferenceError(path);
+  }
 }
 
 /** An `except` clause. */
 function only(name, handle) {
   return (error) => (error.name === name ? handle(error) : Promise.reject(error));
 }
+
+/** Each deployed program has a queue and workers of its own. */
+const rollouts = new Map(
+  JSON.parse(MODEL_DEPLOYS).map(([seed, isStrict, deploy]) => {
+    const onWarning = (event, message) => appendEvent(seed, ["", 0, "note", "warning", event, message]);
+    const register = (owner, version) => task("root", root(version), {}, owner);
+    return [seed, new Rollout({ queue: `program-${seed}`, isStrict, deploy, register, onWarning })];
+  }),
+);
+process.once("SIGTERM", () => rollouts.forEach((each) => each.stop()));
 
 await app.work({ concurrency: 16, workerId: MODEL_WORKER });

@@ -26,11 +26,11 @@ from tests.model.typescript_workers import TypeScriptWorkers
 from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import Cause, Client, InvalidStatus
+from tq import Cause, Client, InvalidStatus, TaskNotFound
 from tq.messages.workflows import COMPENSATION, WAITING
 from tq.task import Attempt
 
-WORKERS, SLOTS = 2, 16
+SLOTS = 16
 WAVE_PROGRAMS = 20
 """A wave has one fault, and at most two waves overlap. So no task reaches the limit of three crashes."""
 SEND_INTERVAL_S = 0.01
@@ -51,6 +51,8 @@ class Report(NamedTuple):
 
 class PythonWorkers:
     """What differs between the languages of workers. See also `TypeScriptWorkers`."""
+
+    processes = 2
 
     def __init__(self, directory, client, stack):
         self._directory = directory
@@ -85,7 +87,7 @@ class Deployment:
                 if worker.wait() != -signal.SIGKILL:
                     raise ProcessFailed(f"{name} has exited\n{worker.log_tail()}")
                 del self._serving[name]
-        while len(self._serving) < WORKERS:
+        while len(self._serving) < self.workers.processes:
             self._start_worker()
         return all(any(e.get("event") == "ready" for e in each.events()) for each in self._serving.values())
 
@@ -185,12 +187,15 @@ class Execution:
     def read_record(self, warnings, counts):
         """Call once the workers have stopped."""
         observed = self._events.read()
-        tasks = {
-            each: self._client.get_task(each) for each in {self._id, *(r[0] for r in observed.task_types)}
-        }
+        tasks = {}
+        for task_id in {self._id, *(each.task_id for each in observed.task_types)}:
+            with suppress(TaskNotFound):  # a task that continues as new drops its children
+                tasks[task_id] = self._client.get_task(task_id)
         runs, directory, is_unnoticed = [], self._deployment.directory, False
         for run, task_type in observed.task_types.items():
-            attempts = {each.token: each for each in tasks[run.task_id].attempts}
+            attempts = (
+                {each.token: each for each in tasks[run.task_id].attempts} if run.task_id in tasks else {}
+            )
             attempt = attempts.get(run.token, SUSPENDED)
             is_killed, is_cancelled = was_killed(directory, attempt), attempt.cause == Cause.CANCELLED
             # A cancelled child without steps has not finished, however far it got.
@@ -244,7 +249,7 @@ def run(directory, programs, first=0, language=PythonWorkers):
 
         wait_until(deployment.repair, what="the workers", every=POLL_S)
         for at, fault in zip(range(0, programs, WAVE_PROGRAMS), cycle(FAULTS)):
-            _run_wave(executions[at : at + WAVE_PROGRAMS], partial(deployment.inject, fault, rng), rng)
+            run_wave(executions[at : at + WAVE_PROGRAMS], partial(deployment.inject, fault, rng), rng)
             if not wait_for(at, at + WAVE_PROGRAMS):
                 del executions[at + WAVE_PROGRAMS :]
                 break
@@ -253,7 +258,7 @@ def run(directory, programs, first=0, language=PythonWorkers):
         return _judge_all(executions, deployment)
 
 
-def _run_wave(executions, inject, rng):
+def run_wave(executions, inject, rng):
     actions = [action for n, each in enumerate(executions) for action in each.plan(n * SEND_INTERVAL_S)]
     actions.append((rng.uniform(0.3, 0.8) * len(executions) * SEND_INTERVAL_S, inject))
     now_s = 0

@@ -33,8 +33,12 @@ def was_killed(directory, attempt):
 
 
 def was_lost(directory, attempt):
-    """A live worker can lose a lease too, if it is slow to find a restarted broker."""
-    return attempt.cause == Cause.LEASE_LOST or was_killed(directory, attempt)
+    """A live worker can lose a lease too, if it is slow to find a restarted broker.
+
+    A TypeScript worker discards a failure that came together with its stop signal.
+    """
+    is_excused = "cut short by the signal" in attempt.error
+    return attempt.cause == Cause.LEASE_LOST or is_excused or was_killed(directory, attempt)
 
 
 class Run(NamedTuple):
@@ -52,10 +56,13 @@ class EventFile:
         with self.path.open("ab", buffering=0) as file:
             file.write(json.dumps([*run, kind, *values]).encode() + b"\n")
 
+    def events(self):
+        lines = self.path.read_text().split("\n") if self.path.exists() else []
+        return list(map(json.loads, lines[:-1]))
+
     def read(self):
         observed = Observed()
-        lines = self.path.read_text().split("\n") if self.path.exists() else []
-        for task_id, token, kind, *values in map(json.loads, lines[:-1]):
+        for task_id, token, kind, *values in self.events():
             observed.apply(Run(task_id, token), kind, values)
         return observed
 
@@ -114,6 +121,8 @@ class Observed:
                 self.stalls += 1
             case "close", [steps, was_interrupted]:
                 self._close(run, msgpack.unpackb(bytes.fromhex(steps)), was_interrupted)
+            case "note", _:  # for the judge of deploys
+                pass
             case _:
                 raise ValueError(f"unknown event {kind} {values}")
 

@@ -31,6 +31,8 @@ def root(seed): ...
 class TypeScriptWorkers:
     """Each run first asks this process for its program, which also closes the task's earlier runs."""
 
+    processes = 2
+
     def __init__(self, directory, client, stack):
         self._directory, self._client = directory, client
         self._server = stack.enter_context(
@@ -40,7 +42,7 @@ class TypeScriptWorkers:
         stack.callback(self._server.shutdown)
 
     def program(self, seed):
-        return Program(_with_nearest_calls(Generator(seed).program().body))
+        return Program(with_nearest_calls(Generator(seed).program().body))
 
     def start(self, name, address, env):
         env = env | {"MODEL_URL": f"http://127.0.0.1:{self._server.server_port}"}
@@ -73,11 +75,11 @@ class _Handler(BaseHTTPRequestHandler):
         """Requests are not worth a line each."""
 
 
-def _with_nearest_calls(block):
+def with_nearest_calls(block):
     return tuple(
         each._replace(
             option=NEAREST_OPTION.get((each.kind, each.option), each.option),
-            blocks=tuple(map(_with_nearest_calls, each.blocks)),
+            blocks=tuple(map(with_nearest_calls, each.blocks)),
         )
         for each in block
     )

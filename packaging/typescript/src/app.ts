@@ -4,31 +4,50 @@ import { checkOptions } from "./arguments.js";
 import { shareClasses } from "./classes.js";
 import { type Duration, durationMs } from "./durations.js";
 import { BadRequest } from "./errors.js";
-import { DEFAULT_QUEUE } from "./generated/constants.js";
+import { DEFAULT_QUEUE, NAMES_MAX } from "./generated/constants.js";
 import { Handle } from "./sending/handle.js";
 import type { CallOptions, TaskOptions } from "./sending/options.js";
+import { type ScheduleOptions, scheduleSpec } from "./sending/schedules.js";
 import { Sender } from "./sending/sender.js";
 import { type Declaration, Task } from "./sending/task.js";
+import type { Workflow } from "./sending/workflows.js";
 import { show } from "./text.js";
 import { type ConnectOptions, settingsOf } from "./transport/settings.js";
-import type { Handler, WorkOptions } from "./working/context.js";
+import type { Schema } from "./values/schemas.js";
+import type { Handler, Middleware, WorkOptions } from "./working/context.js";
+import { type Logger, logTo } from "./working/log.js";
+import type { Program } from "./working/program.js";
 import { Worker } from "./working/worker.js";
 
 export interface AppOptions extends ConnectOptions {
   /** The deadline of a send or another request, retries included. The default is 30 seconds. */
   sendTimeout?: Duration;
+  /** Gets the worker's log, in place of standard error. */
+  logger?: Logger;
+  /** `strict` parks a task whose code does not fit its saved steps. The default warns, and goes on. */
+  replay?: "strict" | "lenient";
 }
+
+export interface HandlerOptions extends TaskOptions, Pick<AppOptions, "replay"> {}
 
 /** It connects on first use. An idle connection does not keep the process alive. */
 export class App {
   readonly #sender: Sender;
-  readonly #handlers = new Map<string, Handler<never, unknown>>();
-  readonly #queues = new Set([DEFAULT_QUEUE]);
+  readonly #program: Program;
+  readonly #isStrict: boolean;
   /** The running workers, each with the promise of its end. */
   readonly #workers = new Map<Worker, Promise<void>>();
 
   constructor(options: AppOptions = {}) {
-    checkOptions(options, ["address", "apiKey", "tls", "sendTimeout"], "App");
+    checkOptions(options, ["address", "apiKey", "tls", "sendTimeout", "logger", "replay"], "App");
+    this.#isStrict = isStrict(options.replay ?? "lenient");
+    this.#program = {
+      definitions: new Map(),
+      queues: new Set([DEFAULT_QUEUE]),
+      middleware: [],
+      schedules: new Map(),
+      log: logTo(options.logger),
+    };
     this.#sender = new Sender(
       settingsOf(options, process.env),
       durationMs(options.sendTimeout ?? 30, "sendTimeout"),
@@ -40,28 +59,55 @@ export class App {
     name: string,
     handler: Handler<Input, Result>,
   ): Task<Input, Result>;
+  task<Input, Output, Result>(
+    name: string,
+    options: HandlerOptions & { input: Schema<Input, Output> },
+    handler: Handler<Output, Result>,
+  ): Task<Input, Result>;
   task<Input = Record<string, unknown>, Result = unknown>(
     name: string,
-    options: TaskOptions,
+    options: TaskOptions | HandlerOptions,
     handler: Handler<Input, Result>,
   ): Task<Input, Result>;
   task(name: string, ...rest: unknown[]): Task {
-    const [options, handler] = (rest.length === 1 ? [{}, ...rest] : rest) as [TaskOptions, unknown];
+    const [options, handler] = (rest.length === 1 ? [{}, ...rest] : rest) as [
+      HandlerOptions & { input?: Schema },
+      unknown,
+    ];
     if (typeof handler !== "function")
       throw new BadRequest(`the task ${show(name)} needs a function as its last argument`);
-    if (this.#handlers.has(name)) throw new BadRequest(`the task ${show(name)} is already registered`);
-    if (this.#workers.size)
-      throw new BadRequest(`the task ${show(name)} must be registered before app.work()`);
-    const task = new Task(this.#sender, name, options);
-    this.#handlers.set(name, handler as Handler<never, unknown>);
-    this.#queues.add(options.queue ?? DEFAULT_QUEUE);
+    const { definitions, queues } = this.#program;
+    this.#checkNew(`the task ${show(name)}`, definitions.has(name));
+    const task = new Task(this.#sender, name, options, {}, ["replay"]);
+    definitions.set(name, {
+      handler: handler as Handler<never, unknown>,
+      schema: options.input,
+      isStrict: options.replay === undefined ? this.#isStrict : isStrict(options.replay),
+    });
+    queues.add(options.queue ?? DEFAULT_QUEUE);
     return task;
+  }
+
+  /** Wrap each run of every handler. The first one added is the outermost. */
+  use(middleware: Middleware): void {
+    if (typeof middleware !== "function")
+      throw new BadRequest(`use takes a function of (call, ctx), not ${show(middleware)}`);
+    this.#checkNew("middleware", false);
+    this.#program.middleware.push(middleware);
+  }
+
+  /** Run a call, chain or group periodically. It sends no request: the App's workers declare it to the broker. */
+  schedule(name: string, flow: Workflow, options: ScheduleOptions): void {
+    const { schedules } = this.#program;
+    this.#checkNew(`the schedule ${show(name)}`, schedules.has(name));
+    if (schedules.size === NAMES_MAX) throw new BadRequest(`an App can declare ${NAMES_MAX} schedules`);
+    schedules.set(name, scheduleSpec(name, flow, options, this.#sender.settings.namespace));
   }
 
   /** Declare a task that another program runs. `tq-admin typescript` generates these calls for a Python App. */
   external<Input = Record<string, unknown>, Result = unknown, First extends string = never>(
     name: string,
-    options: CallOptions = {},
+    options: CallOptions | (CallOptions & { input: Schema<Input, unknown> }) = {},
     declaration?: Declaration,
   ): Task<Input, Result, First> {
     return new Task(this.#sender, name, options, declaration);
@@ -77,10 +123,10 @@ export class App {
    * It waits for an unreachable broker, and rejects if the broker refuses the worker.
    */
   async work(options: WorkOptions = {}): Promise<void> {
-    if (!this.#handlers.size)
+    if (!this.#program.definitions.size)
       throw new BadRequest("the App has no tasks; register them with app.task before app.work()");
     this.#sender.role = "worker";
-    const worker = new Worker(this.#sender.settings, this.#handlers, [...this.#queues], options);
+    const worker = new Worker(this.#sender.settings, this.#program, options);
     const running = worker.run().finally(() => this.#workers.delete(worker));
     this.#workers.set(worker, running);
     await running;
@@ -96,6 +142,16 @@ export class App {
   close(): void {
     this.#sender.close();
   }
+
+  #checkNew(what: string, exists: boolean): void {
+    if (exists) throw new BadRequest(`${what} is already registered`);
+    if (this.#workers.size) throw new BadRequest(`${what} must be registered before app.work()`);
+  }
 }
 
 shareClasses({ App });
+
+function isStrict(replay: unknown): boolean {
+  if (replay === "strict" || replay === "lenient") return replay === "strict";
+  throw new BadRequest(`replay is ${show(replay)}; it must be "strict" or "lenient"`);
+}

@@ -33,6 +33,13 @@ export class TaskFailed extends TqError {
   }
 }
 
+/** A task's input does not match its schema. */
+export class InvalidInput extends BadRequest {
+  override name = "InvalidInput";
+  /** Each path has dots between its keys, as in `lines.0.count`. */
+  issues: readonly { path: string; message: string }[] = [];
+}
+
 /** A value is encrypted, and this SDK has no keys. */
 export class DecryptionFailed extends BadRequest {
   override name = "DecryptionFailed";
@@ -59,6 +66,7 @@ shareClasses({
   ...brokerErrors,
   TqError,
   TaskFailed,
+  InvalidInput,
   DecryptionFailed,
   OffloadFailed,
   TimeoutError,

@@ -1,10 +1,11 @@
-export { App, type AppOptions } from "./app.js";
+export { App, type AppOptions, type HandlerOptions } from "./app.js";
 export type { Duration } from "./durations.js";
 export {
   AuthenticationFailed,
   BadRequest,
   BrokerUnavailable,
   DecryptionFailed,
+  InvalidInput,
   InvalidStatus,
   NamespaceNotFound,
   NotLeader,
@@ -29,9 +30,12 @@ export type { ChainMismatch } from "./sending/chain-types.js";
 export type { Breaker, Concurrency, Debounce, Rate } from "./sending/flow.js";
 export { Handle, type Progress, Restarted, type TaskStatus, type WaitOptions } from "./sending/handle.js";
 export type { CallOptions, Retry, TaskOptions } from "./sending/options.js";
+export type { ScheduleOptions } from "./sending/schedules.js";
 export { type SendOptions, Task } from "./sending/task.js";
 export { chain, group, Workflow, type WorkflowOptions } from "./sending/workflows.js";
 export type { TlsOptions } from "./transport/settings.js";
 export type { Saved } from "./values/saved.js";
-export type { Context, Handler, WorkOptions } from "./working/context.js";
+export type { Schema } from "./values/schemas.js";
+export type { Context, Handler, Middleware, WorkOptions } from "./working/context.js";
+export type { Logger } from "./working/log.js";
 export { Fatal, RetryLater, Snooze, Stopped } from "./working/outcomes.js";

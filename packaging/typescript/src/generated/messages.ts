@@ -292,6 +292,25 @@ export interface Emit {
   follows?: Array<[Uint8Array, number]>;
 }
 
+export interface DeclareSchedules {
+  sessionId: Uint8Array;
+  startedMs: number;
+  schedules: Array<ScheduleSpec>;
+  allowsPartial?: boolean;
+}
+
+export interface ScheduleSpec {
+  name: string;
+  task: TaskSpec;
+  cron?: string;
+  tz?: string;
+  everyMs?: number;
+  overlap?: string;
+  missed?: string;
+  expiresMs?: number;
+  workflow?: Array<WorkflowNode>;
+}
+
 export interface Welcomed {
   version: number;
   nodeId: string;
@@ -517,6 +536,10 @@ export interface Emitted {
   inherited: number;
 }
 
+export interface Declared {
+  rejected: Array<[string, string]>;
+}
+
 export interface Rows {
   HelloReceived: HelloReceived;
   Ping: Ping;
@@ -550,6 +573,8 @@ export interface Rows {
   SaveStep: SaveStep;
   AwaitStep: AwaitStep;
   Emit: Emit;
+  DeclareSchedules: DeclareSchedules;
+  ScheduleSpec: ScheduleSpec;
   Welcomed: Welcomed;
   Deliver: Deliver;
   Delivery: Delivery;
@@ -573,6 +598,7 @@ export interface Rows {
   StepPage: StepPage;
   Step: Step;
   Emitted: Emitted;
+  Declared: Declared;
 }
 
 export const FIELDS: Record<keyof Rows, readonly Field[]> = {
@@ -835,6 +861,23 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "isRestart", fallback: false, since: 4 },
     { name: "follows", fallback: [], since: 4 },
   ],
+  DeclareSchedules: [
+    { name: "sessionId" },
+    { name: "startedMs" },
+    { name: "schedules", rows: "ScheduleSpec" },
+    { name: "allowsPartial", fallback: false },
+  ],
+  ScheduleSpec: [
+    { name: "name" },
+    { name: "task", row: "TaskSpec" },
+    { name: "cron", fallback: "" },
+    { name: "tz", fallback: "UTC" },
+    { name: "everyMs", fallback: 0 },
+    { name: "overlap", fallback: "allow" },
+    { name: "missed", fallback: "once" },
+    { name: "expiresMs", fallback: 0 },
+    { name: "workflow", fallback: [], rows: "WorkflowNode", since: 3 },
+  ],
   Welcomed: [
     { name: "version" },
     { name: "nodeId" },
@@ -1037,6 +1080,9 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "follows", fallback: [], since: 4 },
     { name: "inherited", fallback: 0, since: 5 },
   ],
+  Declared: [
+    { name: "rejected", fallback: [], since: 3 },
+  ],
 };
 
 export const OPERATIONS = {
@@ -1059,6 +1105,7 @@ export const OPERATIONS = {
   SaveStep: { frame: 92, reply: "Step", since: 2, idempotency: "SAFE_WRITE" },
   AwaitStep: { frame: 93, reply: "Step", since: 2, idempotency: "SAFE_WRITE" },
   Emit: { frame: 110, reply: "Emitted", since: 3, idempotency: "SAFE_WRITE" },
+  DeclareSchedules: { frame: 74, reply: "Declared", since: 2, idempotency: "SAFE_WRITE" },
 } as const;
 
 export const PUSHES = {

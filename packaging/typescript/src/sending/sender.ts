@@ -1,9 +1,15 @@
 /** An App's link to the broker, which its tasks, workflows and handles share. */
 
 import { OutcomeUnknown, TqError } from "../errors.js";
-import { BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX, PART_BYTES_MAX } from "../generated/constants.js";
-import type { Rows, SubmitWorkflow, TaskSpec } from "../generated/messages.js";
+import {
+  BATCH_DEPENDENCIES_MAX,
+  BATCH_ITEMS_MAX,
+  PART_BYTES_MAX,
+  WORKFLOW_PART_NODES_MAX,
+} from "../generated/constants.js";
+import type { Rows, SubmitWorkflow, TaskSpec, WorkflowNode } from "../generated/messages.js";
 import { idToText, newId } from "../ids.js";
+import { traceSend, withTrace } from "../tracing.js";
 import { Client } from "../transport/client.js";
 import type { ReplyTo, RequestName } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
@@ -40,9 +46,18 @@ export class Sender {
   }
 
   /** Return the broker's id for each task. It is that of an existing task if a key matched. */
-  async submit(specs: TaskSpec[], signal?: AbortSignal): Promise<string[]> {
+  submit(specs: TaskSpec[], signal?: AbortSignal): Promise<string[]> {
+    const tasks = specs.map(withId);
+    return traceSend(tasks[0], tasks.length, () => this.#submit(tasks.map(withTrace), signal));
+  }
+
+  submitWorkflow(nodes: WorkflowNode[], signal?: AbortSignal): Promise<string> {
+    return traceSend(nodes[0]?.task, nodes.length, () => this.#submitParts(partsOf(nodes), signal));
+  }
+
+  async #submit(specs: TaskSpec[], signal: AbortSignal | undefined): Promise<string[]> {
     const accepted: string[] = [];
-    for (const tasks of split(specs.map(withId), (task) => task, BATCH_ITEMS_MAX)) {
+    for (const tasks of split(specs, (task) => task, BATCH_ITEMS_MAX)) {
       const ids = tasks.map((task) => idToText(task.taskId));
       try {
         const { existing } = await this.call("Submit", { tasks }, signal);
@@ -59,7 +74,7 @@ export class Sender {
     return accepted;
   }
 
-  async submitWorkflow(parts: SubmitWorkflow[], signal?: AbortSignal): Promise<string> {
+  async #submitParts(parts: SubmitWorkflow[], signal: AbortSignal | undefined): Promise<string> {
     let id = "";
     for (const part of parts) {
       const { taskId } = await this.call("SubmitWorkflow", part, signal).catch((error: unknown) => {
@@ -94,8 +109,22 @@ export function withId(task: TaskSpec): TaskSpec {
   return task.taskId.length ? task : { ...task, taskId: newId() };
 }
 
+/** Return the requests that submit the nodes in the active trace, to be sent in order. */
+export function partsOf(given: WorkflowNode[]): SubmitWorkflow[] {
+  const all = given.map((node) => (node.role ? node : { ...node, task: withTrace(node.task) }));
+  const [workflowId, total] = [(all[0] as WorkflowNode).task.taskId, all.length];
+  let sent = 0;
+  return Array.from(
+    split(all, (node) => node.task, WORKFLOW_PART_NODES_MAX),
+    (nodes) => {
+      sent += nodes.length;
+      return { workflowId, nodes, offset: sent - nodes.length, total };
+    },
+  );
+}
+
 /** Split items into the parts that fit in one request each. */
-export function* split<T>(items: T[], taskOf: (item: T) => TaskSpec, countMax: number): Generator<T[]> {
+function* split<T>(items: T[], taskOf: (item: T) => TaskSpec, countMax: number): Generator<T[]> {
   let [start, bytes, dependencies] = [0, 0, 0];
   for (const [index, item] of items.entries()) {
     const task = taskOf(item);

@@ -6,7 +6,8 @@ import { BadRequest, PayloadTooLarge } from "../errors.js";
 import { INPUT_NAME, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX } from "../generated/constants.js";
 import type { TaskSpec } from "../generated/messages.js";
 import { fitsName, show } from "../text.js";
-import { packCall } from "../values/calls.js";
+import { packCall, unpackCall } from "../values/calls.js";
+import { checkInput, checkSchema, type Schema } from "../values/schemas.js";
 import { Handle } from "./handle.js";
 import { Keys, type Parameters } from "./keys.js";
 import {
@@ -48,17 +49,26 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
   readonly #sender: Sender;
   readonly #options: CallOptions;
   readonly #declaration: Declaration;
+  readonly #schema: Schema | undefined;
   /** The task type. */
   readonly name: string;
 
   /** @internal */
-  constructor(sender: Sender, name: string, options: CallOptions, declaration: Declaration = {}) {
+  constructor(
+    sender: Sender,
+    name: string,
+    options: CallOptions & { input?: Schema },
+    declaration: Declaration = {},
+    moreOptions: string[] = [],
+  ) {
     if (typeof name !== "string" || !name || !fitsName(name)) {
       throw new BadRequest(
         `a task's name is ${show(name)}; it must have 1 to ${NAME_CHARS_MAX} printable characters`,
       );
     }
-    checkOptions(options, CALL_OPTIONS, `the task ${show(name)}`);
+    checkOptions(options, [...CALL_OPTIONS, "input", ...moreOptions], `the task ${show(name)}`);
+    checkSchema(options.input, name);
+    this.#schema = options.input;
     this.name = name;
     this.#sender = sender;
     this.#options = options;
@@ -86,6 +96,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
         "the calls of sendMany cannot share a taskId or uniqueKey; use a `unique` template",
       );
     }
+    if (this.#schema) for (const { payload } of specs) await this.#check(payload as Uint8Array);
     const ids = await this.#sender.submit(specs, options.signal);
     return ids.map((id) => new Handle(this.#sender, id, this.#declaration.isRaw));
   }
@@ -113,7 +124,8 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
     checkOptions(options, CALL_OPTIONS, takesInput ? "s" : "si");
     const merged = mergeOptions(this.#options, options);
     // Evaluated now, because the caller may change the input before the send.
-    const task = this.#spec(input, this.#payload(input), merged);
+    const payload = this.#payload(input);
+    const task = this.#spec(input, payload, merged);
     const { first, isRaw = false, isExternal, isFirstOptional } = this.#declaration;
     const isFirstLeftOut = !!first && !(isPlainObject(input) && input[first] !== undefined);
     const spec = (hasInput: boolean): TaskSpec => {
@@ -131,7 +143,25 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
       // An expiry that is a duration counts from each send.
       return { ...task, metadata, expiresAtMs: expiryMs(merged.expires) };
     };
-    return new Workflow({ sender: this.#sender, isRaw, takesInput, spec });
+    // Only the worker can check an input that the previous result completes.
+    const checked = Promise.resolve(isFirstLeftOut ? undefined : this.#check(payload));
+    checked.catch(() => undefined); // a send awaits it
+    return new Workflow({
+      sender: this.#sender,
+      taskType: this.name,
+      payload,
+      options: merged,
+      isRaw,
+      takesInput,
+      spec,
+      checked,
+    });
+  }
+
+  /** It checks the input as the worker will get it. */
+  #check(payload: Uint8Array): unknown {
+    if (!this.#schema) return undefined;
+    return checkInput(this.#schema, this.#declaration.isRaw ? payload : unpackCall(payload).input, this.name);
   }
 
   #spec(input: unknown, payload: Uint8Array, options: CallOptions): TaskSpec {

@@ -5,18 +5,23 @@ import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
 import { BadRequest, type TaskFailed } from "../errors.js";
 import * as constants from "../generated/constants.js";
-import type { SubmitWorkflow, TaskSpec, WorkflowNode } from "../generated/messages.js";
+import type { TaskSpec, WorkflowNode } from "../generated/messages.js";
 import { idFromText, newId } from "../ids.js";
 import { show } from "../text.js";
 import type { Mismatched, Mismatches, ResultOf, TakenBy } from "./chain-types.js";
 import { Handle } from "./handle.js";
-import type { Abortable } from "./options.js";
-import { type Sender, split, withId } from "./sender.js";
+import type { Abortable, CallOptions } from "./options.js";
+import { type Sender, withId } from "./sender.js";
 
 const { InputMode, Role } = constants;
 
 interface CallNode {
   sender: Sender;
+  taskType: string;
+  payload: Uint8Array;
+  options: CallOptions;
+  /** Rejects if an asynchronous schema refuses the input. */
+  checked: Promise<unknown>;
   isRaw: boolean;
   takesInput: boolean;
   /** Throws BadRequest if the call does not fit its place. */
@@ -55,9 +60,10 @@ export class Workflow<Result = unknown, Taken = unknown> {
   async send(options: WorkflowOptions = {}): Promise<Handle<Result>> {
     checkOptions(options, ["taskId", "resultTtl", "signal"], "send");
     const { root } = this;
-    const sender = calls(root).next().value?.sender;
+    const sender = callsOf(root).next().value?.sender;
     if (!sender)
       throw new BadRequest("an empty group can only be called from a task, since it belongs to no App");
+    for (const call of callsOf(root)) await call.checked;
     const own = {
       ...(options.taskId !== undefined && { taskId: idFromText(options.taskId, "taskId") }),
       ...(options.resultTtl !== undefined && { resultTtlMs: durationMs(options.resultTtl, "resultTtl") }),
@@ -65,12 +71,7 @@ export class Workflow<Result = unknown, Taken = unknown> {
     const [id = ""] =
       "spec" in root
         ? await sender.submit([{ ...root.spec(false), ...own }], options.signal)
-        : [
-            await sender.submitWorkflow(
-              partsOf(flatten(root, sender.settings.namespace, false, own)),
-              options.signal,
-            ),
-          ];
+        : [await sender.submitWorkflow(flatten(root, sender.settings.namespace, false, own), options.signal)];
     return new Handle(sender, id, hasRawResult(root));
   }
 }
@@ -207,22 +208,6 @@ export function flatten(
   return nodes;
 }
 
-/**
- * Return the requests that submit the nodes, to be sent in order.
- * @internal
- */
-export function partsOf(all: WorkflowNode[]): SubmitWorkflow[] {
-  const [workflowId, total] = [(all[0] as WorkflowNode).task.taskId, all.length];
-  let sent = 0;
-  return Array.from(
-    split(all, (node) => node.task, constants.WORKFLOW_PART_NODES_MAX),
-    (nodes) => {
-      sent += nodes.length;
-      return { workflowId, nodes, offset: sent - nodes.length, total };
-    },
-  );
-}
-
 /** @internal */
 export function hasRawResult(node: Node): boolean {
   return "spec" in node ? node.isRaw : node.role === Role.CHAIN && node.members.slice(-1).some(hasRawResult);
@@ -234,7 +219,8 @@ function takesInput(node: Node): boolean {
     : (node.role === Role.CHAIN ? node.members.slice(0, 1) : node.members).some(takesInput);
 }
 
-function* calls(node: Node): Generator<CallNode, undefined> {
+/** @internal */
+export function* callsOf(node: Node): Generator<CallNode, undefined> {
   if ("spec" in node) yield node;
-  else for (const member of node.members) yield* calls(member);
+  else for (const member of node.members) yield* callsOf(member);
 }

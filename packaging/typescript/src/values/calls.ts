@@ -20,11 +20,11 @@ export interface Call {
   previous: unknown;
 }
 
-export function packCall(input: unknown, taskType: string): Uint8Array {
+export function packCall(input: unknown, taskType: string, bytesMax = PAYLOAD_BYTES_MAX): Uint8Array {
   if (!isPlainObject(input)) {
     throw new BadRequest(`${taskType}: the input is ${show(input)}; it must be a plain object`);
   }
-  return pack(input, `${taskType}: input`, PAYLOAD_BYTES_MAX, NO_POSITIONAL_ARGUMENTS);
+  return pack(input, `${taskType}: input`, bytesMax, NO_POSITIONAL_ARGUMENTS);
 }
 
 export function unpackCall(payload: Uint8Array): Call {

@@ -1,29 +1,24 @@
 /** One lease of a task: it runs the handler, enforces the timeout, and is settled exactly once. */
 
 import { startTimer } from "../durations.js";
-import { DecryptionFailed, messageOf, OffloadFailed } from "../errors.js";
-import {
-  Cause,
-  FAILED_STEPS_MAX,
-  INPUT_NAME,
-  PAYLOAD_BYTES_MAX,
-  PROGRESS_CHARS_MAX,
-  RESTARTS,
-} from "../generated/constants.js";
+import { BadRequest, DecryptionFailed, OffloadFailed } from "../errors.js";
+import { Cause, FAILED_STEPS_MAX, INPUT_NAME, PAYLOAD_BYTES_MAX } from "../generated/constants.js";
 import type { Delivery } from "../generated/messages.js";
 import { idToText } from "../ids.js";
-import { shorten, show, warnOnce } from "../text.js";
+import { show, warnOnce } from "../text.js";
+import { traceRun } from "../tracing.js";
 import type { Client } from "../transport/client.js";
 import { type Call, unpackCall } from "../values/calls.js";
 import { pack } from "../values/pack.js";
+import { checkInput } from "../values/schemas.js";
 import { deferred } from "../waiting.js";
+import { AttemptContext } from "./attempt-context.js";
 import { excuseFailure } from "./commands.js";
-import type { Context, Handler } from "./context.js";
-import * as calls from "./durable/calls.js";
+import type { Context } from "./context.js";
 import { Run } from "./durable/run.js";
-import { describe } from "./error-text.js";
-import { log } from "./log.js";
-import { isFailure, type Settlement, settlementOf, Stopped } from "./outcomes.js";
+import { describe, headline } from "./error-text.js";
+import { isFailure, parked, type Settlement, settlementOf, Snooze, Stopped } from "./outcomes.js";
+import type { Definition, Program } from "./program.js";
 import { currentAttempt } from "./stray-errors.js";
 
 const WARNINGS_MAX = 20;
@@ -34,9 +29,12 @@ const DURABLE_GRACE_MS = 60_000;
 
 export interface AttemptOwner {
   readonly client: Client;
+  readonly program: Program;
   readonly isDraining: boolean;
   /** By `performance.now`, or infinity. */
   readonly drainBeganMs: number;
+  /** Whether the worker has handled a stop signal. */
+  readonly isSignalled: boolean;
   settle(attempt: Attempt, settlement: Settlement): void;
   onReport(attempt: Attempt): void;
   /** The handler has not ended in its grace period. */
@@ -49,6 +47,11 @@ export class Attempt {
   report: [number, string] | undefined;
   /** Set once the attempt must stop. */
   stopped: Stopped | undefined;
+  /** The handler has been called, and has not awaited anything yet. */
+  isStarting = false;
+  /** The handler has ended, and its middleware has not. */
+  isUnwinding = false;
+  #endSpan: ((cause: number) => void) | undefined;
   #abort: AbortController | undefined;
   #durable: Run | undefined;
   readonly #ended = deferred<Settlement>();
@@ -62,7 +65,7 @@ export class Attempt {
 
   constructor(
     readonly delivery: Delivery,
-    readonly handler: Handler<never, unknown>,
+    readonly definition: Definition,
     readonly owner: AttemptOwner,
   ) {
     this.taskId = idToText(delivery.taskId);
@@ -89,7 +92,10 @@ export class Attempt {
 
   /** Resolves when the handler has ended, or a wait has ended its run. */
   async run(): Promise<void> {
-    const invoking = currentAttempt.run(this, () => this.#invoke(this.#ended.resolve));
+    let invoking: Promise<void> | undefined;
+    this.#endSpan = traceRun(this.delivery, () => {
+      invoking = currentAttempt.run(this, () => this.#invoke(this.#ended.resolve));
+    });
     let settlement = await this.#ended.promise;
     if (isFailure(settlement)) settlement = (await excuseFailure(this, this.#thrown?.error)) ?? settlement;
     // The broker waits for a cancelled attempt, so that it can still save its step and register a compensation.
@@ -134,7 +140,7 @@ export class Attempt {
     const warnings = (this.#warnings ??= new Set());
     if (warnings.size === WARNINGS_MAX || warnings.has(message)) return;
     warnings.add(message);
-    log("warning", event, message, this.#fields());
+    this.owner.program.log("warning", event, message, this.#fields());
   }
 
   #startGrace(ms: number): void {
@@ -162,10 +168,21 @@ export class Attempt {
     if (this.#isSettled) return;
     this.#isSettled = true;
     this.#stopTimer();
-    if (isFailure(settlement) || settlement.cause === Cause.TIMEOUT)
-      log("warning", "task_failed", settlement.error ?? "", this.#fields());
+    this.#endSpan?.(settlement.cause);
+    if (settlement.cause !== Cause.DONE) this.#log(settlement);
     const isDone = settlement.cause === Cause.DONE;
     this.owner.settle(this, isDone ? settlement : { ...settlement, ...this.#reports() });
+  }
+
+  #log(settlement: Settlement): void {
+    const { cause, parkReason, error = "" } = settlement;
+    const { log } = this.owner.program;
+    if (parkReason) {
+      const details = error.startsWith(parkReason) ? error : `${parkReason}\n${error}`;
+      log("warning", "task_parked", `the task is parked: ${details}`, this.#fields());
+    } else if (isFailure(settlement) || cause === Cause.TIMEOUT) {
+      log("warning", "task_failed", error, this.#fields());
+    }
   }
 
   /** What an attempt that did not complete says about how far it got. */
@@ -175,33 +192,35 @@ export class Attempt {
   }
 
   async #invoke(end: (settlement: Settlement) => void): Promise<void> {
+    const { delivery } = this;
+    const { schema } = this.definition;
+    const inputName = delivery.metadata[INPUT_NAME];
+    const durable = (): Run => (this.#durable ??= new Run(this, end));
     let call: Call;
+    let input: unknown;
     try {
-      call = unpackCall(this.delivery.payload);
+      call = unpackCall(delivery.payload);
+      input =
+        inputName && call.previous !== undefined ? { ...call.input, [inputName]: call.previous } : call.input;
+      if (schema) input = await checkInput(schema, input, delivery.taskType);
     } catch (error) {
-      const isTemporary = error instanceof DecryptionFailed || error instanceof OffloadFailed; // a Python worker may read it
-      end({
-        cause: isTemporary ? Cause.ERROR : Cause.FATAL,
-        error: `${(error as Error).name}: ${messageOf(error)}`,
-      });
+      const hasBegun =
+        delivery.savedSteps > 0 ||
+        (delivery.restarts > 0 && (await durable().load()) && durable().replay.hasBegun);
+      end(unreadableInput(error, hasBegun));
       return;
     }
-    const durable = (): Run => (this.#durable ??= new Run(this, end));
-    if (this.delivery.savedSteps && !(await durable().load())) return;
-    const inputName = this.delivery.metadata[INPUT_NAME];
-    const input = inputName ? { ...call.input, [inputName]: call.previous } : call.input;
+    if (delivery.savedSteps && !(await durable().load())) return;
     // A replay may skip the step that read it.
-    let isPreviousUnread = call.previous != null && !inputName && !this.delivery.savedSteps;
+    let isPreviousUnread = call.previous != null && !inputName && !delivery.savedSteps;
     const previous = (): unknown => {
       isPreviousUnread = false;
       return call.previous;
     };
     let settlement: Settlement;
     try {
-      settlement = completion(
-        await this.handler(input as never, new AttemptContext(this, previous, durable)),
-      );
-      if (isPreviousUnread) warnOfUnreadPrevious(this.delivery.taskType);
+      settlement = completion(await this.#call(0, input, new AttemptContext(this, previous, durable)));
+      if (isPreviousUnread && !this.#durable?.isOver) warnOfUnreadPrevious(delivery.taskType);
     } catch (error) {
       settlement = settlementOf(error);
       this.#thrown ??= { error };
@@ -211,10 +230,38 @@ export class Attempt {
     else end(settlement);
   }
 
+  /** Call the middleware from this one on, and then the handler. */
+  #call(index: number, input: unknown, ctx: Context): unknown {
+    const middleware = this.owner.program.middleware[index];
+    if (middleware) return middleware(() => this.#callForMiddleware(index + 1, input, ctx), ctx);
+    this.isStarting = true;
+    try {
+      return this.definition.handler(input as never, ctx);
+    } finally {
+      this.isStarting = false;
+    }
+  }
+
+  /** The handler's promise never settles after a wait has ended its run, but middleware must still unwind. */
+  async #callForMiddleware(index: number, input: unknown, ctx: Context): Promise<unknown> {
+    this.isUnwinding = false;
+    const calling = (async () => await this.#call(index, input, ctx))();
+    const suspension = this.#ended.promise.then(() => (this.#durable ? new Snooze(0) : calling));
+    return Promise.race([calling, suspension]).finally(() => (this.isUnwinding = true));
+  }
+
   #fields(): Record<string, unknown> {
     const { taskType, attempt } = this.delivery;
     return { task_id: this.taskId, task_type: taskType, attempt };
   }
+}
+
+/** A task that has saved steps was readable to earlier code, so this code is at fault. */
+function unreadableInput(error: unknown, hasBegun: boolean): Settlement {
+  if (hasBegun) return parked(`this code cannot read the saved input: ${headline(error)}`);
+  if (!(error instanceof BadRequest)) return settlementOf(error); // a schema's own code has thrown
+  const isTemporary = error instanceof DecryptionFailed || error instanceof OffloadFailed; // a Python worker may read it
+  return { cause: isTemporary ? Cause.ERROR : Cause.FATAL, error: headline(error) };
 }
 
 function completion(result: unknown): Settlement {
@@ -230,71 +277,4 @@ function warnOfUnreadPrevious(taskType: string): void {
     `the task ${show(taskType)} ignored the result of the task before it, which is not in its input; ` +
       'read ctx.previous, or send the task with si (over REST, with "input": "none")',
   );
-}
-
-/** Its methods are properties, so that a handler can destructure them. */
-class AttemptContext implements Context {
-  readonly taskId: string;
-  readonly taskType: string;
-  readonly queue: string;
-  readonly attempt: number;
-  readonly maxRetries: number;
-  readonly restarts: number;
-  readonly token: number;
-  readonly #attempt: Attempt;
-  readonly #previous: () => unknown;
-  readonly #run: () => Run;
-
-  constructor(attempt: Attempt, previous: () => unknown, run: () => Run) {
-    const { delivery } = attempt;
-    this.taskId = attempt.taskId;
-    this.taskType = delivery.taskType;
-    this.queue = delivery.queue;
-    this.attempt = delivery.attempt;
-    this.maxRetries = delivery.maxRetries;
-    this.restarts = delivery.restarts + (Number(delivery.metadata[RESTARTS]) || 0);
-    this.token = delivery.token;
-    this.#attempt = attempt;
-    this.#previous = previous;
-    this.#run = run;
-  }
-
-  get previous(): unknown {
-    return this.#previous();
-  }
-
-  get signal(): AbortSignal {
-    return this.#attempt.signal;
-  }
-
-  get draining(): boolean {
-    return this.#attempt.owner.isDraining;
-  }
-
-  get metadata(): Record<string, string> {
-    return this.#attempt.metadata;
-  }
-
-  readonly step = ((name: string, work: () => unknown) =>
-    calls.step(this.#run(), name, work)) as Context["step"];
-  readonly sleep = ((name, until, options) =>
-    calls.sleep(this.#run(), name, until, options)) as Context["sleep"];
-  readonly call = ((name, child, options) =>
-    calls.call(this.#run(), name, child, options)) as Context["call"];
-  readonly waitForSignal = ((name, options) =>
-    calls.waitForSignal(this.#run(), name, options)) as Context["waitForSignal"];
-  readonly compensate = ((name, undo) => calls.compensate(this.#run(), name, undo)) as Context["compensate"];
-  readonly emit: Context["emit"] = (value) => this.#run().emit(value);
-
-  readonly progress: Context["progress"] = (fraction, text = "") => {
-    const attempt = this.#attempt;
-    if (!(fraction >= 0 && fraction <= 1))
-      attempt.warn("progress_invalid", `ctx.progress takes a fraction from 0 to 1, not ${show(fraction)}`);
-    const shown = typeof text === "string" ? text : show(text);
-    attempt.report = [
-      Math.round(Math.min(1, Math.max(0, fraction) || 0) * 1000),
-      shorten(shown, PROGRESS_CHARS_MAX).toWellFormed(),
-    ];
-    attempt.owner.onReport(attempt);
-  };
 }

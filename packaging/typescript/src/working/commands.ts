@@ -60,7 +60,7 @@ export async function excuseFailure(
   const hasEndedAtStop = commands.some(
     (each) => each.startedMs < drainBeganMs && Math.abs(each.endedMs - drainBeganMs) < SPREAD_MS,
   );
-  const isSignalPending = drainBeganMs > failedMs && attempt.owner.isDraining;
+  const isSignalPending = drainBeganMs > failedMs && attempt.owner.isSignalled;
   return hasEndedAtStop || isSignalPending ? requeued(attempt) : excuseKilled(attempt, commands);
 }
 

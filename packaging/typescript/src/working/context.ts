@@ -16,9 +16,17 @@ export interface WorkOptions extends Abortable {
   gracefulShutdownTimeout?: Duration;
   /** `false` leaves the process's signals and its exit to the program, which calls `app.drain()`. */
   signals?: boolean;
+  /** Labels the deployed code, in up to 100 characters. Defaults to TQ_RELEASE. A new one resumes parked tasks. */
+  release?: string;
 }
 
 export type Handler<Input, Result> = (input: Input, ctx: Context) => Result | PromiseLike<Result>;
+
+/**
+ * Wraps a run of a handler. What it returns or throws is the task's outcome. If a wait ends the run, `call` resolves
+ * with a Snooze, and the middleware's own outcome is ignored.
+ */
+export type Middleware = (call: () => Promise<unknown>, ctx: Context) => unknown;
 
 export interface SignalOptions extends Abortable {
   /** When the wait rejects with TimeoutError. It counts from the first run that reaches it. */
@@ -41,7 +49,7 @@ export interface Context {
   /** 1 is the first. */
   readonly attempt: number;
   readonly maxRetries: number;
-  /** How often the task was retried with `restart`. */
+  /** How often the task has continued as new, or was retried with `restart`. */
   readonly restarts: number;
   /** The fencing token, which grows with each lease of the task. */
   readonly token: number;
@@ -70,6 +78,10 @@ export interface Context {
   readonly waitForSignal: <Value = unknown>(name: string, options?: SignalOptions) => Promise<Value>;
   /** Register work for the broker to send if this task does not complete. */
   readonly compensate: (name: string, undo: Workflow) => Promise<void>;
+  /** Declare a change of the code. It is false if the task had already passed this point, and the answer is saved. */
+  readonly patched: (name: string) => Promise<boolean>;
+  /** Drop the saved steps, and start the task again with this input. The promise never settles. */
+  readonly continueAsNew: (input: object) => Promise<never>;
   /** Append a value to the task's stream. Await it to slow down while many values are not stored yet. */
   readonly emit: (value: unknown) => Promise<void>;
   /** Report a fraction from 0 to 1. It never throws. */

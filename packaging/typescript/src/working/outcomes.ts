@@ -4,12 +4,14 @@ import { checkOptions } from "../arguments.js";
 import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
 import { BadRequest } from "../errors.js";
-import { Cause, PAUSE_ALL } from "../generated/constants.js";
+import { Cause, PARK_REASON_CHARS_MAX, PAUSE_ALL } from "../generated/constants.js";
 import type { SettleItem } from "../generated/messages.js";
 import { fitsName, show } from "../text.js";
 import { describe } from "./error-text.js";
 
 const DELAY_MS_MAX = 365 * 86_400_000;
+/** When a broker that cannot park a task runs it again. */
+const UNPARKED_DELAY_MS = 60_000;
 
 interface PauseOptions {
   /** Also pause a limit's key on all workers for the delay: the named limit, or with `true` the task's rates. */
@@ -68,6 +70,14 @@ shareClasses({ Fatal, RetryLater, Snooze, Stopped });
  */
 export type Settlement = Omit<SettleItem, "taskId" | "token"> & { cause: number };
 
+/**
+ * The broker tells these apart by whether the attempt has saved its next input.
+ * @internal
+ */
+export const SUSPENSION: Settlement = { cause: Cause.SNOOZED, delayMs: 0 };
+/** @internal */
+export const CONTINUATION: Settlement = { ...SUSPENSION };
+
 const finalErrors = new WeakSet<object>();
 
 /** Mark an error that every replay would raise again. If it leaves the task, the task is not retried. */
@@ -85,8 +95,7 @@ export function isFinal(error: unknown): boolean {
  * @internal
  */
 export function settlementOf(error: unknown): Settlement {
-  const members =
-    error instanceof AggregateError && error.errors.length ? (error.errors as unknown[]) : [error];
+  const members = membersOf(error);
   const requests = members.filter((each) => each instanceof Snooze || each instanceof RetryLater);
   const delay = {
     delayMs: Math.max(-1, ...requests.map((each) => each.delayMs)),
@@ -100,6 +109,30 @@ export function settlementOf(error: unknown): Settlement {
 /** @internal */
 export function isFailure({ cause }: Settlement): boolean {
   return cause === Cause.ERROR || cause === Cause.FATAL;
+}
+
+export function isDeliberate(error: unknown): boolean {
+  return membersOf(error).some(
+    (each) => each instanceof Fatal || each instanceof Snooze || each instanceof RetryLater,
+  );
+}
+
+/**
+ * The deployment is at fault, so the task waits for another, and uses no retry.
+ * @internal
+ */
+export function parked(reason: string): Settlement {
+  const [line = ""] = reason.split("\n");
+  return {
+    cause: Cause.SNOOZED,
+    delayMs: UNPARKED_DELAY_MS,
+    error: reason,
+    parkReason: line.slice(0, PARK_REASON_CHARS_MAX),
+  };
+}
+
+function membersOf(error: unknown): unknown[] {
+  return error instanceof AggregateError && error.errors.length ? (error.errors as unknown[]) : [error];
 }
 
 function delayMsOf(delay: Duration, name: string): number {

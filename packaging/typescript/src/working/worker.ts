@@ -4,31 +4,42 @@ import { hostname } from "node:os";
 
 import { checkInteger, checkOptions } from "../arguments.js";
 import { durationMs, startTimer } from "../durations.js";
-import { BrokerUnavailable, LeaseLost, messageOf, NotLeader, TooManyAbandoned, TqError } from "../errors.js";
+import {
+  BadRequest,
+  BrokerUnavailable,
+  LeaseLost,
+  messageOf,
+  NotLeader,
+  TooManyAbandoned,
+  TqError,
+} from "../errors.js";
 import * as constants from "../generated/constants.js";
 import type { Abort, Delivery, Rows, SettleItem, Welcomed } from "../generated/messages.js";
 import { newId } from "../ids.js";
+import { fitsName, show } from "../text.js";
 import { backoffMs, Client } from "../transport/client.js";
 import type { Connection } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
 import { deferred, onAbort, pause } from "../waiting.js";
 import { Attempt, type AttemptOwner } from "./attempt.js";
-import type { Handler, WorkOptions } from "./context.js";
+import { sourceDigest } from "./code-identity.js";
+import type { WorkOptions } from "./context.js";
 import { exitUnlessEnded, onStopSignal, prepareProcess } from "./host-process.js";
-import { log } from "./log.js";
 import type { Settlement } from "./outcomes.js";
+import type { Program } from "./program.js";
 
 /** Of handlers that have outlived their grace period. The broker tracks as many for a session. */
 const OVERDUE_MAX = 1_000;
 /** How long a worker that has drained still tries to deliver its results. */
 const GOODBYE_MS = 5_000;
+const REDECLARE_MS = 30_000;
 const PROGRESS_MS = 200;
 const RESEND_MS = 100;
 const SETTLE_BYTES_MAX = 4 * 1024 * 1024;
 
 export class Worker implements AttemptOwner {
   readonly client: Client;
-  readonly #handlers: ReadonlyMap<string, Handler<never, unknown>>;
+  readonly #startedMs = Date.now();
   readonly #identity: Omit<Rows["Register"], "capacity">;
   readonly #concurrency: number;
   readonly #shutdownMs: number;
@@ -46,6 +57,7 @@ export class Worker implements AttemptOwner {
   readonly #done = deferred();
   readonly #closing = new AbortController();
   drainBeganMs = Infinity;
+  isSignalled = false;
   /** The stop came from outside the program, which therefore may not expect it. */
   #mustExit = false;
   #failure: TooManyAbandoned | undefined;
@@ -56,16 +68,19 @@ export class Worker implements AttemptOwner {
 
   constructor(
     settings: Settings,
-    handlers: ReadonlyMap<string, Handler<never, unknown>>,
-    queues: string[],
+    readonly program: Program,
     options: WorkOptions,
   ) {
     checkOptions(
       options,
-      ["concurrency", "queues", "workerId", "gracefulShutdownTimeout", "signal", "signals"],
+      ["concurrency", "queues", "workerId", "gracefulShutdownTimeout", "signal", "signals", "release"],
       "work",
     );
-    this.#handlers = handlers;
+    const { release = process.env.TQ_RELEASE ?? "" } = options;
+    if (typeof release !== "string" || !fitsName(release) || release.length > constants.RELEASE_CHARS_MAX)
+      throw new BadRequest(
+        `release is ${show(release)}; it must have at most ${constants.RELEASE_CHARS_MAX} printable characters`,
+      );
     this.#concurrency = checkInteger(options.concurrency ?? 4, "concurrency", 1, constants.CAPACITY_MAX);
     this.#shutdownMs = durationMs(options.gracefulShutdownTimeout ?? 60, "gracefulShutdownTimeout");
     this.#signal = options.signal;
@@ -73,11 +88,13 @@ export class Worker implements AttemptOwner {
     this.#identity = {
       sessionId: newId(),
       workerId: options.workerId ?? `${hostname()}-${process.pid}`,
-      queues: [options.queues ?? queues].flat(),
-      taskTypes: [...handlers.keys()],
+      queues: [options.queues ?? [...program.queues]].flat(),
+      taskTypes: [...program.definitions.keys()],
       host: hostname(),
       pid: process.pid,
       version: constants.VERSION,
+      release,
+      code: release || sourceDigest(Array.from(program.definitions.values(), ({ handler }) => handler)),
     };
     this.client = new Client(settings, {
       role: "worker",
@@ -106,7 +123,7 @@ export class Worker implements AttemptOwner {
       await Promise.race([this.#done.promise, this.#stayConnected()]);
       if (this.client.hasConnected)
         await this.client.call("Deregister", {}, { timeoutMs: GOODBYE_MS }).catch(() => undefined);
-      log("info", "stopped", "the worker has stopped");
+      this.program.log("info", "stopped", "the worker has stopped");
       if (this.#failure) throw this.#failure;
     } finally {
       releaseSignals?.();
@@ -119,7 +136,7 @@ export class Worker implements AttemptOwner {
       for (const attempt of this.#leases.values()) attempt.requeue();
       if (this.#mustExit) {
         const onExit = (): void =>
-          log("warning", "exiting", "exiting, because stopped handlers are still running");
+          this.program.log("warning", "exiting", "exiting, because stopped handlers are still running");
         exitUnlessEnded(() => !this.#running.size && !this.#overdue.size, onExit);
       }
     }
@@ -132,13 +149,17 @@ export class Worker implements AttemptOwner {
     const { signal } = this.#closing;
     for (let failures = 0; !signal.aborted;) {
       try {
-        if (!(await this.client.connect()).isOpen) continue;
+        const connection = await this.client.connect();
+        if (!connection.isOpen) continue;
+        if (this.program.schedules.size) void this.#declareSchedules(connection);
         failures = 0;
         const reason = await new Promise<TqError>((resolve) => (this.client.onDisconnect = resolve));
-        if (!this.#closing.signal.aborted) log("warning", "disconnected", `reconnecting: ${reason.message}`);
+        if (!this.#closing.signal.aborted)
+          this.program.log("warning", "disconnected", `reconnecting: ${reason.message}`);
       } catch (error) {
         if (!(error instanceof TqError) || error.outcome === "rejected") throw error;
-        if (failures % 30 === 3) log("warning", "broker_unreachable", `still trying: ${error.message}`);
+        if (failures % 30 === 3)
+          this.program.log("warning", "broker_unreachable", `still trying: ${error.message}`);
         await pause(backoffMs(error, failures++), signal);
       }
     }
@@ -160,19 +181,41 @@ export class Worker implements AttemptOwner {
     });
     if (lost.length) {
       const text = `${lost.length} tasks were cancelled or given to other workers meanwhile, so their results are discarded`;
-      log("warning", "lease_lost", `${text}; was the broker unreachable, or the event loop blocked?`);
+      this.program.log(
+        "warning",
+        "lease_lost",
+        `${text}; was the broker unreachable, or the event loop blocked?`,
+      );
     }
     this.#abort({ items: lost.map(([taskId, token]) => [taskId, token, "its lease was lost"]) });
     clearInterval(this.#heartbeat);
     this.#heartbeat = setInterval(() => this.#beat(), heartbeatMs).unref();
     const { queues, workerId } = this.#identity;
     const fields = { worker_id: workerId, queues, concurrency: this.#concurrency };
-    log(
+    this.program.log(
       "info",
       this.client.hasConnected ? "reconnected" : "ready",
       `connected to ${connection.address.text}`,
       fields,
     );
+  }
+
+  /** A leader forgets the declarations of its predecessor. A schedule that it rejects does not stop the worker. */
+  async #declareSchedules(connection: Connection): Promise<void> {
+    const schedules = [...this.program.schedules.values()];
+    const request = {
+      sessionId: this.#identity.sessionId,
+      startedMs: this.#startedMs,
+      schedules,
+      allowsPartial: true,
+    };
+    const { rejected } = await connection.request("DeclareSchedules", request).catch((error: unknown) => ({
+      rejected: schedules.map(({ name }) => [name, messageOf(error)] as const),
+    }));
+    if (!rejected.length || !connection.isOpen) return;
+    for (const [name, reason] of rejected)
+      this.program.log("error", "schedule_rejected", `the schedule ${show(name)} does not run: ${reason}`);
+    setTimeout(() => void this.#declareSchedules(connection), REDECLARE_MS).unref();
   }
 
   #beat(): void {
@@ -203,9 +246,10 @@ export class Worker implements AttemptOwner {
   // Slots
 
   #accept(delivery: Delivery): void {
-    const [key, handler] = [leaseKey(delivery.taskId, delivery.token), this.#handlers.get(delivery.taskType)];
-    if (this.#leases.has(key) || !handler) return;
-    const attempt = new Attempt(delivery, handler, this);
+    const key = leaseKey(delivery.taskId, delivery.token);
+    const definition = this.program.definitions.get(delivery.taskType);
+    if (this.#leases.has(key) || !definition) return;
+    const attempt = new Attempt(delivery, definition, this);
     this.#leases.set(key, attempt);
     // If a stopped handler has its slot, waiting for that would use up this task's timeout.
     if (this.isDraining || this.#running.size >= this.#concurrency) attempt.requeue();
@@ -296,7 +340,7 @@ export class Worker implements AttemptOwner {
           await pause((error as TqError).retryAfterMs || RESEND_MS);
           continue;
         }
-        log(
+        this.program.log(
           "error",
           "results_refused",
           `the broker refused ${batch.length} results, so their tasks will run again: ${error.message}`,
@@ -327,7 +371,7 @@ export class Worker implements AttemptOwner {
   /** A terminal that closes sends SIGHUP twice, so only the other signals cut a drain short. */
   #onSignal(name: NodeJS.Signals): void {
     const mustRequeue = name === "SIGQUIT" || (this.isDraining && name !== "SIGHUP");
-    this.#mustExit = true;
+    this.isSignalled = this.#mustExit = true;
     this.drain(name, { signal: name });
     if (mustRequeue) this.#requeueAll();
   }
@@ -335,7 +379,7 @@ export class Worker implements AttemptOwner {
   drain(why: string, fields = {}): void {
     if (this.isDraining || this.#closing.signal.aborted) return;
     this.drainBeganMs = performance.now();
-    log("info", "draining", `draining ${this.#running.size} running tasks (${why})`, fields);
+    this.program.log("info", "draining", `draining ${this.#running.size} running tasks (${why})`, fields);
     this.#stopDrainTimer = startTimer(() => this.#requeueAll(), this.#shutdownMs);
     this.#offerCapacity(true);
     if (!this.#leases.size) this.#done.resolve(undefined);

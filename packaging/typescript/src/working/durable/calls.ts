@@ -3,22 +3,25 @@
 import { checkOptions } from "../../arguments.js";
 import { type Duration, durationMs } from "../../durations.js";
 import { BadRequest, TimeoutError } from "../../errors.js";
-import { STEP_BYTES_MAX, StepKind, StepState } from "../../generated/constants.js";
+import { NO_PROGRESS, STEP_BYTES_MAX, StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { decodeResult } from "../../sending/handle.js";
 import { type Abortable, epochMs } from "../../sending/options.js";
 import { hasRawResult, rootOf } from "../../sending/workflows.js";
 import { show } from "../../text.js";
-import { packExactly } from "../../values/pack.js";
+import { packCall, unpackCall } from "../../values/calls.js";
+import { pack, packExactly } from "../../values/pack.js";
+import { checkInput } from "../../values/schemas.js";
 import { unpack } from "../../values/unpack.js";
 import { excuseFailure, excuseResult } from "../commands.js";
 import type { ChildOptions, SignalOptions } from "../context.js";
 import { headline } from "../error-text.js";
-import { markFinal, Stopped } from "../outcomes.js";
+import { CONTINUATION, markFinal, Stopped } from "../outcomes.js";
 import { Children } from "./children.js";
 import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
+import { checksum, identityOf, signatureOf } from "./signatures.js";
 
 const NO_TIMEOUT = -1;
 /** A compensation has no position. It comes first, before any other branch gets an outcome. */
@@ -29,6 +32,7 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     if (typeof work !== "function")
       throw new BadRequest(`its second argument must be a function, not ${show(work)}`);
     if (op.saved) return replayStep(run, op, op.saved);
+    await run.fit.admit(op);
     await run.prepare();
     await run.sequencer.start();
     if (run.attempt.stopped) throw run.attempt.stopped;
@@ -37,6 +41,7 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
     const requeued = await excuseResult(run.attempt, op);
     if (requeued) throw new EndRun(requeued);
+    run.fit.checkInside(op);
     const position = run.replay.newPosition();
     const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs));
     run.replay.unsaved.delete(op.name);
@@ -137,11 +142,26 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
   return run.operate(StepKind.CALL, name, (op) => {
     checkOptions(options, ["timeout", "compensate", "signal"], "call");
     const [children, isRaw] = [new Children(run.link), hasRawResult(rootOf(child, "its second argument"))];
+    const { compensate } = options;
+    const identity = identityOf(child, "the child");
+    if (op.saved && (signatureOf(op.saved).child ?? identity).join() !== identity.join())
+      run.fit.refuse(
+        "step_arguments_changed",
+        `${op.toString()} was saved for another task or input, so it would get the result of other work`,
+      );
+    if (op.saved && compensate) run.compensations.addToCall(op, op.saved, child, compensate);
     const submit = async (): Promise<undefined> => {
       await run.prepare();
-      await children.call(run.replay.newRef(op), child, timeoutMsOf(options), options.compensate);
+      const undo = compensate && identityOf(compensate, "the compensation");
+      await children.call(
+        run.replay.newRef(op, { child: identity, undo }),
+        child,
+        timeoutMsOf(options),
+        compensate,
+      );
     };
     const read = async (step: Step): Promise<() => unknown> => {
+      run.replay.setFailed(op, step.state === StepState.FAILED);
       if (step.state === StepState.DONE) {
         const result = readable(() => decodeResult(step.value, isRaw, `the result of the ${op.toString()}`));
         return () => result;
@@ -158,12 +178,51 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
 }
 
 export function compensate(run: Run, name: string, undo: unknown): Promise<unknown> {
-  return run.operate(StepKind.COMPENSATION, name, async (op) => {
-    const register = async (): Promise<void> => {
-      await run.prepare();
-      await new Children(run.link).compensate(run.replay.newRef(op), undo);
+  const body = async (op: Operation): Promise<void> => {
+    const register = run.compensations.add(op, undo);
+    await run.sequencer.turnAfter(AT_ONCE, register ? run.prepare().then(register) : Promise.resolve());
+  };
+  return run.operate(StepKind.COMPENSATION, name, body, true);
+}
+
+/** A true answer is final only once a later step is saved. Until then, older code may take the task past the point. */
+export function patched(run: Run, name: string): Promise<unknown> {
+  const { replay } = run;
+  const body = async (op: Operation): Promise<boolean> => {
+    if (typeof name !== "string" || !name) throw new BadRequest("it needs a name for the change");
+    const key = checksum([op.name, op.occurrence]);
+    const isFinal =
+      op.saved && (!stepValue(op, op.saved) || replay.followed.has(key) || !op.saved.signature.length);
+    const isNew = op.saved && isFinal ? stepValue(op, op.saved) === true : !(await run.fit.hasPassed(op));
+    const save = (): Promise<unknown> => {
+      const step = { ...replay.newRef(op, { isOptional: true }), depth: NO_PROGRESS };
+      return run.link.save("SaveStep", { step, value: pack(isNew, "the answer", STEP_BYTES_MAX) });
     };
-    await run.sequencer.turnAfter(AT_ONCE, op.saved ? Promise.resolve() : register());
+    // The past turns of a loop must not use up the task's steps.
+    const mustSave = !op.saved && (isNew || replay.count < STEPS_MAX / 2);
+    await run.sequencer.turnAfter(AT_ONCE, mustSave ? save() : Promise.resolve());
+    if (isNew) replay.unfollowed.push(key);
+    return isNew;
+  };
+  return run.operate(StepKind.STEP, `patched: ${name}`, body, true);
+}
+
+/** The broker switches when it settles the attempt, so a crash before that repeats this. */
+export function continueAsNew(run: Run, input: unknown): Promise<unknown> {
+  return run.operate(StepKind.STEP, "continue as new", async (op) => {
+    const { definition, delivery } = run.attempt;
+    if (op.outer) throw new BadRequest("call ctx.continueAsNew outside steps");
+    const value = packCall(input, delivery.taskType, STEP_BYTES_MAX);
+    if (definition.schema) await checkInput(definition.schema, unpackCall(value).input, delivery.taskType);
+    await run.fit.admit(op);
+    run.fit.checkNoSignalDropped();
+    await run.prepare();
+    await run.link.ask("SaveStep", {
+      step: run.replay.newRef(op, { isOptional: true }),
+      value,
+      continues: true,
+    });
+    throw new EndRun(CONTINUATION);
   });
 }
 

@@ -1,14 +1,14 @@
 /** The workflows that a task starts: the children of `ctx.call`, and compensations. */
 
 import { BadRequest, TaskFailed } from "../../errors.js";
+import { PROPAGATED, StepKind } from "../../generated/constants.js";
 import type { Step, StepRef, SubmitWorkflow, WorkflowNode } from "../../generated/messages.js";
 import { idToText } from "../../ids.js";
 import { failureOf } from "../../sending/handle.js";
-import { flatten, hasRawResult, partsOf, rootOf } from "../../sending/workflows.js";
+import { partsOf } from "../../sending/sender.js";
+import { flatten, hasRawResult, rootOf } from "../../sending/workflows.js";
 import type { Link } from "./link.js";
 
-/** The trace headers describe one task. */
-const NOT_INHERITED = /^trace(parent|state)$/;
 const READ_MS = 5_000;
 
 export class Children {
@@ -34,6 +34,18 @@ export class Children {
 
   async compensate(caller: StepRef, undo: unknown): Promise<void> {
     await this.link.save("SubmitWorkflow", { ...this.#undoing(undo, false), caller, isCompensation: true });
+  }
+
+  /** Add a `compensate` to a saved call. */
+  async compensateCall(caller: StepRef, child: unknown, undo: unknown): Promise<void> {
+    const isInputRaw = hasRawResult(rootOf(child, ""));
+    await this.link.save("SubmitWorkflow", {
+      ...this.#undoing(undo, true),
+      caller,
+      isCompensation: true,
+      replaces: StepKind.CALL,
+      isInputRaw,
+    });
   }
 
   /** The step holds only a summary. The child has its status and stack, if the API key may read it. */
@@ -71,9 +83,11 @@ export class Children {
   }
 
   #nodes(workflow: unknown, what: string, hasInput: boolean): WorkflowNode[] {
-    const { metadata, owner } = this.link.attempt;
+    const { delivery, metadata, owner } = this.link.attempt;
+    // The headers of a trace describe one task.
+    const headers = ["traceparent", "tracestate", ...(delivery.metadata[PROPAGATED]?.split(",") ?? [])];
     const inherited = Object.fromEntries(
-      Object.entries(metadata).filter(([name]) => !NOT_INHERITED.test(name)),
+      Object.entries(metadata).filter(([name]) => !headers.includes(name)),
     );
     return flatten(rootOf(workflow, what), owner.client.settings.namespace, hasInput).map((node) =>
       node.role

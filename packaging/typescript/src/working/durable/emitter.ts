@@ -41,6 +41,8 @@ export class Emitter {
    */
   readonly #stepValues = new Set<number>();
   #outsideValues: number[] = [];
+  /** The items from before the task continued as new. Their values join the pass only if a marker calls for them. */
+  #inherited = 0;
   #isLoaded: boolean;
   #mustRestart = false;
   /** The items that this run has appended. */
@@ -51,7 +53,8 @@ export class Emitter {
     readonly link: Link,
     readonly saved: Replay,
   ) {
-    this.#isLoaded = !link.attempt.delivery.savedSteps;
+    const { savedSteps, restarts } = link.attempt.delivery;
+    this.#isLoaded = !savedSteps && !restarts;
   }
 
   get isFull(): boolean {
@@ -133,21 +136,38 @@ export class Emitter {
 
   /** Without a checkpoint, the broker puts a marker before this run's first value. */
   async #load(): Promise<void> {
-    const { checkpoint } = await this.#send({});
-    const { taskId } = this.link.attempt.delivery;
-    for (let total = 1; this.#earlier.length < total;) {
-      const page = await this.link.ask("ReadStream", { taskId, after: this.#earlier.length });
-      if (page.restartedAttempt) this.#earlier.push(null);
-      for (const value of page.values) this.#earlier.push(value);
-      total = page.total;
-    }
-    const start = checkpoint.length ? this.#earlier.lastIndexOf(null) + 1 : this.#earlier.length;
+    const { checkpoint, inherited } = await this.#send({});
+    this.#inherited = this.#earlier.length = inherited;
+    for (const item of await this.#read(inherited, Infinity)) this.#earlier.push(item);
+    const marker = this.#earlier.lastIndexOf(null);
+    if (marker >= 0 || !checkpoint.length) await this.#inherit();
+    const start = checkpoint.length ? Math.max(marker + 1, inherited) : this.#earlier.length;
     const noted = new Set(this.saved.notes.flatMap((note) => readNote(note).indexes));
     for (let index = this.#earlier.length - 1; index >= start; index--) {
       if (noted.has(index)) this.#stepValues.add(index);
       else this.#outsideValues.push(index);
     }
     this.#isLoaded = true;
+  }
+
+  async #inherit(): Promise<void> {
+    const items = await this.#read(0, this.#inherited);
+    this.#inherited = 0;
+    const values = items.slice(items.lastIndexOf(null) + 1) as Uint8Array[];
+    this.#pass = [...values.map((bytes) => ({ bytes })), ...this.#pass];
+  }
+
+  /** Return the stream's items from `start` until `end`. */
+  async #read(start: number, end: number): Promise<(Uint8Array | null)[]> {
+    const { taskId } = this.link.attempt.delivery;
+    const items: (Uint8Array | null)[] = [];
+    for (let total = end; start + items.length < Math.min(total, end);) {
+      const page = await this.link.ask("ReadStream", { taskId, after: start + items.length });
+      if (page.restartedAttempt) items.push(null);
+      for (const value of page.values) items.push(value);
+      total = page.total;
+    }
+    return items.slice(0, end - start);
   }
 
   /** A step's values that a marker has repeated since are found like those from outside steps. */
@@ -163,6 +183,7 @@ export class Emitter {
   async #restart(): Promise<void> {
     [this.#mustRestart, this.#written, this.#outsideValues] = [false, 0, []];
     this.#stepValues.clear();
+    await this.#inherit();
     if (!this.#offset) return this.#writeNext(true);
     await this.#send({ isRestart: true });
     this.#offset++;

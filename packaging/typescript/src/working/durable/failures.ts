@@ -91,13 +91,18 @@ export class Failures {
       .then(() => Promise.all(failures.map((each) => this.#save(...each)))));
   }
 
+  /** Whether the error is, or was caused by, the failure of a step that the task has not gone on from. */
+  isFromStep(error: unknown): boolean {
+    const origins = originsOf(error);
+    return [...this.#unsaved.values()].some((each) => origins.has(each.error));
+  }
+
   /** Let the retry call the steps whose errors have left the task as `error`, or caused it. */
   async withdraw(error: unknown): Promise<void> {
     const origins = originsOf(error);
-    const isFromStep = [...this.#unsaved.values()].some((each) => origins.has(each.error));
     const leaving = [...this.#saved].filter(([, saved]) => origins.has(saved));
     const kept = [...this.#saved.keys()].at(-1);
-    if (kept && !leaving.length && !isFromStep && !isFinal(error)) {
+    if (kept && !leaving.length && !this.isFromStep(error) && !isFinal(error)) {
       this.link.attempt.warn(
         "step_failure_kept",
         `the next run gets the saved failure of ${kept.toString()} again; to call that step instead, throw with { cause: error }`,
@@ -112,8 +117,11 @@ export class Failures {
 
   async #save(op: Operation, { error, value, position }: Failure): Promise<void> {
     const text = error instanceof Error ? `${error.name}: ${error.message}` : headline(error);
+    const answers = [...this.replay.unfollowed];
     const step = { ...this.replay.newRef(op), depth: NO_PROGRESS };
+    this.replay.unfollowed.push(...answers); // the failure may be withdrawn
     this.#saved.set(op, error);
+    this.replay.setFailed(op, true);
     await this.link.save("SaveStep", {
       step,
       value,

@@ -1,12 +1,12 @@
 /** The requests of one run. They are fenced by its lease and idempotent, so they are repeated through an outage. */
 
-import { LeaseLost, messageOf, QueueFull, TqError } from "../../errors.js";
+import { LeaseLost, QueueFull, TqError } from "../../errors.js";
 import { Cause } from "../../generated/constants.js";
 import type { Rows } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
 import type { Attempt } from "../attempt.js";
-import { describe } from "../error-text.js";
-import { type Settlement, Stopped } from "../outcomes.js";
+import { describe, headline } from "../error-text.js";
+import { parked, type Settlement, Stopped } from "../outcomes.js";
 
 const TRY_MS = 5_000;
 /** Outlasts a restart of the broker, since giving up discards the result of a step. */
@@ -35,12 +35,12 @@ export function refusal(what: { toString(): string }, error: unknown): EndRun {
   });
 }
 
-/** Decode a value. A failure is retried, since another worker may be able to read it. */
+/** Decode a value. A failure parks the task, since other code may be able to read it. */
 export function readable<T>(decode: () => T): T {
   try {
     return decode();
   } catch (error) {
-    throw new EndRun({ cause: Cause.ERROR, error: `${(error as Error).name}: ${messageOf(error)}` });
+    throw new EndRun(parked(`this code cannot read a saved value: ${headline(error)}`));
   }
 }
 

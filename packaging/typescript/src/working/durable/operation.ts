@@ -14,6 +14,8 @@ export const currentStep = new AsyncLocalStorage<Operation>();
 export class Operation {
   /** What an earlier run saved of it. */
   saved: Step | undefined;
+  /** See `Signature.isDirect`. */
+  isDirect = false;
   /** It waits for the broker or for another run, so this run cannot get any further with it. */
   isBlocked = false;
   /** Resolves when the code has got its outcome. */
@@ -47,7 +49,12 @@ export class Operation {
   }
 
   toString(): string {
-    const [kind = ""] = Object.entries(StepKind).find(([, kind]) => kind === this.kind) ?? [];
-    return `${kind.toLowerCase()} '${this.name}'`;
+    return nameOf(this);
   }
+}
+
+/** Name an operation or a saved step in a message. */
+export function nameOf(step: { kind: number; name: string }): string {
+  const [kind = ""] = Object.entries(StepKind).find(([, kind]) => kind === step.kind) ?? [];
+  return `${kind.toLowerCase()} '${step.name}'`;
 }

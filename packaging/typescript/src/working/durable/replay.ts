@@ -1,9 +1,17 @@
 /** What earlier runs of a task saved, and how far this run has followed it. */
 
-import { StepKind, StepState } from "../../generated/constants.js";
-import type { Delivery, Step, StepRef } from "../../generated/messages.js";
+import { StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
+import type { Step, StepRef } from "../../generated/messages.js";
+import { pack } from "../../values/pack.js";
+import type { Attempt } from "../attempt.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
+import { type Signature, signatureOf } from "./signatures.js";
+
+type Key = Pick<Step, "kind" | "name" | "occurrence">;
+
+/** Of the answers of `ctx.patched` that one step makes final. */
+const FOLLOWS_MAX = 64;
 
 export class Replay {
   /** Whether this run has come to an operation that no earlier run saved. */
@@ -12,23 +20,75 @@ export class Replay {
   lastReplayed: Operation | undefined;
   /** The names of the steps that this run has started and not saved. Saving one in a retry is progress. */
   readonly unsaved = new Set<string>();
+  /** Whether the worker's code is not that of the run that got furthest. */
+  hasCodeChanged = false;
+  /** Whether the task has ever saved a step, even if it has continued as new since. */
+  hasBegun = false;
+  /** The saved steps that the code which saved them would reach again, and this run has not. */
+  readonly required = new Set<Step>();
+  /** The saved compensations, and calls that have one, which this run has not asked for. */
+  readonly unclaimed = new Set<Step>();
+  /** Checksums of the true answers of `ctx.patched`: those that are final, and this run's since its last step. */
+  readonly followed = new Set<string>();
+  readonly unfollowed: string[] = [];
+  readonly #failed = new Set<string>();
   readonly #saved = new Map<string, Step>();
   readonly #unreached = new Set<Step>();
   /** The saved operations by each scope that they are in. */
   readonly #inside = new Map<string, Step[]>();
   readonly #uses = new Map<string, number>();
+  /** The latest end of a step so far. In the steps of release 0.4.0, only one that is out of order shows a retry. */
+  #retriedUntilMs = 0;
   #highestPosition = 0;
+  #highestDepth = 0;
   #added = 0;
 
-  constructor(readonly delivery: Delivery) {}
+  constructor(readonly attempt: Attempt) {}
 
   async load(link: Link): Promise<void> {
-    const { taskId, token } = this.delivery;
+    const { taskId, token } = this.attempt.delivery;
     for (let [offset, total] = [0, 1]; offset < total;) {
       const page = await link.ask("LoadSteps", { taskId, token, offset, replaysFailures: true });
       [offset, total] = [offset + page.steps.length, page.steps.length && page.total];
       for (const step of page.steps) if (step.isAwaited) this.#add(step);
+      this.hasCodeChanged = page.hasCodeChanged;
+      this.hasBegun = page.hasBegun;
+      this.#highestDepth = page.depth;
     }
+  }
+
+  /** About how many steps the task has. */
+  get count(): number {
+    return this.#saved.size + this.#added;
+  }
+
+  /** Whether this run has replayed as many steps as the one that got furthest, which may have skipped some. */
+  get isAsDeep(): boolean {
+    return this.#saved.size - this.#unreached.size >= this.#highestDepth;
+  }
+
+  /** The required step whose outcome came first, of those that have a position. */
+  get nextRequiredOutcome(): Step | undefined {
+    let next: Step | undefined;
+    for (const step of this.required)
+      if (step.position && step.position < (next?.position ?? Infinity)) next = step;
+    return next;
+  }
+
+  firstRequiredInside(op: Operation): Step | undefined {
+    return op.kind === StepKind.STEP
+      ? this.#inside.get(op.scope)?.find((step) => this.required.has(step))
+      : undefined;
+  }
+
+  has(key: Key): boolean {
+    return this.#saved.has(keyOf(key));
+  }
+
+  /** Note whether a step or call has a saved failure now. */
+  setFailed(op: Operation, hasFailed: boolean): void {
+    if (hasFailed) this.#failed.add(keyOf(op));
+    else this.#failed.delete(keyOf(op));
   }
 
   /** Count a use of a name, from 1. */
@@ -41,13 +101,16 @@ export class Replay {
   /** Note that the run has come to an operation, and return what is saved of it. */
   reach(op: Operation): Step | undefined {
     const step = this.#saved.get(keyOf(op));
-    if (step) this.#unreached.delete(step);
+    if (step) this.#pass(step);
     // A step whose failure was withdrawn is called again.
     if (!step || (step.kind === StepKind.STEP && step.state === StepState.WAITING)) {
       this.hasAdvanced = true;
       return undefined;
     }
-    for (const inner of this.#inside.get(op.scope) ?? []) this.#unreached.delete(inner);
+    for (const inner of this.#inside.get(op.scope) ?? []) {
+      this.#pass(inner);
+      this.unclaimed.delete(inner);
+    }
     if (op.kind !== StepKind.SLEEP && op.kind !== StepKind.COMPENSATION) this.lastReplayed = op;
     return step;
   }
@@ -65,30 +128,73 @@ export class Replay {
   }
 
   ref({ name, occurrence }: Operation): StepRef {
-    return { taskId: this.delivery.taskId, token: this.delivery.token, name, occurrence };
+    const { taskId, token } = this.attempt.delivery;
+    return { taskId, token, name, occurrence };
   }
 
   /** For an operation that is about to be saved. It is progress if it takes the task deeper than before. */
-  newRef(op: Operation): StepRef {
+  newRef(op: Operation, facts: Signature = {}): StepRef {
     const depth = this.#saved.size - this.#unreached.size + ++this.#added;
-    return { ...this.ref(op), depth: this.#unreached.size ? depth : 0 };
+    if (this.count === STEPS_MAX / 2) {
+      const text = `the task has half of the ${STEPS_MAX} steps that it may have, and every run replays them all`;
+      this.attempt.warn("many_steps", `${text}; call ctx.continueAsNew in a long loop`);
+    }
+    const follows =
+      facts.isOptional || op.kind === StepKind.COMPENSATION
+        ? []
+        : this.unfollowed.splice(0).slice(-FOLLOWS_MAX);
+    const signature: Signature = {
+      isDirect: op.isDirect,
+      failures: this.#failed.size || undefined,
+      follows: follows.length ? follows : undefined,
+      ...facts,
+    };
+    return {
+      ...this.ref(op),
+      depth: this.#unreached.size ? depth : 0,
+      signature: pack(signature, "the signature", Infinity),
+    };
   }
 
   newPosition(): number {
     return ++this.#highestPosition;
   }
 
+  #pass(step: Step): void {
+    this.#unreached.delete(step);
+    this.required.delete(step);
+  }
+
   #add(step: Step): void {
+    const signature = signatureOf(step);
+    if (this.#isRequired(step, signature)) this.required.add(step);
+    if (step.kind === StepKind.COMPENSATION || signature.undo) this.unclaimed.add(step);
+    if (step.state === StepState.FAILED && !step.isCancelled && step.kind !== StepKind.COMPENSATION)
+      this.#failed.add(keyOf(step));
+    for (const answer of signature.follows ?? []) this.followed.add(answer);
+    if (!signature.isOptional) this.#unreached.add(step);
+    if (step.kind === StepKind.STEP)
+      this.#retriedUntilMs = Math.max(
+        this.#retriedUntilMs,
+        step.state === StepState.WAITING ? Infinity : step.endedMs,
+      );
     this.#saved.set(keyOf(step), step);
-    this.#unreached.add(step);
     this.#highestPosition = Math.max(this.#highestPosition, step.position);
     for (const { index } of step.name.matchAll(/\//g)) {
       const scope = step.name.slice(0, index + 1);
       if (!this.#inside.get(scope)?.push(step)) this.#inside.set(scope, [step]);
     }
   }
+
+  /** One that may have handled a failure is not, once that failure has been withdrawn for a retry. */
+  #isRequired(step: Step, { isOptional, failures = 0 }: Signature): boolean {
+    const isWithdrawn = step.isCancelled || (step.kind === StepKind.STEP && step.state === StepState.WAITING);
+    if (isOptional || isWithdrawn || step.kind === StepKind.COMPENSATION) return false;
+    if (step.signature.length) return failures <= this.#failed.size;
+    return (step.kind === StepKind.STEP ? step.endedMs : step.createdMs) >= this.#retriedUntilMs;
+  }
 }
 
-function keyOf({ kind, name, occurrence }: Step | Operation): string {
+function keyOf({ kind, name, occurrence }: Key): string {
   return `${kind} ${occurrence} ${name}`;
 }

@@ -1,6 +1,6 @@
 /**
  * One run of a durable task: which operations are open, which may begin, and when and how the run ends.
- * DESIGN.md in the package's root explains how the five rules of durable tasks hold.
+ * DESIGN.md in the package's root explains how the six rules of durable tasks hold.
  */
 
 import { BadRequest } from "../../errors.js";
@@ -8,9 +8,11 @@ import { Cause, NAME_CHARS_MAX, StepKind } from "../../generated/constants.js";
 import { fitsName, show } from "../../text.js";
 import { deferred } from "../../waiting.js";
 import type { Attempt } from "../attempt.js";
-import { type Settlement, Stopped } from "../outcomes.js";
+import { CONTINUATION, parked, type Settlement, Stopped, SUSPENSION } from "../outcomes.js";
+import { Compensations } from "./compensations.js";
 import { Emitter } from "./emitter.js";
 import { Failures } from "./failures.js";
+import { Fit } from "./fit.js";
 import { EndRun, ForHandler, Link, refusal } from "./link.js";
 import { currentStep, type Kind, Operation } from "./operation.js";
 import { Replay } from "./replay.js";
@@ -23,12 +25,13 @@ const LINGER_MS = 1_000;
 const REFUSALS_MAX = 100;
 /** How long a step still gets after an uncaught error in its function, which may never settle because of it. */
 const STRAY_STEP_MS = 5_000;
-const SUSPENSION: Settlement = { cause: Cause.SNOOZED, delayMs: 0 };
 
 export class Run implements WaitOwner {
   readonly link: Link;
   readonly replay: Replay;
   readonly failures: Failures;
+  readonly compensations: Compensations;
+  readonly fit: Fit;
   readonly waits: Waits;
   readonly sequencer = new Sequencer(() => this.#onIdle());
   /** The calls that have failed, by the error that the code got. */
@@ -56,7 +59,9 @@ export class Run implements WaitOwner {
     readonly onEnded: (settlement: Settlement) => void,
   ) {
     this.link = new Link(attempt);
-    this.replay = new Replay(attempt.delivery);
+    this.replay = new Replay(attempt);
+    this.compensations = new Compensations(this.link, this.replay);
+    this.fit = new Fit(attempt, this.replay, this.sequencer);
     this.failures = new Failures(this.link, this.replay);
     this.waits = new Waits(this, this.link, this.replay, this.sequencer);
   }
@@ -64,6 +69,10 @@ export class Run implements WaitOwner {
   /** Created on first use, so that other tasks make no requests about their streams. */
   get emitter(): Emitter {
     return (this.#emitter ??= new Emitter(this.link, this.replay));
+  }
+
+  get isOver(): boolean {
+    return this.#isOver;
   }
 
   get hasReturned(): boolean {
@@ -78,8 +87,16 @@ export class Run implements WaitOwner {
 
   // Operations
 
-  /** Begin an operation. Its promise never settles if the run ends first. */
-  operate(kind: Kind, name: string, body: (op: Operation) => Promise<unknown>): Promise<unknown> {
+  /**
+   * Begin an operation. Its promise never settles if the run ends first.
+   * `isAlwaysAdmitted`: it does no work, so even a run that is ending or stopped may do it.
+   */
+  operate(
+    kind: Kind,
+    name: string,
+    body: (op: Operation) => Promise<unknown>,
+    isAlwaysAdmitted = false,
+  ): Promise<unknown> {
     const { promise, resolve, reject } = deferred<unknown>();
     const closed = promise.catch(() => undefined); // the code may await it later, or never
     this.sequencer.schedule();
@@ -91,7 +108,7 @@ export class Run implements WaitOwner {
     (async () => {
       op = this.#begin(kind, name);
       op.closed = closed;
-      this.#admit(op);
+      if (!op.saved && !isAlwaysAdmitted) this.#admit(op);
       return await body(op);
     })().then(
       (value) => {
@@ -111,11 +128,11 @@ export class Run implements WaitOwner {
     return promise;
   }
 
-  /** Save the failures that the code has gone on from. Call before anything new is done. */
+  /** Save the failures that the code has gone on from, and deferred compensations. Call before anything new is done. */
   prepare(): Promise<unknown> {
-    return this.sequencer.hold(
-      this.#thrown ? Promise.resolve() : this.failures.save(() => this.#emitter?.flush()),
-    );
+    const saving = this.#thrown ? undefined : this.failures.save(() => this.#emitter?.flush());
+    // A step that contains saved ones starts before the run has caught up.
+    return this.sequencer.hold(Promise.all([saving, this.fit.isBehind || this.compensations.flush()]));
   }
 
   /** Call a step's function. It runs until the steps inside it have ended, and the code has reacted to them. */
@@ -199,7 +216,9 @@ export class Run implements WaitOwner {
         `concurrent branches share the ${op.toString()}, so a later run could swap their results; put the item in its name`,
       );
     }
+    op.isDirect = isInTurn || this.attempt.isStarting;
     op.saved = this.replay.reach(op);
+    this.fit.onReached();
     this.#latest.set(`${kind} ${fullName}`, op);
     this.#open.add(op);
     outer?.inner.add(op);
@@ -208,9 +227,7 @@ export class Run implements WaitOwner {
     return op;
   }
 
-  /** What is saved can always be replayed, and finished work can always be compensated. */
   #admit(op: Operation): void {
-    if (op.saved || op.kind === StepKind.COMPENSATION) return;
     if (this.attempt.stopped) throw this.attempt.stopped;
     if (this.#ending) throw new EndRun(this.#ending);
     if (op.kind !== StepKind.STEP) return;
@@ -230,13 +247,14 @@ export class Run implements WaitOwner {
 
   /** End the run once the steps in progress have finished. */
   #end(settlement: Settlement): void {
+    if (settlement.parkReason) this.fit.mismatch ||= settlement.error ?? "";
     if (!this.#ending || strengthOf(settlement) > strengthOf(this.#ending)) this.#ending = settlement;
     this.sequencer.schedule();
   }
 
   onHandlerEnded(settlement: Settlement, thrown: { error: unknown } | undefined): void {
     if (this.#isOver) {
-      this.#warnIfCutShort();
+      if (!this.attempt.isUnwinding) this.#warnIfCutShort();
       return;
     }
     this.#thrown ??= thrown;
@@ -271,8 +289,10 @@ export class Run implements WaitOwner {
   #onIdle(): void {
     clearTimeout(this.#lingerTimer);
     if (this.#isOver || !(this.#ending ?? this.#open.size)) return;
-    for (const op of this.#open) if (!op.isBlocked && !op.inner.size) return;
-    const lingerMs = this.#ending ? 0 : this.#lingerUntilMs - performance.now();
+    const catchUpMs = this.fit.onIdle(this.#isBusy(), this.#ending);
+    if (this.fit.mismatch) this.#ending ??= parked(this.fit.mismatch);
+    if (this.#isBusy() || (this.attempt.isUnwinding && !this.#ending)) return;
+    const lingerMs = this.#ending ? 0 : Math.max(catchUpMs, this.#lingerUntilMs - performance.now());
     if (lingerMs > 0) {
       this.#lingerTimer = setTimeout(() => this.sequencer.schedule(), lingerMs);
       return;
@@ -280,6 +300,10 @@ export class Run implements WaitOwner {
     this.#isOver = true;
     this.waits.abandon();
     const ending = (this.#ending ??= SUSPENSION);
+    if (this.#mustPark(ending)) {
+      this.onEnded(this.fit.parking(ending)); // nothing that this code has decided may be saved
+      return;
+    }
     this.#finish(ending).then(
       () => this.onEnded(ending),
       (error: unknown) => {
@@ -289,12 +313,29 @@ export class Run implements WaitOwner {
     );
   }
 
+  #isBusy(): boolean {
+    for (const op of this.#open) if (!op.isBlocked && !op.inner.size) return true;
+    return false;
+  }
+
+  #mustPark(ending: Settlement): boolean {
+    if (this.attempt.stopped) return !!this.fit.mismatch;
+    if (ending === SUSPENSION) this.fit.checkEnd("waits");
+    else if (ending.cause === Cause.DONE) this.fit.checkEnd("returns");
+    else this.fit.checkError(ending, this.#thrown, this.failures.isFromStep(this.#thrown?.error));
+    return !!this.fit.mismatch;
+  }
+
   async #finish(ending: Settlement): Promise<void> {
+    if (ending.cause !== Cause.DONE) await this.compensations.flush();
     if (this.attempt.stopped) return;
     if (this.#thrown) {
       await this.#finishFailure(this.#thrown.error, ending);
     } else if (ending.cause === Cause.DONE) {
       await this.#emitter?.complete();
+    } else if (ending === CONTINUATION) {
+      await this.#emitter?.complete();
+      await this.#emitter?.suspend();
     } else if (ending.cause !== Cause.FATAL) {
       await this.failures.save(() => this.#emitter?.flush());
       await (ending === SUSPENSION ? this.#emitter?.suspend() : this.#emitter?.flush());

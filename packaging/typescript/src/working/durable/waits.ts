@@ -5,6 +5,7 @@ import { Cause, StepKind, StepState } from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
 import { deferred, onAbort, pause } from "../../waiting.js";
 import { markFinal, Stopped } from "../outcomes.js";
+import type { Fit } from "./fit.js";
 import { EndRun, ForHandler, type Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
@@ -35,6 +36,7 @@ export interface WaitOwner {
   /** Whether nothing else is open, so that the code alone implies the order of outcomes. */
   isAlone(op: Operation): boolean;
   onOutcome(): void;
+  readonly fit: Fit;
 }
 
 class OpenWait {
@@ -156,6 +158,7 @@ export class Waits {
     const { op } = wait;
     let step = op.saved;
     if (!step) {
+      await this.owner.fit.admit(op);
       step = await sequencer.hold(Promise.all(earlier).then(() => wait.open()));
     } else if (step.state === StepState.WAITING || step.state === StepState.FAILED) {
       step = await sequencer.hold(this.#ask(op, {})); // after a manual retry, this also resumes a failed child

@@ -1,0 +1,77 @@
+/** The `ctx` of a handler. */
+
+import { PROGRESS_CHARS_MAX, RESTARTS } from "../generated/constants.js";
+import { shorten, show } from "../text.js";
+import type { Attempt } from "./attempt.js";
+import type { Context } from "./context.js";
+import * as calls from "./durable/calls.js";
+import type { Run } from "./durable/run.js";
+
+/** Its methods are properties, so that a handler can destructure them. */
+export class AttemptContext implements Context {
+  readonly taskId: string;
+  readonly taskType: string;
+  readonly queue: string;
+  readonly attempt: number;
+  readonly maxRetries: number;
+  readonly restarts: number;
+  readonly token: number;
+  readonly #attempt: Attempt;
+  readonly #previous: () => unknown;
+  readonly #run: () => Run;
+
+  constructor(attempt: Attempt, previous: () => unknown, run: () => Run) {
+    const { delivery } = attempt;
+    this.taskId = attempt.taskId;
+    this.taskType = delivery.taskType;
+    this.queue = delivery.queue;
+    this.attempt = delivery.attempt;
+    this.maxRetries = delivery.maxRetries;
+    this.restarts = delivery.restarts + (Number(delivery.metadata[RESTARTS]) || 0);
+    this.token = delivery.token;
+    this.#attempt = attempt;
+    this.#previous = previous;
+    this.#run = run;
+  }
+
+  get previous(): unknown {
+    return this.#previous();
+  }
+
+  get signal(): AbortSignal {
+    return this.#attempt.signal;
+  }
+
+  get draining(): boolean {
+    return this.#attempt.owner.isDraining;
+  }
+
+  get metadata(): Record<string, string> {
+    return this.#attempt.metadata;
+  }
+
+  readonly step = ((name: string, work: () => unknown) =>
+    calls.step(this.#run(), name, work)) as Context["step"];
+  readonly sleep = ((name, until, options) =>
+    calls.sleep(this.#run(), name, until, options)) as Context["sleep"];
+  readonly call = ((name, child, options) =>
+    calls.call(this.#run(), name, child, options)) as Context["call"];
+  readonly waitForSignal = ((name, options) =>
+    calls.waitForSignal(this.#run(), name, options)) as Context["waitForSignal"];
+  readonly compensate = ((name, undo) => calls.compensate(this.#run(), name, undo)) as Context["compensate"];
+  readonly patched = ((name) => calls.patched(this.#run(), name)) as Context["patched"];
+  readonly continueAsNew = ((input) => calls.continueAsNew(this.#run(), input)) as Context["continueAsNew"];
+  readonly emit: Context["emit"] = (value) => this.#run().emit(value);
+
+  readonly progress: Context["progress"] = (fraction, text = "") => {
+    const attempt = this.#attempt;
+    if (!(fraction >= 0 && fraction <= 1))
+      attempt.warn("progress_invalid", `ctx.progress takes a fraction from 0 to 1, not ${show(fraction)}`);
+    const shown = typeof text === "string" ? text : show(text);
+    attempt.report = [
+      Math.round(Math.min(1, Math.max(0, fraction) || 0) * 1000),
+      shorten(shown, PROGRESS_CHARS_MAX).toWellFormed(),
+    ];
+    attempt.owner.onReport(attempt);
+  };
+}

@@ -1,0 +1,104 @@
+/**
+ * Registers each compensation once, although other code or other branches may have saved it differently.
+ *
+ * One that matches nothing saved waits until the run has caught up, because a saved one may turn out to be left
+ * over for it, or the task may be parked.
+ */
+
+import { NO_PROGRESS, StepKind } from "../../generated/constants.js";
+import type { Step } from "../../generated/messages.js";
+import { pack } from "../../values/pack.js";
+import { Children } from "./children.js";
+import type { Link } from "./link.js";
+import type { Operation } from "./operation.js";
+import type { Replay } from "./replay.js";
+import { type Identity, identityOf, signatureOf } from "./signatures.js";
+
+/** `op` is that of `ctx.compensate`, or a saved call of `child` that had no `compensate`. */
+interface Wanted {
+  op: Operation;
+  undo: unknown;
+  identity: Identity;
+  child?: unknown;
+}
+
+export class Compensations {
+  readonly #deferred: Wanted[] = [];
+  #flushing: Promise<unknown> = Promise.resolve();
+  #hasGoneOn = false;
+
+  constructor(
+    readonly link: Link,
+    readonly replay: Replay,
+  ) {}
+
+  /** For `ctx.compensate`. Returns a function that registers it, if that is to be done now. */
+  add(op: Operation, undo: unknown): (() => Promise<void>) | undefined {
+    const { replay } = this;
+    const wanted = { op, undo, identity: identityOf(undo, "the compensation") };
+    if (op.saved && !op.saved.signature.length && replay.unclaimed.delete(op.saved)) return undefined;
+    const isSame = (step: Step): boolean =>
+      step.kind === op.kind &&
+      step.name === op.name &&
+      signatureOf(step).undo?.join() === wanted.identity.join();
+    if (this.#claim(isSame)) return undefined;
+    const isDoubtful = replay.unclaimed.size > 0 || (replay.hasCodeChanged && replay.required.size > 0);
+    if (this.#hasGoneOn || !isDoubtful) return () => this.#register(wanted, false);
+    this.#deferred.push(wanted);
+    return undefined;
+  }
+
+  /** For the `compensate` of a saved call. */
+  addToCall(op: Operation, saved: Step, child: unknown, undo: unknown): void {
+    const { replay } = this;
+    const isRegistered =
+      saved.hasCompensation ||
+      replay.has({ kind: StepKind.COMPENSATION, name: `${op.name}/compensation`, occurrence: op.occurrence });
+    const isKnown = saved.signature.length > 0 || replay.hasCodeChanged; // an older broker does not say
+    if (!replay.unclaimed.delete(saved) && !isRegistered && isKnown)
+      this.#deferred.push({ op, undo, child, identity: identityOf(undo, "the compensation") });
+  }
+
+  /** Register those that have waited. Call when the run goes on or ends, unless its task is parked. */
+  flush(): Promise<unknown> {
+    this.#hasGoneOn = true;
+    for (const wanted of this.#deferred.splice(0)) {
+      if (!this.#claimLeftOver(wanted))
+        this.#flushing = this.#flushing.then(() => this.#register(wanted, true));
+    }
+    return this.#flushing;
+  }
+
+  /** A saved one that no code has asked for stands for one of its name or task, which has moved or changed. */
+  #claimLeftOver({ op, identity: [types] }: Wanted): boolean {
+    const saved = this.#claim(
+      (step) => step.name === op.name || (signatureOf(step).undo?.[0] ?? types) === types,
+    );
+    if (saved?.kind === op.kind && saved.name === op.name && this.replay.hasCodeChanged)
+      this.link.attempt.warn(
+        "compensation_changed",
+        `${op.toString()} was saved with another task or input, and stays as it was saved`,
+      );
+    return saved !== undefined;
+  }
+
+  #claim(matches: (step: Step) => boolean): Step | undefined {
+    for (const step of this.replay.unclaimed)
+      if (matches(step) && this.replay.unclaimed.delete(step)) return step;
+    return undefined;
+  }
+
+  #register({ op, undo, identity, child }: Wanted, isLate: boolean): Promise<void> {
+    const { replay } = this;
+    const children = new Children(this.link);
+    if (op.kind === StepKind.CALL && op.saved) {
+      const signature = pack({ ...signatureOf(op.saved), undo: identity }, "the signature", Infinity);
+      return children.compensateCall({ ...replay.ref(op), depth: NO_PROGRESS, signature }, child, undo);
+    }
+    while (replay.has(op)) op.occurrence = replay.number(op.kind, op.name);
+    return children.compensate(
+      { ...replay.newRef(op, { undo: identity }), ...(isLate && { depth: NO_PROGRESS }) },
+      undo,
+    );
+  }
+}

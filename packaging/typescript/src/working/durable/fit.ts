@@ -1,0 +1,182 @@
+/**
+ * The sixth rule: decides whether a run's code fits the saved steps, and parks the task if it does not.
+ *
+ * A run is *behind* while it has not reached a required step. Meanwhile a new operation stands by, because its
+ * branch may only have been slower than the others. It is a mismatch if the run is still behind once the code has
+ * got every saved outcome. This module does no I/O.
+ */
+
+import { Cause, StepKind, StepState } from "../../generated/constants.js";
+import type { Step } from "../../generated/messages.js";
+import type { Attempt } from "../attempt.js";
+import { headline } from "../error-text.js";
+import { isDeliberate, isFailure, parked, type Settlement } from "../outcomes.js";
+import { EndRun } from "./link.js";
+import { nameOf, type Operation } from "./operation.js";
+import type { Replay } from "./replay.js";
+import type { Sequencer } from "./sequencer.js";
+import { signatureOf } from "./signatures.js";
+
+/** How long a strict run waits for branches that are busy outside steps. At most a quarter of its timeout. */
+const CATCH_UP_MS = 5_000;
+const ADVICE = 'declare the change with ctx.patched; replay: "strict" would park the task instead';
+
+export class Fit {
+  /** Why the task is to be parked, once that is decided. */
+  mismatch = "";
+  /** The run has done something new although it is behind, so it is not compared any further. */
+  hasDiverged = false;
+  readonly #standing = new Map<Operation, () => void>();
+  readonly #patches = new Map<Operation, () => void>();
+  readonly #isStrict: boolean;
+  #catchUpUntilMs = 0;
+
+  constructor(
+    readonly attempt: Attempt,
+    readonly replay: Replay,
+    readonly sequencer: Sequencer,
+  ) {
+    this.#isStrict = attempt.definition.isStrict;
+  }
+
+  get isBehind(): boolean {
+    return this.replay.required.size > 0 && !this.hasDiverged;
+  }
+
+  /** Await this before an operation that was not saved has any effect. It never settles if the task is parked. */
+  admit(op: Operation): Promise<void> | undefined {
+    if (!this.isBehind || this.replay.firstRequiredInside(op)) return undefined;
+    return this.#standBy(op, this.#standing);
+  }
+
+  /** Whether an earlier run went past a `ctx.patched`. In doubt it did, since the old code always fits. */
+  async hasPassed(op: Operation): Promise<boolean> {
+    const { replay } = this;
+    if (!this.#isStrict && !replay.hasCodeChanged && replay.isAsDeep) return false;
+    // If no other branch has come to the next saved outcome by its turn, it belongs to this one.
+    for (let next = replay.nextRequiredOutcome; next; next = replay.nextRequiredOutcome) {
+      await this.sequencer.turn(next.position - 0.5);
+      if (replay.required.has(next)) return true;
+    }
+    if (replay.required.size) await this.#standBy(op, this.#patches);
+    return replay.required.size > 0;
+  }
+
+  /** Call when an operation has begun. */
+  onReached(): void {
+    this.#catchUpUntilMs = 0;
+    if (this.replay.required.size) return;
+    this.#release(this.#patches);
+    this.#release(this.#standing);
+  }
+
+  /**
+   * Call when the code has got every outcome. Returns how many milliseconds it still has to catch up.
+   * `isBusy`: a step's function is running, which may come to saved steps.
+   */
+  onIdle(isBusy: boolean, ending: Settlement | undefined): number {
+    const [[patch], [op]] = [this.#patches.keys(), this.#standing.keys()];
+    if (this.mismatch) return 0;
+    if (patch) {
+      if (!isBusy) this.#release(this.#patches, [patch]); // its answer may let the others catch up
+      return 0;
+    }
+    if (!this.isBehind || (ending && ending.cause !== Cause.DONE)) return 0;
+    if (this.attempt.stopped || (isBusy && !this.#isStrict)) this.#release(this.#standing);
+    if (this.attempt.stopped || isBusy) return 0;
+    const missed = this.#missed();
+    const patienceMs = missed && !ending ? this.#patienceMs(missed) : 0;
+    if (patienceMs > 0 || !op) return patienceMs;
+    if (missed)
+      this.report(
+        "replay_mismatch",
+        `this code starts ${op.toString()}, which is new, before it reaches the saved ${nameOf(missed)}`,
+      );
+    this.hasDiverged = !this.mismatch;
+    if (this.hasDiverged) this.#release(this.#standing);
+    return 0;
+  }
+
+  /** Park the task under the strict rules, or else warn. */
+  report(event: string, text: string): void {
+    if (this.#isStrict) this.mismatch ||= text;
+    else this.attempt.warn(event, `${text}; ${ADVICE}`);
+  }
+
+  /** Like `report`, inside an operation. Throws EndRun if the task is parked. */
+  refuse(event: string, text: string): void {
+    this.report(event, text);
+    if (this.mismatch) throw new EndRun(parked(this.mismatch));
+  }
+
+  /** Call before a step's result is saved, since no later run comes to the steps inside it then. */
+  checkInside(op: Operation): void {
+    const left = this.isBehind && this.replay.firstRequiredInside(op);
+    if (left && this.replay.hasCodeChanged)
+      this.refuse("step_not_reached", `${op.toString()} returns without reaching the saved ${nameOf(left)}`);
+  }
+
+  /** Call before the task drops its steps. Throws EndRun in either mode. */
+  checkNoSignalDropped(): void {
+    const left = [...this.replay.required].find(
+      ({ kind, state }) => kind === StepKind.SIGNAL && state === StepState.DONE,
+    );
+    if (left)
+      throw new EndRun(parked(`this code continues as new without reading the received ${nameOf(left)}`));
+  }
+
+  /** Call when the handler has returned, or a wait has ended the run. */
+  checkEnd(verb: "returns" | "waits"): void {
+    const missed = this.isBehind && this.#missed();
+    if (missed)
+      this.report("step_not_reached", `this code ${verb} without reaching the saved ${nameOf(missed)}`);
+  }
+
+  /** Call when the run has ended otherwise. `isFromStep`: the function of a step threw the error in this run. */
+  checkError(ending: Settlement, thrown: { error: unknown } | undefined, isFromStep: boolean): void {
+    const { replay } = this;
+    const [missed] = replay.required;
+    if (!missed || this.hasDiverged || !isFailure(ending) || isDeliberate(thrown?.error)) return;
+    const isMismatch = this.#isStrict
+      ? replay.hasCodeChanged || !isFromStep
+      : replay.hasCodeChanged && !replay.isAsDeep;
+    if (isMismatch)
+      this.mismatch ||= `before the saved ${nameOf(missed)}, this code throws ${thrown ? headline(thrown.error) : (ending.error ?? "")}`;
+  }
+
+  /** Return the settlement of a run with a mismatch. Under the default rules, a broker that cannot park fails it. */
+  parking(ending: Settlement): Settlement {
+    const parking = parked(this.mismatch);
+    if (!isFailure(ending)) return parking;
+    return { ...(this.#isStrict ? parking : ending), error: ending.error, parkReason: parking.parkReason };
+  }
+
+  /** The step that the run should have reached. With unchanged code, one that follows other awaits may just be late. */
+  #missed(): Step | undefined {
+    const required = [...this.replay.required];
+    const first = required.find(({ kind }) => kind !== StepKind.SIGNAL) ?? required[0]; // signals are listed as they arrive
+    return first && (this.replay.hasCodeChanged || signatureOf(first).isDirect) ? first : undefined;
+  }
+
+  /** A warning must not delay the run. */
+  #patienceMs(missed: Step): number {
+    if (!this.#isStrict || (this.replay.hasCodeChanged && signatureOf(missed).isDirect)) return 0;
+    this.#catchUpUntilMs ||= performance.now() + Math.min(CATCH_UP_MS, this.attempt.delivery.timeoutMs / 4);
+    return this.#catchUpUntilMs - performance.now();
+  }
+
+  #standBy(op: Operation, standing: Map<Operation, () => void>): Promise<void> {
+    op.isBlocked = true;
+    this.sequencer.schedule();
+    return new Promise((resolve) => standing.set(op, resolve));
+  }
+
+  #release(standing: Map<Operation, () => void>, ops: Iterable<Operation> = standing.keys()): void {
+    if (this.mismatch) return;
+    for (const op of ops) {
+      op.isBlocked = false;
+      standing.get(op)?.();
+      standing.delete(op);
+    }
+  }
+}

@@ -1,0 +1,59 @@
+/** What a step saves about the code that reached it, so that a later run can compare its own with it. */
+
+import { createHash } from "node:crypto";
+
+import { isPlainObject } from "../../arguments.js";
+import type { Step } from "../../generated/messages.js";
+import { callsOf, rootOf } from "../../sending/workflows.js";
+import { unpack } from "../../values/unpack.js";
+
+/** A step of release 0.4.0 has none of these. */
+export interface Signature {
+  /** It began as soon as the handler started or got an outcome, so a replay needs no time to come to it. */
+  isDirect?: boolean;
+  /** A later run need not reach it. */
+  isOptional?: boolean;
+  /** How many failures were saved before it. Once there are fewer, it may have handled one that was retried. */
+  failures?: number;
+  /** Checksums of the true answers of `ctx.patched` that came just before it, which it makes final. */
+  follows?: string[];
+  /** The workflow of a call. */
+  child?: Identity;
+  /** The workflow of a compensation, or of a call's `compensate`. */
+  undo?: Identity;
+}
+
+/** Checksums of a workflow's task types and of their inputs. */
+export type Identity = [types: string, inputs: string];
+
+/** Only this many calls of a workflow count, and only the inputs up to this size. */
+const [CALLS_MAX, INPUT_BYTES_MAX] = [100, 64 * 1024];
+const CHECKSUM_CHARS = 8;
+
+export function signatureOf({ signature }: Step): Signature {
+  return signature.length ? (unpack(signature, "a step's signature") as Signature) : {};
+}
+
+export function identityOf(workflow: unknown, what: string): Identity {
+  const calls = [...callsOf(rootOf(workflow, what))];
+  const compared = calls.slice(0, CALLS_MAX);
+  const inputs = compared.map(({ payload, isRaw }) =>
+    payload.length > INPUT_BYTES_MAX ? null : isRaw ? payload : unpack(payload, what),
+  );
+  return [checksum([calls.length, ...compared.map((call) => call.taskType)]), checksum(inputs)];
+}
+
+export function checksum(value: unknown): string {
+  return createHash("sha256")
+    .update(JSON.stringify(value, canonical))
+    .digest("base64")
+    .slice(0, CHECKSUM_CHARS);
+}
+
+/** The order of an object's properties does not count. */
+function canonical(_name: string, value: unknown): unknown {
+  if (typeof value === "bigint") return value.toString();
+  if (value instanceof Set || value instanceof Map) return [...value];
+  if (!isPlainObject(value)) return value;
+  return Object.fromEntries(Object.entries(value).sort(([one], [other]) => (one < other ? -1 : 1)));
+}

@@ -1,0 +1,21 @@
+/** What an App gives its workers to run. */
+
+import type { ScheduleSpec } from "../generated/messages.js";
+import type { Schema } from "../values/schemas.js";
+import type { Handler, Middleware } from "./context.js";
+import type { Log } from "./log.js";
+
+export interface Definition {
+  handler: Handler<never, unknown>;
+  schema: Schema | undefined;
+  isStrict: boolean;
+}
+
+export interface Program {
+  readonly definitions: Map<string, Definition>;
+  readonly queues: Set<string>;
+  /** The first is the outermost. */
+  readonly middleware: Middleware[];
+  readonly schedules: Map<string, ScheduleSpec>;
+  readonly log: Log;
+}

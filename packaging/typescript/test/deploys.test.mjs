@@ -1,0 +1,175 @@
+// The sixth rule. tests/model deploys generated programs; these are the cases that it lacks.
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { tmpdir } from "node:os";
+import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
+
+import * as tq from "tq-sdk";
+import { z } from "zod";
+
+import { reaches, until } from "./serving.mjs";
+
+/** Return a function that replaces the worker of one task type. `effects` has the steps that were called. */
+function deployment(t, replay) {
+  const [queue, effects, log] = [randomUUID(), [], []];
+  const note = ({ event }, message) => log.push(`${event}: ${message}`);
+  let app;
+  t.after(() => app.drain());
+  async function deploy(release, handler, options = {}) {
+    await app?.drain();
+    app = new tq.App({ replay, logger: { info() {}, warn: note, error: note } });
+    const retry = { strategy: "fixed", base: "1ms" };
+    const undo = app.task("undo", { queue }, ({ what }) => effects.push(`undo ${what}`));
+    const task = app.task("run", { queue, retry, maxRetries: 0, ...options }, (input, ctx) =>
+      handler({ input, ctx, undo, step: (name) => ctx.step(name, () => void effects.push(name)) }),
+    );
+    app.work({ queues: [queue], release, signals: false });
+    return task;
+  }
+  /** Start a task on the first version, and wake it on the second. */
+  async function upgrade(first, second, options) {
+    const handle = await (await deploy("v1", first)).send({ n: 1 });
+    await reaches(handle, "blocked");
+    await deploy("v2", second, options);
+    await handle.signal("go");
+    return handle;
+  }
+  const logged = (pattern) => until(() => log.some((line) => pattern.test(line)));
+  return { deploy, upgrade, effects, log, logged };
+}
+
+async function order({ ctx, step, undo }) {
+  await step("charge");
+  await ctx.compensate("refund", undo.si({ what: "charge" }));
+  await ctx.waitForSignal("go");
+  await step("ship");
+}
+
+const withReceipt = async (tools) => (await tools.step("receipt"), order(tools));
+
+for (const [what, replay, changed, reason, options] of [
+  ["throws", "lenient", () => null.typo, /before the saved step 'charge', this code throws TypeError/],
+  ["misuses a call", "lenient", ({ ctx }) => ctx.step("charge", 1), /must be a function/],
+  [
+    "cannot read the input",
+    "lenient",
+    order,
+    /cannot read the saved input/,
+    { input: z.object({ n: z.string() }) },
+  ],
+  ["adds a step", "strict", withReceipt, /starts step 'receipt', which is new/],
+  ["returns early", "strict", () => 1, /returns without reaching the saved step 'charge'/],
+  [
+    "continues as new without its signal",
+    "lenient",
+    ({ ctx }) => ctx.continueAsNew({}),
+    /without reading the received signal 'go'/,
+  ],
+]) {
+  test(`code that ${what} parks the task, and a rollback finishes it`, async (t) => {
+    const { deploy, upgrade, effects, logged } = deployment(t, replay);
+    const handle = await upgrade(order, changed, options);
+    await logged(RegExp(`^task_parked.*${reason.source}`));
+    await deploy("v1", order);
+    await handle.result();
+    assert.deepEqual(effects, ["charge", "ship"]);
+  });
+}
+
+test("by default a new step runs, after a warning", async (t) => {
+  const { upgrade, effects, log } = deployment(t);
+  await (await upgrade(order, withReceipt)).result();
+  assert.deepEqual(effects, ["charge", "receipt", "ship"]);
+  assert.match(log.join(), /^replay_mismatch.*ctx.patched/);
+});
+
+test("Fatal in a replay is meant, so it fails the task", async (t) => {
+  const { upgrade, effects } = deployment(t, "strict");
+  const handle = await upgrade(order, () => Promise.reject(new tq.Fatal("withdrawn")));
+  await assert.rejects(handle.result(), { cause: "fatal" });
+  await until(() => effects.includes("undo charge"));
+});
+
+test("a patch in a loop holds from the present turn on", async (t) => {
+  const { upgrade, deploy, effects } = deployment(t, "strict");
+  const subscription =
+    (isNew) =>
+    async ({ ctx, step }) => {
+      for (const month of [1, 2, 3]) {
+        await step(`charge ${month}`);
+        if (isNew && (await ctx.patched("receipts"))) await step(`receipt ${month}`);
+        await ctx.waitForSignal("go");
+      }
+    };
+  const handle = await upgrade(subscription(false), subscription(true));
+  await until(() => effects.includes("receipt 2"));
+  await deploy("v3", subscription(true));
+  await Promise.all([handle.signal("go"), handle.signal("go"), handle.result()]);
+  assert.deepEqual(effects, ["charge 1", "charge 2", "receipt 2", "charge 3", "receipt 3"]);
+});
+
+test("a branch that is slow outside steps is no mismatch", async (t) => {
+  const { upgrade, effects } = deployment(t, "strict");
+  const run =
+    (ms) =>
+    ({ ctx, step }) =>
+      Promise.all([
+        setTimeout(ms).then(() => step("slow")),
+        ctx
+          .step("first", () => setTimeout(20))
+          .then(() => ctx.waitForSignal("go"))
+          .then(() => step("next")),
+      ]);
+  await (await upgrade(run(0), run(200))).result();
+  assert.deepEqual(effects, ["slow", "next"]);
+});
+
+test("a compensation that is added before one of the same name is registered once", async (t) => {
+  const { upgrade, effects } = deployment(t, "strict");
+  const handle = await upgrade(order, async (tools) => {
+    await tools.ctx.compensate("refund", tools.undo.si({ what: "fee" }));
+    await order(tools);
+    await tools.ctx.sleep("replay", "1ms");
+    throw new tq.Fatal("lost");
+  });
+  await assert.rejects(handle.result());
+  await until(() => effects.length === 4);
+  assert.deepEqual(effects, ["charge", "ship", "undo fee", "undo charge"]);
+});
+
+test("a task that continues as new keeps its signals and its stream, also through a retry", async (t) => {
+  const { deploy, effects } = deployment(t, "strict");
+  let hasFailed = false;
+  const run = async ({ input: { round }, ctx, step }) => {
+    await ctx.emit(round);
+    await step("work");
+    await ctx.emit(await ctx.waitForSignal("go"));
+    if (round === 2 && !hasFailed) throw ((hasFailed = true), new Error("once"));
+    await ctx.sleep("replay", "1ms");
+    return round < 3 ? ctx.continueAsNew({ round: round + 1 }) : ctx.restarts;
+  };
+  const handle = await (await deploy("v1", run, { maxRetries: 1 })).send({ round: 1 });
+  for (const value of "abc") await handle.signal("go", value);
+  const items = [];
+  for await (const item of handle.stream()) items.push(item instanceof tq.Restarted ? "|" : item);
+  assert.deepEqual([items.join(""), await handle.result(), effects.length], ["1a2b|1a2b3c", 2, 3]);
+});
+
+test("without a release, the code is identified by the source files of the program's package", (t) => {
+  const directory = mkdtempSync(`${tmpdir()}/tq-`);
+  t.after(() => rmSync(directory, { recursive: true }));
+  for (const name of ["bin", "lib", "node_modules"]) mkdirSync(`${directory}/${name}`);
+  const module = new URL("../dist/working/code-identity.js", import.meta.url);
+  writeFileSync(`${directory}/package.json`, "{}");
+  writeFileSync(`${directory}/bin/worker.mjs`, `console.log((await import("${module}")).sourceDigest([]))`);
+  const digestWith = (name) => {
+    writeFileSync(`${directory}/${name}`, "changed");
+    return String(execFileSync(process.execPath, [`${directory}/bin/worker.mjs`]));
+  };
+  const first = digestWith("worker.log");
+  assert.equal(digestWith("node_modules/other.js"), first);
+  assert.notEqual(digestWith("lib/prices.js"), first);
+});
