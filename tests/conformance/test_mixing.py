@@ -112,15 +112,21 @@ def test_a_member_sent_over_rest_can_name_the_previous_result(broker, env):
 
 
 @pytest.mark.filterwarnings("ignore:echo is external")
-@pytest.mark.parametrize("kind", ["encrypted", "offloaded"])
-def test_a_value_that_typescript_cannot_read_says_why_and_is_retried(in_node, env, tmp_path, kind):
-    storage = {"offload": tq.Offload(tmp_path.as_uri(), above="1KiB")}
-    if kind == "encrypted":
-        storage = {"encryption": tq.Encryption(keys={"k1": bytes(range(32))})}
-    app = tq.App(env["TQ_BROKER_ADDR"], **storage)
+def test_an_encrypted_input_says_why_typescript_cannot_read_it_and_is_retried(in_node, env):
+    app = tq.App(env["TQ_BROKER_ADDR"], encryption=tq.Encryption(keys={"k1": bytes(range(32))}))
 
-    handle = app.external(name="echo", queue="node")(lambda text: None).send("x" * 2_000)
+    handle = app.external(name="echo", queue="node")(lambda text: None).send("x")
 
     wait_until(lambda: handle.status() == "failed")
-    assert re.search(f"the input is {kind}.*TypeScript SDK cannot", app.client.get_task(handle.id).error)
+    assert re.search(r"the input is encrypted.*TypeScript SDK cannot", app.client.get_task(handle.id).error)
+    app.close()
+
+
+def test_an_offloaded_input_parks_its_task_on_a_worker_without_a_store(in_node, env, tmp_path):
+    app = tq.App(env["TQ_BROKER_ADDR"], offload=tq.Offload(tmp_path.as_uri()))
+
+    handle = app.external(name="echo", queue="node")(lambda text: None).send("x" * 11 * 1024**2)
+
+    wait_until(lambda: re.match(r"parked: .* has none", app.client.get_task(handle.id).state_reason))
+    handle.cancel(force=True)
     app.close()

@@ -5,6 +5,7 @@ import { shareClasses } from "./classes.js";
 import { type Duration, durationMs } from "./durations.js";
 import { BadRequest } from "./errors.js";
 import { DEFAULT_QUEUE, NAMES_MAX } from "./generated/constants.js";
+import type { OffloadOptions } from "./offload/stores.js";
 import { Handle } from "./sending/handle.js";
 import type { CallOptions, TaskOptions } from "./sending/options.js";
 import { type ScheduleOptions, scheduleSpec } from "./sending/schedules.js";
@@ -17,6 +18,7 @@ import type { Schema } from "./values/schemas.js";
 import type { Handler, Middleware, WorkOptions } from "./working/context.js";
 import { type Logger, logTo } from "./working/log.js";
 import type { Program } from "./working/program.js";
+import { Transfers } from "./working/transfers.js";
 import { Worker } from "./working/worker.js";
 
 export interface AppOptions extends ConnectOptions {
@@ -26,6 +28,8 @@ export interface AppOptions extends ConnectOptions {
   logger?: Logger;
   /** `strict` parks a task whose code does not fit its saved steps. The default warns, and goes on. */
   replay?: "strict" | "lenient";
+  /** The object store in which large inputs, results, steps, signals and emitted values are kept. */
+  offload?: OffloadOptions;
 }
 
 export interface HandlerOptions extends TaskOptions, Pick<AppOptions, "replay"> {}
@@ -39,7 +43,12 @@ export class App {
   readonly #workers = new Map<Worker, Promise<void>>();
 
   constructor(options: AppOptions = {}) {
-    checkOptions(options, ["address", "apiKey", "tls", "sendTimeout", "logger", "replay"], "App");
+    checkOptions(options, ["address", "apiKey", "tls", "sendTimeout", "logger", "replay", "offload"], "App");
+    this.#sender = new Sender(
+      settingsOf(options, process.env),
+      durationMs(options.sendTimeout ?? 30, "sendTimeout"),
+      options.offload,
+    );
     this.#isStrict = isStrict(options.replay ?? "lenient");
     this.#program = {
       definitions: new Map(),
@@ -47,11 +56,8 @@ export class App {
       middleware: [],
       schedules: new Map(),
       log: logTo(options.logger),
+      transfers: new Transfers(this.#sender.offloader),
     };
-    this.#sender = new Sender(
-      settingsOf(options, process.env),
-      durationMs(options.sendTimeout ?? 30, "sendTimeout"),
-    );
   }
 
   /** Register a handler, which `work` runs, and return its task. */

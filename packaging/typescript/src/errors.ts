@@ -45,7 +45,7 @@ export class DecryptionFailed extends BadRequest {
   override name = "DecryptionFailed";
 }
 
-/** A value is in an object store, which this SDK cannot read. */
+/** An offloaded value cannot be written or read. */
 export class OffloadFailed extends BadRequest {
   override name = "OffloadFailed";
 }

@@ -188,6 +188,17 @@ describe("with real waits", { concurrency: true }, () => {
     });
   }
 
+  test("a task's error reaches no listener that exits, even after a library has reset process.emit", async (t) => {
+    const worker = startProgram(
+      t,
+      `const { emit } = process;
+      process.on("unhandledRejection", () => process.exit(1));
+      task("run", () => { process.emit = emit; Promise.reject(new Error("boom")); return new Promise(setImmediate); });
+      await app.work();`,
+    );
+    await assert.rejects((await worker.send("run")).result(), { cause: "error", error: /boom/ });
+  });
+
   test("handlers that never end lose their slots, after a timeout or a cancel", async (t) => {
     const worker = startProgram(
       t,

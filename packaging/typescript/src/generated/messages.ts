@@ -311,6 +311,27 @@ export interface ScheduleSpec {
   workflow?: Array<WorkflowNode>;
 }
 
+export interface Extend {
+  items: Array<[Uint8Array, number, number]>;
+}
+
+export interface KvPut {
+  key: string;
+  field: string;
+  value: Uint8Array;
+  ttlMs?: number;
+  seal?: boolean;
+  putId?: number;
+}
+
+export interface KvGet {
+  keys: Array<string>;
+  field?: string | null;
+  startField?: string;
+  limit?: number;
+  consistency?: number;
+}
+
 export interface Welcomed {
   version: number;
   nodeId: string;
@@ -540,6 +561,26 @@ export interface Declared {
   rejected: Array<[string, string]>;
 }
 
+export interface KvWritten {
+  written: boolean;
+  fieldCount: number;
+}
+
+export interface KvPage {
+  items: Array<KvItem>;
+  fieldCounts: Array<number>;
+  nextField: string;
+}
+
+export interface KvItem {
+  key: string;
+  field: string;
+  value: Uint8Array;
+  revision: number;
+  expiresAtMs: number;
+  sealed: boolean;
+}
+
 export interface Rows {
   HelloReceived: HelloReceived;
   Ping: Ping;
@@ -575,6 +616,9 @@ export interface Rows {
   Emit: Emit;
   DeclareSchedules: DeclareSchedules;
   ScheduleSpec: ScheduleSpec;
+  Extend: Extend;
+  KvPut: KvPut;
+  KvGet: KvGet;
   Welcomed: Welcomed;
   Deliver: Deliver;
   Delivery: Delivery;
@@ -599,6 +643,9 @@ export interface Rows {
   Step: Step;
   Emitted: Emitted;
   Declared: Declared;
+  KvWritten: KvWritten;
+  KvPage: KvPage;
+  KvItem: KvItem;
 }
 
 export const FIELDS: Record<keyof Rows, readonly Field[]> = {
@@ -878,6 +925,24 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "expiresMs", fallback: 0 },
     { name: "workflow", fallback: [], rows: "WorkflowNode", since: 3 },
   ],
+  Extend: [
+    { name: "items" },
+  ],
+  KvPut: [
+    { name: "key" },
+    { name: "field" },
+    { name: "value" },
+    { name: "ttlMs", fallback: 0 },
+    { name: "seal", fallback: false },
+    { name: "putId", fallback: 0 },
+  ],
+  KvGet: [
+    { name: "keys" },
+    { name: "field", fallback: null },
+    { name: "startField", fallback: "" },
+    { name: "limit", fallback: 1000 },
+    { name: "consistency", fallback: 1 },
+  ],
   Welcomed: [
     { name: "version" },
     { name: "nodeId" },
@@ -1083,6 +1148,23 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
   Declared: [
     { name: "rejected", fallback: [], since: 3 },
   ],
+  KvWritten: [
+    { name: "written" },
+    { name: "fieldCount" },
+  ],
+  KvPage: [
+    { name: "items", rows: "KvItem" },
+    { name: "fieldCounts" },
+    { name: "nextField", fallback: "" },
+  ],
+  KvItem: [
+    { name: "key" },
+    { name: "field" },
+    { name: "value" },
+    { name: "revision" },
+    { name: "expiresAtMs" },
+    { name: "sealed" },
+  ],
 };
 
 export const OPERATIONS = {
@@ -1106,6 +1188,9 @@ export const OPERATIONS = {
   AwaitStep: { frame: 93, reply: "Step", since: 2, idempotency: "SAFE_WRITE" },
   Emit: { frame: 110, reply: "Emitted", since: 3, idempotency: "SAFE_WRITE" },
   DeclareSchedules: { frame: 74, reply: "Declared", since: 2, idempotency: "SAFE_WRITE" },
+  Extend: { frame: 21, reply: "Settled", since: 1, idempotency: "SAFE_WRITE" },
+  KvPut: { frame: 54, reply: "KvWritten", since: 2, idempotency: "SAFE_WRITE" },
+  KvGet: { frame: 55, reply: "KvPage", since: 2, idempotency: "READ" },
 } as const;
 
 export const PUSHES = {

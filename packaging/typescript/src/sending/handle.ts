@@ -7,8 +7,10 @@ import { OutcomeUnknown, TaskFailed, TimeoutError, TqError } from "../errors.js"
 import { Cause, Role, State, Status, STEP_BYTES_MAX } from "../generated/constants.js";
 import type { StreamPage, TaskView } from "../generated/messages.js";
 import { idFromText, idToText, newId } from "../ids.js";
+import type { Objects } from "../offload/offloader.js";
 import { show } from "../text.js";
 import { pack } from "../values/pack.js";
+import { mayHaveReferences } from "../values/references.js";
 import { unpack } from "../values/unpack.js";
 import { pause, within } from "../waiting.js";
 import type { Abortable } from "./options.js";
@@ -63,7 +65,11 @@ export class Handle<Result = unknown> {
     const { ended, stop } = this.#sender.watches.watch(this.id);
     const task = await within(ended, timeoutMs, () => this.#late(options), options.signal).finally(stop);
     if (task.state !== State.COMPLETED) throw failureOf(task);
-    return decodeResult(task.result, this.#isRaw, `the result of task ${this.id}`) as Result;
+    return decodeResult(
+      task.result && (await this.#restore(task.result, options)),
+      this.#isRaw,
+      `the result of task ${this.id}`,
+    ) as Result;
   }
 
   async status(options: Abortable = {}): Promise<TaskStatus> {
@@ -92,7 +98,13 @@ export class Handle<Result = unknown> {
   /** Send a value to the task's `waitForSignal(name)`. It is kept until the task asks for it. */
   async signal(name: string, value: unknown = null, options: Abortable = {}): Promise<void> {
     checkOptions(options, ["signal"], "signal");
-    const packed = pack(value, `the signal ${show(name)}: value`, STEP_BYTES_MAX);
+    const { offloader } = this.#sender;
+    const objects: Objects = new Map();
+    const packed = offloader.refer(
+      pack(value, `the signal ${show(name)}: value`, offloader.limit(STEP_BYTES_MAX)),
+      objects,
+    );
+    if (objects.size) await this.#sender.write(objects, options.signal);
     await this.#sender.call(
       "Signal",
       { taskId: this.#taskId, name, signalId: newId(), value: packed },
@@ -127,7 +139,8 @@ export class Handle<Result = unknown> {
     for (;;) {
       const page = await this.#readPage(after, deadline, options);
       if (page.restartedAttempt) yield new Restarted(page.restartedAttempt);
-      for (const value of page.values) yield unpack(value, `a value of task ${this.id}`) as Value;
+      for (const value of page.values)
+        yield unpack(await this.#restore(value, options), `a value of task ${this.id}`) as Value;
       after += Number(page.restartedAttempt > 0) + page.values.length;
       if (page.state < State.COMPLETED) {
         if (performance.now() >= deadline) throw this.#late(options);
@@ -156,6 +169,12 @@ export class Handle<Result = unknown> {
         await pause(RETRY_MS, options.signal);
       }
     }
+  }
+
+  #restore(data: Uint8Array, { signal }: Abortable): Uint8Array | Promise<Uint8Array> {
+    return mayHaveReferences(data)
+      ? within(this.#sender.offloader.restore(data), Infinity, Error, signal)
+      : data;
   }
 
   #view(signal: AbortSignal | undefined): Promise<TaskView> {

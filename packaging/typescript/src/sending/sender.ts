@@ -9,16 +9,20 @@ import {
 } from "../generated/constants.js";
 import type { Rows, SubmitWorkflow, TaskSpec, WorkflowNode } from "../generated/messages.js";
 import { idToText, newId } from "../ids.js";
+import { type Objects, Offloader } from "../offload/offloader.js";
+import type { OffloadOptions } from "../offload/stores.js";
 import { traceSend, withTrace } from "../tracing.js";
 import { Client } from "../transport/client.js";
 import type { ReplyTo, RequestName } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
+import { within } from "../waiting.js";
 import { Watches } from "./watches.js";
 
 /** About what a task takes in a request, besides its payload and metadata. */
 const TASK_OVERHEAD_BYTES = 200;
 
 export class Sender {
+  readonly offloader: Offloader;
   #link: { client: Client; watches: Watches } | undefined;
   /** The connections of a process that runs tasks may use the broker's disk reserve. */
   role: "client" | "worker" = "client";
@@ -26,7 +30,10 @@ export class Sender {
   constructor(
     readonly settings: Settings,
     readonly timeoutMs: number,
-  ) {}
+    offload: OffloadOptions | undefined,
+  ) {
+    this.offloader = new Offloader(this, offload);
+  }
 
   get watches(): Watches {
     return this.#open().watches;
@@ -46,13 +53,23 @@ export class Sender {
   }
 
   /** Return the broker's id for each task. It is that of an existing task if a key matched. */
-  submit(specs: TaskSpec[], signal?: AbortSignal): Promise<string[]> {
-    const tasks = specs.map(withId);
+  async submit(specs: TaskSpec[], isRaw: boolean | undefined, signal?: AbortSignal): Promise<string[]> {
+    const objects: Objects = new Map();
+    const tasks = specs.map((task) => withId(this.offloader.referTask(task, objects, isRaw)));
+    if (objects.size) await this.write(objects, signal);
     return traceSend(tasks[0], tasks.length, () => this.#submit(tasks.map(withTrace), signal));
   }
 
-  submitWorkflow(nodes: WorkflowNode[], signal?: AbortSignal): Promise<string> {
+  async submitWorkflow(given: WorkflowNode[], signal?: AbortSignal): Promise<string> {
+    const objects: Objects = new Map();
+    const nodes = this.offloader.referNodes(given, objects);
+    if (objects.size) await this.write(objects, signal);
     return traceSend(nodes[0]?.task, nodes.length, () => this.#submitParts(partsOf(nodes), signal));
+  }
+
+  /** Write the objects that a request is about to refer to. The store's tries have limits of their own. */
+  write(objects: Objects, signal: AbortSignal | undefined): Promise<void> {
+    return within(this.offloader.write(objects), Infinity, Error, signal);
   }
 
   async #submit(specs: TaskSpec[], signal: AbortSignal | undefined): Promise<string[]> {

@@ -97,7 +97,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
       );
     }
     if (this.#schema) for (const { payload } of specs) await this.#check(payload as Uint8Array);
-    const ids = await this.#sender.submit(specs, options.signal);
+    const ids = await this.#sender.submit(specs, this.#declaration.isRaw, options.signal);
     return ids.map((id) => new Handle(this.#sender, id, this.#declaration.isRaw));
   }
 
@@ -169,12 +169,13 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
   }
 
   #payload(input: unknown): Uint8Array {
-    if (!this.#declaration.isRaw) return packCall(input === undefined ? {} : input, this.name);
+    const bytesMax = this.#sender.offloader.limit(PAYLOAD_BYTES_MAX);
+    if (!this.#declaration.isRaw) return packCall(input === undefined ? {} : input, this.name, bytesMax);
     const bytes = input ?? new Uint8Array();
     if (!(bytes instanceof Uint8Array))
       throw new BadRequest(`${this.name} takes a Uint8Array, not ${show(input)}`);
-    if (bytes.length > PAYLOAD_BYTES_MAX)
-      throw new PayloadTooLarge(`${this.name}: input takes more than ${PAYLOAD_BYTES_MAX} bytes`);
+    if (bytes.length > bytesMax)
+      throw new PayloadTooLarge(`${this.name}: input takes more than ${bytesMax} bytes`);
     return bytes;
   }
 }

@@ -70,7 +70,7 @@ export class Workflow<Result = unknown, Taken = unknown> {
     };
     const [id = ""] =
       "spec" in root
-        ? await sender.submit([{ ...root.spec(false), ...own }], options.signal)
+        ? await sender.submit([{ ...root.spec(false), ...own }], root.isRaw, options.signal)
         : [await sender.submitWorkflow(flatten(root, sender.settings.namespace, false, own), options.signal)];
     return new Handle(sender, id, hasRawResult(root));
   }

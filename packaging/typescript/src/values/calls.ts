@@ -4,7 +4,6 @@ import { randomUUID } from "node:crypto";
 
 import { isPlainObject } from "../arguments.js";
 import { BadRequest, messageOf } from "../errors.js";
-import { PAYLOAD_BYTES_MAX } from "../generated/constants.js";
 import { show } from "../text.js";
 import { pack } from "./pack.js";
 import { narrow, unpack } from "./unpack.js";
@@ -20,7 +19,7 @@ export interface Call {
   previous: unknown;
 }
 
-export function packCall(input: unknown, taskType: string, bytesMax = PAYLOAD_BYTES_MAX): Uint8Array {
+export function packCall(input: unknown, taskType: string, bytesMax: number): Uint8Array {
   if (!isPlainObject(input)) {
     throw new BadRequest(`${taskType}: the input is ${show(input)}; it must be a plain object`);
   }

@@ -25,6 +25,18 @@ export function unpack(bytes: Uint8Array, what: string): unknown {
   throw new BadRequest(`${what} is not msgpack`);
 }
 
+/**
+ * Return where each item starts and ends in the nested arrays of one value. An array that starts with `record` is one
+ * item. Data that cannot be read has none.
+ */
+export function arrayItems(bytes: Uint8Array, record: Uint8Array): [start: number, end: number][] {
+  try {
+    return [...new Reader(Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length), "").items(record)];
+  } catch {
+    return [];
+  }
+}
+
 /** Return an integer as a number if that is exact. */
 export function narrow(value: bigint): number | bigint {
   return Number.isSafeInteger(Number(value)) ? Number(value) : value;
@@ -76,6 +88,23 @@ class Reader {
     return type - 0x100;
   }
 
+  *items(record: Uint8Array): Generator<[number, number]> {
+    for (let left = 1; left > 0; left--) {
+      const start = this.#offset;
+      const type = this.buffer.readUInt8(start);
+      const isRecord = this.buffer.subarray(start, start + record.length).equals(record);
+      if (!isRecord && (type >> 4 === 0x9 || type === 0xdc || type === 0xdd)) {
+        this.#take(1);
+        left += type < 0xdc ? type - 0x90 : this.#unsigned(2 << (type - 0xdc));
+      } else {
+        this.#take(isRecord ? record.length : 0);
+        this.read();
+        yield [start, this.#offset];
+      }
+    }
+    if (!this.isAtEnd) throw new RangeError("more data follows");
+  }
+
   /** Skip `size` bytes, and return where they start. */
   #take(size: number): number {
     if ((this.#offset += size) > this.buffer.length) throw new RangeError("the data ends early");
@@ -119,11 +148,10 @@ class Reader {
     if (name === RecordClass.ENCRYPTED) {
       throw new DecryptionFailed(`${this.what} is encrypted, and the TypeScript SDK cannot decrypt values`);
     }
-    if (name === RecordClass.OFFLOADED) {
+    if (name === RecordClass.OFFLOADED)
       throw new OffloadFailed(
-        `${this.what} is offloaded to an object store, which the TypeScript SDK cannot read`,
+        `${this.what} has a reference to an offloaded value in a place where none can be`,
       );
-    }
     if (name === NodeClass.BIGINT) return BigInt(contents as string);
     if (name === NodeClass.MAP) return new Map(contents as [unknown, unknown][]);
     if (name === NodeClass.UINT8_ARRAY) return new Uint8Array(contents as Buffer);

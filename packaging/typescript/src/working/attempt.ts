@@ -1,7 +1,6 @@
 /** One lease of a task: it runs the handler, enforces the timeout, and is settled exactly once. */
 
-import { startTimer } from "../durations.js";
-import { BadRequest, DecryptionFailed, OffloadFailed } from "../errors.js";
+import { BadRequest, DecryptionFailed } from "../errors.js";
 import { Cause, FAILED_STEPS_MAX, INPUT_NAME, PAYLOAD_BYTES_MAX } from "../generated/constants.js";
 import type { Delivery } from "../generated/messages.js";
 import { idToText } from "../ids.js";
@@ -10,11 +9,14 @@ import { traceRun } from "../tracing.js";
 import type { Client } from "../transport/client.js";
 import { type Call, unpackCall } from "../values/calls.js";
 import { pack } from "../values/pack.js";
+import { mayHaveReferences } from "../values/references.js";
 import { checkInput } from "../values/schemas.js";
 import { deferred } from "../waiting.js";
+import { AttemptClock } from "./attempt-clock.js";
 import { AttemptContext } from "./attempt-context.js";
 import { excuseFailure } from "./commands.js";
 import type { Context } from "./context.js";
+import { EndRun } from "./durable/link.js";
 import { Run } from "./durable/run.js";
 import { describe, headline } from "./error-text.js";
 import { isFailure, parked, type Settlement, settlementOf, Snooze, Stopped } from "./outcomes.js";
@@ -43,6 +45,7 @@ export interface AttemptOwner {
 
 export class Attempt {
   readonly taskId: string;
+  readonly clock: AttemptClock;
   /** The latest `ctx.progress`, in thousandths. */
   report: [number, string] | undefined;
   /** Set once the attempt must stop. */
@@ -61,7 +64,6 @@ export class Attempt {
   #hasHandlerEnded = false;
   #hasStrayError = false;
   #isSettled = false;
-  readonly #stopTimer: () => void;
 
   constructor(
     readonly delivery: Delivery,
@@ -69,7 +71,11 @@ export class Attempt {
     readonly owner: AttemptOwner,
   ) {
     this.taskId = idToText(delivery.taskId);
-    this.#stopTimer = startTimer(() => this.#timeOut(), delivery.timeoutMs);
+    this.clock = new AttemptClock(delivery.timeoutMs, this);
+  }
+
+  get isDurable(): boolean {
+    return this.#durable !== undefined;
   }
 
   get isStopped(): boolean {
@@ -97,7 +103,14 @@ export class Attempt {
       invoking = currentAttempt.run(this, () => this.#invoke(this.#ended.resolve));
     });
     let settlement = await this.#ended.promise;
-    if (isFailure(settlement)) settlement = (await excuseFailure(this, this.#thrown?.error)) ?? settlement;
+    if (
+      settlement.result &&
+      !this.stopped &&
+      this.owner.program.transfers.offloader.isLarge(settlement.result)
+    )
+      settlement = await this.#offload(settlement.result);
+    else if (isFailure(settlement))
+      settlement = (await excuseFailure(this, this.#thrown?.error)) ?? settlement;
     // The broker waits for a cancelled attempt, so that it can still save its step and register a compensation.
     if (this.stopped) settlement = { cause: Cause.CANCELLED };
     if (this.#hasStrayError) this.stop("an error of the task was not handled");
@@ -151,9 +164,24 @@ export class Attempt {
     }, ms).unref();
   }
 
-  #timeOut(): void {
+  /** The broker's deadline must stay after the worker's own. */
+  onExtended(ms: number): void {
+    const { taskId, token } = this.delivery;
+    this.owner.client
+      .call("Extend", { items: [[taskId, token, ms + GRACE_MS]] }, { timeoutMs: GRACE_MS })
+      .catch(() => undefined);
+  }
+
+  onTimeout(): void {
     const error = `the attempt timed out after ${this.delivery.timeoutMs / 1000} s`;
     this.#abandon(error, { cause: Cause.TIMEOUT, error });
+  }
+
+  #offload(result: Uint8Array): Promise<Settlement> {
+    return this.owner.program.transfers.store(this, result).then(
+      (reference) => ({ cause: Cause.DONE, result: reference }),
+      (error: unknown) => (error as EndRun).settlement,
+    );
   }
 
   /** Settle now, although the handler may still be running. */
@@ -167,7 +195,7 @@ export class Attempt {
   #settle(settlement: Settlement): void {
     if (this.#isSettled) return;
     this.#isSettled = true;
-    this.#stopTimer();
+    this.clock.stop();
     this.#endSpan?.(settlement.cause);
     if (settlement.cause !== Cause.DONE) this.#log(settlement);
     const isDone = settlement.cause === Cause.DONE;
@@ -194,12 +222,18 @@ export class Attempt {
   async #invoke(end: (settlement: Settlement) => void): Promise<void> {
     const { delivery } = this;
     const { schema } = this.definition;
+    const { transfers } = this.owner.program;
     const inputName = delivery.metadata[INPUT_NAME];
     const durable = (): Run => (this.#durable ??= new Run(this, end));
     let call: Call;
     let input: unknown;
     try {
-      call = unpackCall(delivery.payload);
+      if (transfers.unwritten.has(this.taskId)) await transfers.checkWritable(this);
+      call = unpackCall(
+        mayHaveReferences(delivery.payload)
+          ? await transfers.restore(this, delivery.payload)
+          : delivery.payload,
+      );
       input =
         inputName && call.previous !== undefined ? { ...call.input, [inputName]: call.previous } : call.input;
       if (schema) input = await checkInput(schema, input, delivery.taskType);
@@ -219,7 +253,8 @@ export class Attempt {
     };
     let settlement: Settlement;
     try {
-      settlement = completion(await this.#call(0, input, new AttemptContext(this, previous, durable)));
+      const result = await this.#call(0, input, new AttemptContext(this, previous, durable));
+      settlement = completion(result, transfers.offloader.limit(PAYLOAD_BYTES_MAX));
       if (isPreviousUnread && !this.#durable?.isOver) warnOfUnreadPrevious(delivery.taskType);
     } catch (error) {
       settlement = settlementOf(error);
@@ -258,15 +293,16 @@ export class Attempt {
 
 /** A task that has saved steps was readable to earlier code, so this code is at fault. */
 function unreadableInput(error: unknown, hasBegun: boolean): Settlement {
+  if (error instanceof EndRun) return error.settlement;
   if (hasBegun) return parked(`this code cannot read the saved input: ${headline(error)}`);
   if (!(error instanceof BadRequest)) return settlementOf(error); // a schema's own code has thrown
-  const isTemporary = error instanceof DecryptionFailed || error instanceof OffloadFailed; // a Python worker may read it
+  const isTemporary = error instanceof DecryptionFailed; // a Python worker may read it
   return { cause: isTemporary ? Cause.ERROR : Cause.FATAL, error: headline(error) };
 }
 
-function completion(result: unknown): Settlement {
+function completion(result: unknown, bytesMax: number): Settlement {
   try {
-    return { cause: Cause.DONE, result: pack(result, "result", PAYLOAD_BYTES_MAX) };
+    return { cause: Cause.DONE, result: pack(result, "result", bytesMax) };
   } catch (error) {
     return { cause: Cause.FATAL, error: describe(error) }; // a retry would repeat the work and fail alike
   }

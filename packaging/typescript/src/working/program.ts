@@ -4,6 +4,7 @@ import type { ScheduleSpec } from "../generated/messages.js";
 import type { Schema } from "../values/schemas.js";
 import type { Handler, Middleware } from "./context.js";
 import type { Log } from "./log.js";
+import type { Transfers } from "./transfers.js";
 
 export interface Definition {
   handler: Handler<never, unknown>;
@@ -18,4 +19,5 @@ export interface Program {
   readonly middleware: Middleware[];
   readonly schedules: Map<string, ScheduleSpec>;
   readonly log: Log;
+  readonly transfers: Transfers;
 }

@@ -11,14 +11,29 @@ import type { Attempt } from "./attempt.js";
 
 export const currentAttempt = new AsyncLocalStorage<Attempt>();
 
+type Emit = (event: string, ...values: unknown[]) => boolean;
+
+const wrappers = new WeakSet<Emit>();
+
 /** It lasts as long as the process, because a handler may outlive its worker. Call once. */
 export function interceptStrayErrors(): void {
-  const emit = process.emit.bind(process) as (event: string, ...values: unknown[]) => boolean;
-  process.emit = ((event: string, ...values: unknown[]): boolean => {
+  let emit = wrap(Reflect.get(process, "emit") as Emit);
+  // Libraries such as signal-exit assign the function that they found when they were loaded.
+  Object.defineProperty(process, "emit", {
+    configurable: true,
+    get: () => emit,
+    set: (assigned: Emit) => (emit = wrappers.has(assigned) ? assigned : wrap(assigned)),
+  });
+}
+
+function wrap(emit: Emit): Emit {
+  const wrapper: Emit = (event, ...values) => {
     const isStray = event === "unhandledRejection" || event === "uncaughtException";
     const attempt = isStray ? currentAttempt.getStore() : undefined;
-    if (!attempt) return emit(event, ...values);
+    if (!attempt) return emit.call(process, event, ...values);
     attempt.onStrayError(values[0]);
     return true;
-  }) as typeof process.emit;
+  };
+  wrappers.add(wrapper);
+  return wrapper;
 }

@@ -1,6 +1,7 @@
 // Compiled, and never run, by types.test.mjs.
+import { S3 } from "@aws-sdk/client-s3";
 import { pino } from "pino";
-import { App } from "tq-sdk";
+import { App, directoryStore, s3Store } from "tq-sdk";
 import * as v from "valibot";
 import { z } from "zod";
 
@@ -20,3 +21,6 @@ void second.send({ id: "1" });
 // @ts-expect-error: so does that of an external task
 void third.send({ id: "1" });
 app.schedule("nightly", first.s({ id: 1 }), { cron: "0 3 * * *", tz: "Europe/Paris" });
+
+const client = new S3({ region: "us-east-1" });
+new App({ offload: { store: s3Store(client, { bucket: "b" }), readFrom: [directoryStore("values")] } });

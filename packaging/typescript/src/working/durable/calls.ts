@@ -47,16 +47,16 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     run.replay.unsaved.delete(op.name);
     run.mustYield = saved.mustYield;
     run.onOutcome();
-    return stepValue(op, saved);
+    return stepValue(op, saved.value);
   });
 }
 
 async function replayStep(run: Run, op: Operation, saved: Step): Promise<unknown> {
   if (saved.emitted.length) run.emitter.replay(saved.emitted, op.outer);
-  await run.sequencer.turn(saved.position);
+  const value = await run.sequencer.turnAfter(saved.position, run.link.restore(saved));
   run.onOutcome();
   if (saved.state === StepState.FAILED) throw new ForHandler(run.failures.restore(op, saved));
-  return stepValue(op, saved);
+  return stepValue(op, value);
 }
 
 async function failStep(run: Run, op: Operation, error: unknown): Promise<never> {
@@ -85,18 +85,27 @@ async function saveStep(
   beganMs: number,
 ): Promise<Step> {
   if (op.refusal) throw op.refusal;
-  const value = result === undefined ? undefined : packExactly(result, "its result", STEP_BYTES_MAX);
+  const { link } = run;
+  const packed = result === undefined ? undefined : packExactly(result, "its result", link.valueBytesMax);
+  const value = packed && (await link.transfers.store(run.attempt, packed));
   const noting = op.emitted.length ? run.emitter.note(op) : Promise.resolve(undefined);
   const emitted = await noting.catch((error: unknown) => {
     if (!(error instanceof Stopped)) throw error;
     return undefined; // a cancelled attempt can save, but not emit
   });
   const durationMs = Math.round(performance.now() - beganMs);
-  return run.link.save("SaveStep", { step: run.replay.newRef(op), value, emitted, durationMs, position });
+  const saved = await link.save("SaveStep", {
+    step: run.replay.newRef(op),
+    value,
+    emitted,
+    durationMs,
+    position,
+  });
+  return { ...saved, value: await link.restore(saved) };
 }
 
 /** The first run gets the saved value too, so that every run sees the same. */
-function stepValue(op: Operation, { value }: Step): unknown {
+function stepValue(op: Operation, value: Uint8Array | null): unknown {
   return value?.length ? readable(() => unpack(value, `the saved ${op.toString()}`)) : undefined;
 }
 
@@ -120,9 +129,10 @@ export function sleep(
 export function waitForSignal(run: Run, name: string, options: SignalOptions = {}): Promise<unknown> {
   return run.operate(StepKind.SIGNAL, name, (op) => {
     checkOptions(options, ["timeout", "signal"], "waitForSignal");
-    const read = ({ state, value }: Step): (() => unknown) => {
-      if (state !== StepState.DONE)
+    const read = async (step: Step): Promise<() => unknown> => {
+      if (step.state !== StepState.DONE)
         return failing(new TimeoutError(`the signal '${name}' did not arrive in time`));
+      const value = await run.link.restore(step);
       const received = readable(() => decodeResult(value, false, `the ${op.toString()}`));
       return () => received;
     };
@@ -163,7 +173,8 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
     const read = async (step: Step): Promise<() => unknown> => {
       run.replay.setFailed(op, step.state === StepState.FAILED);
       if (step.state === StepState.DONE) {
-        const result = readable(() => decodeResult(step.value, isRaw, `the result of the ${op.toString()}`));
+        const value = await run.link.restore(step);
+        const result = readable(() => decodeResult(value, isRaw, `the result of the ${op.toString()}`));
         return () => result;
       }
       const isLate = step.state === StepState.TIMED_OUT;
@@ -192,8 +203,9 @@ export function patched(run: Run, name: string): Promise<unknown> {
     if (typeof name !== "string" || !name) throw new BadRequest("it needs a name for the change");
     const key = checksum([op.name, op.occurrence]);
     const isFinal =
-      op.saved && (!stepValue(op, op.saved) || replay.followed.has(key) || !op.saved.signature.length);
-    const isNew = op.saved && isFinal ? stepValue(op, op.saved) === true : !(await run.fit.hasPassed(op));
+      op.saved && (!stepValue(op, op.saved.value) || replay.followed.has(key) || !op.saved.signature.length);
+    const isNew =
+      op.saved && isFinal ? stepValue(op, op.saved.value) === true : !(await run.fit.hasPassed(op));
     const save = (): Promise<unknown> => {
       const step = { ...replay.newRef(op, { isOptional: true }), depth: NO_PROGRESS };
       return run.link.save("SaveStep", { step, value: pack(isNew, "the answer", STEP_BYTES_MAX) });
@@ -212,11 +224,12 @@ export function continueAsNew(run: Run, input: unknown): Promise<unknown> {
   return run.operate(StepKind.STEP, "continue as new", async (op) => {
     const { definition, delivery } = run.attempt;
     if (op.outer) throw new BadRequest("call ctx.continueAsNew outside steps");
-    const value = packCall(input, delivery.taskType, STEP_BYTES_MAX);
-    if (definition.schema) await checkInput(definition.schema, unpackCall(value).input, delivery.taskType);
+    const payload = packCall(input, delivery.taskType, run.link.valueBytesMax);
+    if (definition.schema) await checkInput(definition.schema, unpackCall(payload).input, delivery.taskType);
     await run.fit.admit(op);
     run.fit.checkNoSignalDropped();
     await run.prepare();
+    const value = await run.link.transfers.store(run.attempt, payload, true);
     await run.link.ask("SaveStep", {
       step: run.replay.newRef(op, { isOptional: true }),
       value,

@@ -4,6 +4,7 @@ import { BadRequest, TaskFailed } from "../../errors.js";
 import { PROPAGATED, StepKind } from "../../generated/constants.js";
 import type { Step, StepRef, SubmitWorkflow, WorkflowNode } from "../../generated/messages.js";
 import { idToText } from "../../ids.js";
+import type { Objects } from "../../offload/offloader.js";
 import { failureOf } from "../../sending/handle.js";
 import { partsOf } from "../../sending/sender.js";
 import { flatten, hasRawResult, rootOf } from "../../sending/workflows.js";
@@ -16,11 +17,11 @@ export class Children {
 
   /** Submit a child, which also opens the wait for it. */
   async call(caller: StepRef, child: unknown, timeoutMs: number, undo: unknown): Promise<void> {
-    const parts = partsOf(this.#nodes(child, "the child", false));
+    const parts = partsOf(await this.#nodes(child, "the child", false));
     const compensation =
       undo === undefined
         ? undefined
-        : { nodes: this.#undoing(undo, true).nodes, isInputRaw: hasRawResult(rootOf(child, "")) };
+        : { nodes: (await this.#undoing(undo, true)).nodes, isInputRaw: hasRawResult(rootOf(child, "")) };
     for (const part of parts) {
       const isLast = part === parts.at(-1);
       await this.link.ask("SubmitWorkflow", {
@@ -33,14 +34,18 @@ export class Children {
   }
 
   async compensate(caller: StepRef, undo: unknown): Promise<void> {
-    await this.link.save("SubmitWorkflow", { ...this.#undoing(undo, false), caller, isCompensation: true });
+    await this.link.save("SubmitWorkflow", {
+      ...(await this.#undoing(undo, false)),
+      caller,
+      isCompensation: true,
+    });
   }
 
   /** Add a `compensate` to a saved call. */
   async compensateCall(caller: StepRef, child: unknown, undo: unknown): Promise<void> {
     const isInputRaw = hasRawResult(rootOf(child, ""));
     await this.link.save("SubmitWorkflow", {
-      ...this.#undoing(undo, true),
+      ...(await this.#undoing(undo, true)),
       caller,
       isCompensation: true,
       replaces: StepKind.CALL,
@@ -63,8 +68,8 @@ export class Children {
   }
 
   /** The work may be done by now, so an option that a workflow cannot have is no reason to refuse it. */
-  #undoing(undo: unknown, hasInput: boolean): SubmitWorkflow {
-    const nodes = this.#nodes(undo, "the compensation", hasInput);
+  async #undoing(undo: unknown, hasInput: boolean): Promise<SubmitWorkflow> {
+    const nodes = await this.#nodes(undo, "the compensation", hasInput);
     for (const node of nodes.filter(({ task }) => task.uniqueKey || task.flow?.debounceMs)) {
       const { task } = node;
       this.link.attempt.warn(
@@ -82,14 +87,21 @@ export class Children {
     return part;
   }
 
-  #nodes(workflow: unknown, what: string, hasInput: boolean): WorkflowNode[] {
+  async #nodes(workflow: unknown, what: string, hasInput: boolean): Promise<WorkflowNode[]> {
     const { delivery, metadata, owner } = this.link.attempt;
     // The headers of a trace describe one task.
     const headers = ["traceparent", "tracestate", ...(delivery.metadata[PROPAGATED]?.split(",") ?? [])];
     const inherited = Object.fromEntries(
       Object.entries(metadata).filter(([name]) => !headers.includes(name)),
     );
-    return flatten(rootOf(workflow, what), owner.client.settings.namespace, hasInput).map((node) =>
+    const { transfers } = this.link;
+    const objects: Objects = new Map();
+    const nodes = transfers.offloader.referNodes(
+      flatten(rootOf(workflow, what), owner.client.settings.namespace, hasInput),
+      objects,
+    );
+    await transfers.write(this.link.attempt, objects);
+    return nodes.map((node) =>
       node.role
         ? node
         : { ...node, task: { ...node.task, metadata: { ...inherited, ...node.task.metadata } } },

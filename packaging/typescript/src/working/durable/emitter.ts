@@ -8,6 +8,7 @@
 
 import { EMIT_BYTES_MAX, EMIT_VALUES_MAX, STEP_BYTES_MAX } from "../../generated/constants.js";
 import type { Emit, Emitted } from "../../generated/messages.js";
+import type { Objects } from "../../offload/offloader.js";
 import { pack } from "../../values/pack.js";
 import { unpack } from "../../values/unpack.js";
 import type { Link } from "./link.js";
@@ -22,6 +23,8 @@ const CHECKPOINT = Uint8Array.of(1);
 /** A value of the pass. A replayed one has only its index in the stream, and a new one gets that when it is stored. */
 export interface Entry {
   bytes?: Uint8Array;
+  /** What `bytes` refers to, until that is in the object store. */
+  objects?: Objects | undefined;
   index?: number;
   isTakenBack?: boolean;
 }
@@ -62,9 +65,11 @@ export class Emitter {
   }
 
   add(value: unknown, step: Operation | undefined): void {
-    const bytes = pack(value, "the value", STEP_BYTES_MAX);
+    const bytes = pack(value, "the value", this.link.valueBytesMax);
     this.#backlogBytes += bytes.length;
-    this.#append({ bytes }, step);
+    const { offloader } = this.link.transfers;
+    const objects: Objects | undefined = offloader.isLarge(bytes) ? new Map() : undefined;
+    this.#append({ bytes: objects ? offloader.refer(bytes, objects) : bytes, objects }, step);
   }
 
   /** Return the reference to a step's values, once they are stored: a flag, and then the gap and length of each range. */
@@ -177,6 +182,7 @@ export class Emitter {
     const earlier = this.#earlier[index];
     if (!earlier || Buffer.compare(this.#bytesOf(entry), earlier)) return false;
     entry.index = index;
+    entry.objects = undefined;
     return true;
   }
 
@@ -197,6 +203,11 @@ export class Emitter {
       batch.push(entry);
     }
     this.#written += batch.length;
+    await this.link.transfers.write(
+      this.link.attempt,
+      new Map(batch.flatMap((entry) => [...(entry.objects ?? [])])),
+    );
+    for (const entry of batch) entry.objects = undefined;
     const { start } = await this.#send({
       values: batch.map((entry) => this.#bytesOf(entry)),
       dropsCheckpoint,

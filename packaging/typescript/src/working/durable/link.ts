@@ -1,12 +1,13 @@
 /** The requests of one run. They are fenced by its lease and idempotent, so they are repeated through an outage. */
 
 import { LeaseLost, QueueFull, TqError } from "../../errors.js";
-import { Cause } from "../../generated/constants.js";
-import type { Rows } from "../../generated/messages.js";
+import { Cause, STEP_BYTES_MAX } from "../../generated/constants.js";
+import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
 import type { Attempt } from "../attempt.js";
 import { describe, headline } from "../error-text.js";
 import { parked, type Settlement, Stopped } from "../outcomes.js";
+import type { Transfers } from "../transfers.js";
 
 const TRY_MS = 5_000;
 /** Outlasts a restart of the broker, since giving up discards the result of a step. */
@@ -15,7 +16,11 @@ const POSTPONE_MS = 5_000;
 
 /** Ends the run. The handler never sees it, so it cannot take one of tq's errors for a step's failure. */
 export class EndRun extends Error {
-  constructor(readonly settlement: Settlement) {
+  /** `isFromStore`: the object store is the cause, so it says nothing about whether the code fits. */
+  constructor(
+    readonly settlement: Settlement,
+    readonly isFromStore = false,
+  ) {
     super(settlement.error);
   }
 }
@@ -46,6 +51,20 @@ export function readable<T>(decode: () => T): T {
 
 export class Link {
   constructor(readonly attempt: Attempt) {}
+
+  get transfers(): Transfers {
+    return this.attempt.owner.program.transfers;
+  }
+
+  /** The size limit of a step's result, an emitted value or the next input. */
+  get valueBytesMax(): number {
+    return this.transfers.offloader.limit(STEP_BYTES_MAX);
+  }
+
+  /** Return a saved value as it was serialized. Throws EndRun. */
+  async restore({ value }: Step): Promise<Uint8Array | null> {
+    return value && this.transfers.restore(this.attempt, value);
+  }
 
   /** Throws Stopped, EndRun or the broker's rejection. */
   ask<Name extends RequestName>(name: Name, request: Rows[Name]): Promise<ReplyTo<Name>> {

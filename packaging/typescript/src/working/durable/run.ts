@@ -52,6 +52,7 @@ export class Run implements WaitOwner {
   #lingerUntilMs = 0;
   #lingerTimer: NodeJS.Timeout | undefined;
   #refusals = 0;
+  #hasStoreFailed = false;
   #isOver = false;
 
   constructor(
@@ -281,6 +282,7 @@ export class Run implements WaitOwner {
   }
 
   #fail(what: { toString(): string }, error: unknown): void {
+    this.#hasStoreFailed ||= error instanceof EndRun && error.isFromStore;
     if (error instanceof Stopped) this.#end({ cause: Cause.CANCELLED });
     else this.#end((error instanceof EndRun ? error : refusal(what, error)).settlement);
   }
@@ -319,7 +321,7 @@ export class Run implements WaitOwner {
   }
 
   #mustPark(ending: Settlement): boolean {
-    if (this.attempt.stopped) return !!this.fit.mismatch;
+    if (this.attempt.stopped || this.#hasStoreFailed) return !!this.fit.mismatch;
     if (ending === SUSPENSION) this.fit.checkEnd("waits");
     else if (ending.cause === Cause.DONE) this.fit.checkEnd("returns");
     else this.fit.checkError(ending, this.#thrown, this.failures.isFromStep(this.#thrown?.error));
