@@ -5,8 +5,17 @@ import { App } from "tq-sdk";
 
 import { declare, type Line } from "./tasks.js";
 
-const app = new App();
+const app = new App({ replay: "strict" }); // a deploy that does not fit a waiting order parks it
 const { price } = declare(app);
+
+app.use(async (call, ctx) => {
+  const began = performance.now();
+  try {
+    return await call();
+  } finally {
+    console.log(`a run of ${ctx.taskType} took ${Math.round(performance.now() - began)} ms`);
+  }
+});
 
 app.task("checkout", { queue: "orders" }, async (order: { lines: Line[]; customer: string }, ctx) => {
   const total = await ctx.call("price", price.s(order));
@@ -16,4 +25,7 @@ app.task("checkout", { queue: "orders" }, async (order: { lines: Line[]; custome
   return `${order.customer} paid ${total} by ${card}; receipt ${receipt}`;
 });
 
-await app.work({ concurrency: 100 });
+const report = app.task("report", () => console.log("the shop is open"));
+app.schedule("morning report", report.s(), { cron: "0 9 * * *", tz: "Europe/London" });
+
+await app.work({ concurrency: 100 }); // until SIGTERM or Ctrl-C
