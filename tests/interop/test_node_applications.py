@@ -21,6 +21,8 @@ INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--no-package-lock", "--
 *PROGRAMS, BUNDLE = blocks_of("docs/typescript-applications.md")
 GUIDE = {block.text.partition("\n")[0].removeprefix("// "): block.text for block in PROGRAMS}
 NO_TELEMETRY = {"NEXT_TELEMETRY_DISABLED": "1"}
+NODE_REQUIRE = 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);'
+"""OpenTelemetry's own SDK is CommonJS, so an ES module bundle of it needs this."""
 
 
 @pytest.fixture(scope="module")
@@ -132,3 +134,15 @@ def test_a_bundle_runs_without_node_modules(command, installed, project, start, 
 
         assert b"Hello, Ann" in client.wait_for_result(task_id, timeout=DEADLINE_S)
         assert worker.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "flags"),
+    [("traced.mjs", ["--format=esm", f"--banner:js={NODE_REQUIRE}"]), ("traced.cjs", ["--format=cjs"])],
+    ids=["esm", "cjs"],
+)
+def test_a_trace_continues_in_a_bundle(name, flags, project, address, tmp_path):
+    options = ("--bundle", "--platform=node", f"--outfile={tmp_path / name}", *flags)
+    run(project / "node_modules/.bin/esbuild", "traced.js", *options, directory=project)
+
+    assert run(node(), name, directory=tmp_path, env={"TQ_BROKER_ADDR": address}) == "true\n"
