@@ -152,7 +152,7 @@ test-integrations: bytecode servers seaweedfs azurite  ## Celery, Django, SQLAlc
 test-web: bytecode dashboard chromium servers  ## the dashboard in Chromium, the REST fuzzer and the gRPC example worker
 	@$(PYTEST_AREA)
 
-test-typescript: bytecode typescript  ## the TypeScript SDK: its linters, every pair of sender and worker, and the package
+test-typescript: bytecode typescript seaweedfs  ## the TypeScript SDK: its linters, every pair of sender and worker, and the package
 	@cd $(TYPESCRIPT) && npm run --silent check
 	@$(PYTEST_AREA)
 
@@ -262,6 +262,7 @@ model: setup typescript  ## check PROGRAMS (100000) durable programs with FAULTS
 	@$(BIN)/python -m tests.model --programs $(PROGRAMS) --faults $(FAULTS) --mutants 1 --processes $(JOBS)
 	@$(BIN)/python -m tests.model.real --programs 500
 	@$(BIN)/python -m tests.model.real --programs 500 --typescript
+	@$(BIN)/python -m tests.model.typescript_deploys
 
 chaos: setup tracers  ## inject faults into NODES (3) real brokers for MINUTES (5) and verify what they acknowledged
 	@$(BIN)/python -m tests.faults.cluster.chaos --minutes $(MINUTES) --nodes $(NODES)

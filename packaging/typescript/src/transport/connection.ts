@@ -196,7 +196,7 @@ export class Connection {
     }
     if (this.settings.tls?.rejectUnauthorized !== false && /CERT|UNABLE_TO_(GET|VERIFY)/.test(code)) {
       return new errors.AuthenticationFailed(
-        `${where} has a certificate that is not trusted: ${error.message}`,
+        `${where} has a certificate that is not trusted: ${error.message}; name its CA in TQ_TLS_CA or tls.ca`,
         options,
       );
     }
