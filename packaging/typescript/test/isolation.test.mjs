@@ -56,6 +56,11 @@ test("an error is stored with its name, message, stack and causes, and no other 
 test("a handled failure is saved with its data, but without the request or credentials", async (t) => {
   const request = { headers: { "X-Key": "s3cret" }, body: "4242" };
   const own = Object.assign(new Error("no"), { request, body: { code: 7, access_token: "s3cret" } });
+  Object.assign(own, {
+    input: "postgres://u:s3cret@h/db",
+    secretAccessKey: "s3cret",
+    rawHeaders: ["s3cret"],
+  });
   const [errors, replayed] = [[await refusedPayment(t), own, { request }], []];
   const { run } = serve(t, {
     async run(_, ctx) {

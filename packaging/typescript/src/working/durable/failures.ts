@@ -29,8 +29,10 @@ const BUILT_IN_PROTOTYPES = new Map<string, object>(
   ]),
 );
 /** The properties in which HTTP and database clients keep the request, and those that are named as credentials. */
-const REQUEST = /^(config|options|req|request|connection|client)$/;
-const CREDENTIAL = /(auth|authorization|cookie|credentials?|password|secret|token|api.?key)$/i;
+const REQUEST = /^(config|options|req|request|connection|client|rawHeaders|spawnargs)$/;
+const CREDENTIAL =
+  /(auth|authorization|cookie|credentials?|^pass|pass(word|phrase)|secret|token|(api|access|private|secret).?key|connection.?string)$/i;
+const URL_PASSWORD = /(:\/\/[^\s/:@]{0,256}:)[^\s/@]{1,1024}@/g;
 
 /** A thrown value that is not an Error has only `value`. */
 interface SavedError {
@@ -183,6 +185,7 @@ function savedField(value: unknown): unknown {
 
 function withoutCredentials(value: unknown, depth: number): unknown {
   if (depth > FIELD_DEPTH_MAX || hasToJson(value)) throw new RangeError("it is not plain data");
+  if (typeof value === "string") return value.replace(URL_PASSWORD, "$1***@");
   if (Array.isArray(value)) return value.map((item) => withoutCredentials(item, depth + 1));
   if (!isPlainObject(value)) return value;
   return Object.fromEntries(
