@@ -4,6 +4,7 @@ import logging
 import os
 import shutil
 import threading
+from glob import glob
 from itertools import product
 
 import pytest
@@ -94,7 +95,9 @@ def break_store(fault, volume, s3):
     if fault in ("no directory", "empty mount point"):
         repair = unmount(volume, leaves_directory=fault == "empty mount point")
         return volume.as_uri(), "mount its volume", repair
-    if fault == "other directory":
+    if fault in ("other directory", "other empty directory"):
+        if "empty" in fault:
+            volume.with_name("typo").mkdir()
         return volume.with_name("typo").as_uri(), f"other processes use {volume.as_uri()}", lambda: None
     if fault == "other prefix":
         return s3.open("typo"), "may be the wrong one", lambda: None
@@ -102,13 +105,22 @@ def break_store(fault, volume, s3):
     return s3.open(), "s3:ListBucket" if fault != "500" else "is unavailable", s3.refusals.clear
 
 
-FAULTS = ("no directory", "empty mount point", "other directory", "other prefix", "401", "403", "500")
+FAULTS = (
+    "no directory",
+    "empty mount point",
+    "other directory",
+    "other empty directory",
+    "other prefix",
+    "401",
+    "403",
+    "500",
+)
 
 
 @pytest.mark.parametrize(("fault", "place"), list(product(FAULTS, PLACES)))
 def test_a_faulty_store_parks_the_task_and_is_named(tq_app, volume, s3, fault, place):
     def right():
-        return deploy(volume.as_uri() if fault in FAULTS[:3] else s3.open())
+        return deploy(volume.as_uri() if fault in FAULTS[:4] else s3.open())
 
     handle = start(tq_app, right(), place)
     store, words, repair = break_store(fault, volume, s3)
@@ -125,7 +137,7 @@ def test_a_faulty_store_parks_the_task_and_is_named(tq_app, volume, s3, fault, p
     assert (handle.result(), len(handle.info().attempts)) == (len(BIG), 1)
 
 
-@pytest.mark.parametrize("fault", FAULTS[:3])
+@pytest.mark.parametrize("fault", FAULTS[:4])
 def test_a_worker_without_the_volume_writes_nothing_and_calls_the_handler_once(tq_app, volume, s3, fault):
     right = deploy(volume.as_uri())
     right.length.send(BIG)
@@ -137,13 +149,11 @@ def test_a_worker_without_the_volume_writes_nothing_and_calls_the_handler_once(t
     for _ in range(3):
         work(tq_app, wrong)
         assert words in handle.info().state_reason
-    assert (wrong.calls, [*volume.glob("*"), *volume.parent.glob("typo")] * (fault != FAULTS[2])) == (
-        ["make"],
-        [],
-    )
+    assert wrong.calls == ["make"]
+    assert not glob(f"{wrong.offload._store.directory}/*", include_hidden=True)
 
     repair()
-    work(tq_app, wrong if fault != FAULTS[2] else right)
+    work(tq_app, right if fault.startswith("other") else wrong)
     assert handle.result() == BIG
 
 

@@ -60,6 +60,10 @@ class ObjectLost(OffloadFailed):
     outcome = Outcome.REJECTED
 
 
+def new_store_id() -> str:
+    return os.urandom(16).hex()
+
+
 def store_fault(what: str, reason: str, details: str = "", *, is_refusal: bool = False) -> OffloadFailed:
     """Return a failure that is the deployment's, and not the task's."""
     error = OffloadFailed(": ".join(filter(None, (what, reason, details))))
@@ -110,9 +114,9 @@ class ObjectStore:
             return {sha256(self.location().encode()).hexdigest()[:32]}
         return self._try(lambda _: self._markers(), what, limit)
 
-    def mark(self, what: str, limit: TransferTime, *, may_create: bool, may_be_empty: bool) -> set[str]:
-        """Give a directory an id unless it has one, and return its ids. Return none if it may not get one."""
-        return self._try(lambda _: self._mark(may_create, may_be_empty), what, limit)
+    def mark(self, what: str, limit: TransferTime, *, may_be_new: bool) -> set[str]:
+        """Return a directory's ids. One that has none gets one, if it has objects or `may_be_new`."""
+        return self._try(lambda _: self._mark(may_be_new), what, limit)
 
     def write(self, name: str, data: bytes, limit: TransferTime) -> None:
         self._try(lambda _: self._put(name, data), f"cannot write the object {name}", limit, len(data))
@@ -144,13 +148,13 @@ class ObjectStore:
         except FileNotFoundError:
             return set()
 
-    def _mark(self, may_create: bool, may_be_empty: bool) -> set[str]:
+    def _mark(self, may_be_new: bool) -> set[str]:
         directory, has_objects = self.directory or "", False
-        if exists := os.path.exists(directory):
+        if os.path.exists(directory):
             with os.scandir(directory) as entries:
                 has_objects = any(_OBJECT_NAME.fullmatch(each.name) for each in entries)
-        if (has_objects or (may_be_empty if exists else may_create)) and not self._markers():
-            os.makedirs(os.path.join(directory, MARKER, os.urandom(16).hex()))
+        if (has_objects or may_be_new) and not self._markers():
+            os.makedirs(os.path.join(directory, MARKER, new_store_id()))
             sync_paths(os.path.join(directory, MARKER))
         return self._markers()
 

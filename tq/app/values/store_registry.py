@@ -14,7 +14,14 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from tq.app.hints import warn_once
-from tq.app.values.object_store import MARKER, ObjectLost, ObjectStore, OffloadFailed, store_fault
+from tq.app.values.object_store import (
+    MARKER,
+    ObjectLost,
+    ObjectStore,
+    OffloadFailed,
+    new_store_id,
+    store_fault,
+)
 from tq.app.values.transfer_time import TransferTime
 from tq.errors import Outcome, TqError
 
@@ -51,12 +58,11 @@ class StoreRegistry:
                 ) from None
             others = {}
         replaced = [store_id for store_id, name in others.items() if name == store.name]
-        # A sender may start a second store. A worker's missing directory is more likely a fault.
-        may_create = not (others if is_worker else replaced)
-        if ids := store.mark(what, limit, may_create=may_create, may_be_empty=not replaced):
+        # A sender may start a second store. A worker's empty directory is more likely a fault.
+        if ids := store.mark(what, limit, may_be_new=not (others if is_worker else replaced)):
             return ids
         reason = _not_mounted(store) if replaced else _differs(store, others)
-        remedy = f"{store.directory}/{MARKER}/{replaced[0]}" if replaced else store.directory
+        remedy = f"{store.directory}/{MARKER}/{replaced[0] if replaced else new_store_id()}"
         raise store_fault(
             what, reason, f"if it is meant to be new, create the directory {remedy}", is_refusal=True
         )
