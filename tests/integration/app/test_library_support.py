@@ -152,3 +152,16 @@ def test_a_deploy_may_add_and_remove_optional_steps_and_sees_what_is_saved(tq_ap
     deploy("new")
 
     assert (tq_app.finish(handle), calls) == (["old", "outer", "outer", "pause"], ["old", "new"])
+
+
+def test_steps_that_were_saved_in_one_millisecond_are_listed_in_order(tq_app):
+    @tq.App().task
+    async def task():
+        ctx = tq.current()
+        saved = await ctx.asaved_steps()
+        await ctx.astep("alone", int)
+        await asyncio.gather(*(ctx.astep(name, asyncio.sleep, 0) for name in "ab"))
+        await ctx.asleep("pause", 1)
+        return saved
+
+    assert tq_app.finish(task.send())[:3] == ["alone", "a", "b"]

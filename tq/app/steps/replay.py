@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from itertools import islice
-from math import inf
 from typing import Any
 
 from tq.app.control import ReplayFailed
@@ -242,7 +241,7 @@ class Replay:
             and ((key.kind, step.state) != (STEP, WAITING) or step.is_cancelled)
             and not self.is_inside_saved(key)
         ]
-        steps.sort(key=lambda step: (step.ended_ms or step.created_ms, step.position or inf))
+        steps.sort(key=lambda step: step.ended_ms or step.created_ms)
         return [step.name.removeprefix(scope) for step in steps]
 
     def is_inside_saved(self, key: Key) -> bool:
