@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from inspect import isawaitable
 from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -128,10 +129,15 @@ def _durable_tool(run: str, original: FunctionTool) -> FunctionTool:
     # A replay must get the same answers, although the tool may have changed what they depend on.
     if callable(is_enabled := tool.is_enabled):
         tool.is_enabled = lambda *args: tq.current().astep(f"{step} is enabled", is_enabled, *args)
-    if callable(needs := tool.needs_approval):
-        tool.needs_approval = lambda *args: tq.current().astep(
-            f"{step} {args[2]} needs approval", needs, *args
-        )
+    needs = tool.needs_approval
+
+    async def needs_approval(*args: Any) -> Any:
+        answer = needs(*args) if callable(needs) else needs
+        return await answer if isawaitable(answer) else answer
+
+    tool.needs_approval = lambda *args: tq.current().astep(
+        f"{step} {args[2]} needs approval", needs_approval, *args
+    )
     return tool
 
 

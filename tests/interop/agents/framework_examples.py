@@ -166,6 +166,16 @@ def test_concurrent_runs_of_an_agent_wait_for_their_own_approvals(job):
     assert Counter(job.calls) == {"model": 4, "look": 2, "pay": 1} and len(job.questions) == 2
 
 
+def test_a_rejected_call_does_not_run_although_a_deploy_no_longer_asks(job):
+    pay = noting_tool(job, "pay", needs_approval=True)
+    agent = agent_with(job, pay)
+    job.send(lambda: answer(agent, ask=job.ask))
+    pay.needs_approval = False
+    job.answer(0, False)
+
+    assert "not approved" in job.finish() and "pay" not in job.calls
+
+
 def test_an_agent_starts_over_after_a_restart(job):
     agent = agent_with(job, noting_tool(job, "look"))
     job.send(lambda: answer(agent)).handle.cancel()
