@@ -72,6 +72,8 @@ async def test_an_outage_stops_no_write_is_reported_and_leaves_no_gap(tmp_path, 
             await uploaded(broker, store)
             outage.is_on = True
             sent = {await broker.submit() for _ in range(5)}
+            # The lag alone proves nothing: until its next update, it is that of the first base backup.
+            await async_wait_until(lambda: log.lines("backup_failed"), every=0.05)
             await async_wait_until(lambda: lags_by(broker, 1.0), every=0.05)
             health = await problem(broker, "of writes are in no backup")
             assert health["status"] == "degraded"

@@ -45,7 +45,12 @@ def test_a_full_node_starts_and_a_purge_makes_it_take_work_again(tmp_path, kind)
 
         with start() as broker, Client(broker_address(broker)) as client:
             assert client.get_task(kept, with_payload=True).payload == b"payload"
-            assert not client.health().takes_tasks
+
+            def refuses_work():
+                disk.fill(leave_bytes=90 * MIB)  # the start may free more than the reserve, by deleting logs
+                return not client.health().takes_tasks
+
+            wait_until(refuses_work, every=0.05)
             client.purge("pending", queue="default")
             client.kv.delete("large")
             # The filler also took what compactions freed meanwhile, which may be too much for any purge.
