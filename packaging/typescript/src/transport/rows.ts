@@ -19,12 +19,17 @@ export interface Field {
   since?: number;
 }
 
-/** The library refuses the key `__proto__`, which any sender can put in a task's metadata. */
-const KEY_PREFIX = ".";
+/** The library refuses this key, which any sender can put in a task's metadata. */
+const PROTO = "__proto__";
+/** Replaces it during decoding. No UTF-8 decodes to a lone surrogate. */
+const PROTO_STAND_IN = "\ud800";
 const decoder = new Decoder({
   keyDecoder: {
     canBeCached: () => true,
-    decode: (bytes, start, length) => KEY_PREFIX + (bytes as Buffer).toString("utf8", start, start + length),
+    decode(bytes, start, length) {
+      const key = (bytes as Buffer).toString("utf8", start, start + length);
+      return key === PROTO ? PROTO_STAND_IN : key;
+    },
   },
 });
 
@@ -60,7 +65,7 @@ export function fromRow<Name extends keyof Rows>(name: Name, row: unknown[]): Ro
     const value = index < row.length ? row[index++] : fallback;
     if (rows) message[name] = (value as unknown[][]).map((each) => fromRow(rows, each));
     else if (inner && value) message[name] = fromRow(inner, value as unknown[]);
-    else message[name] = isMap ? withoutPrefix(value as object) : value;
+    else message[name] = isMap ? withOriginalKeys(value as object) : value;
   }
   return message as unknown as Rows[Name];
 }
@@ -91,6 +96,9 @@ export function tooNew(what: string, since: number, version: number): Unsupporte
   );
 }
 
-function withoutPrefix(map: object): object {
-  return Object.fromEntries(Object.entries(map).map(([key, text]) => [key.slice(KEY_PREFIX.length), text]));
+function withOriginalKeys(map: object): object {
+  if (!(PROTO_STAND_IN in map)) return { ...map };
+  return Object.fromEntries(
+    Object.entries(map).map(([key, text]) => [key === PROTO_STAND_IN ? PROTO : key, text]),
+  );
 }
