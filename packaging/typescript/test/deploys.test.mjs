@@ -23,8 +23,9 @@ function deployment(t, replay) {
     app = new tq.App({ replay, logger: { info() {}, warn: note, error: note } });
     const retry = { strategy: "fixed", base: "1ms" };
     const undo = app.task("undo", { queue }, ({ what }) => effects.push(`undo ${what}`));
+    const child = app.task("child", { queue }, () => null);
     const task = app.task("run", { queue, retry, maxRetries: 0, ...options }, (input, ctx) =>
-      handler({ input, ctx, undo, step: (name) => ctx.step(name, () => void effects.push(name)) }),
+      handler({ input, ctx, undo, child, step: (name) => ctx.step(name, () => void effects.push(name)) }),
     );
     app.work({ queues: [queue], release, signals: false });
     return task;
@@ -139,6 +140,44 @@ test("a compensation that is added before one of the same name is registered onc
   await until(() => effects.length === 4);
   assert.deepEqual(effects, ["charge", "ship", "undo fee", "undo charge"]);
 });
+
+/** The ways to book something and register its compensation. */
+const BOOKINGS = {
+  bare: ({ ctx, child }, what) => ctx.call(what, child.si({ what })),
+  option: ({ ctx, child, undo }, what) =>
+    ctx.call(what, child.si({ what }), { compensate: undo.si({ what }) }),
+  async statement(tools, what) {
+    await BOOKINGS.bare(tools, what);
+    await tools.ctx.compensate(`undo ${what}`, tools.undo.si({ what }));
+  },
+};
+
+for (const [oldFlight, oldHotel, newFlight, newHotel] of [
+  ["option", "bare", "bare", "option"],
+  ["option", "bare", "bare", "statement"],
+  ["statement", "bare", "bare", "option"],
+  ["statement", "bare", "bare", "statement"],
+  ["option", "statement", "statement", "option"],
+]) {
+  const change = `${oldFlight} and ${oldHotel} become ${newFlight} and ${newHotel}`;
+  test(`two bookings are compensated once each when ${change}`, async (t) => {
+    const { deploy, effects } = deployment(t, "strict");
+    const trip = (flight, hotel) => async (tools) => {
+      await BOOKINGS[flight](tools, "flight");
+      await BOOKINGS[hotel](tools, "hotel");
+      await tools.step("booked");
+      await tools.ctx.waitForSignal("go");
+      throw new tq.Fatal("lost");
+    };
+    const handle = await (await deploy("v1", trip(oldFlight, oldHotel))).send({});
+    await until(() => effects.length);
+    await deploy("v2", trip(newFlight, newHotel));
+    await handle.signal("go");
+    await assert.rejects(handle.result());
+    await until(() => effects.includes("undo flight"));
+    assert.deepEqual(effects, ["booked", "undo hotel", "undo flight"]);
+  });
+}
 
 test("a task that continues as new keeps its signals and its stream, also through a retry", async (t) => {
   const { deploy, effects } = deployment(t, "strict");

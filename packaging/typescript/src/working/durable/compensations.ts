@@ -12,17 +12,20 @@ import { Children } from "./children.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
-import { type Identity, identityOf, signatureOf } from "./signatures.js";
+import { checksum, type Identity, identityOf, signatureOf } from "./signatures.js";
 
-/** `op` is that of `ctx.compensate`, or a saved call of `child` that had no `compensate`. */
+/** `op` is that of `ctx.compensate`, which follows `previous`, or a saved call of `child` that had no `compensate`. */
 interface Wanted {
   op: Operation;
   undo: unknown;
   identity: Identity;
   child?: unknown;
+  previous?: Operation | undefined;
 }
 
 export class Compensations {
+  /** The last step, call or wait whose outcome the code has got. */
+  previous: Operation | undefined;
   readonly #deferred: Wanted[] = [];
   #flushing: Promise<unknown> = Promise.resolve();
   #hasGoneOn = false;
@@ -34,8 +37,8 @@ export class Compensations {
 
   /** For `ctx.compensate`. Returns a function that registers it, if that is to be done now. */
   add(op: Operation, undo: unknown): (() => Promise<void>) | undefined {
-    const { replay } = this;
-    const wanted = { op, undo, identity: identityOf(undo, "the compensation") };
+    const { replay, previous } = this;
+    const wanted = { op, undo, identity: identityOf(undo, "the compensation"), previous };
     if (op.saved && !op.saved.signature.length && replay.unclaimed.delete(op.saved)) return undefined;
     const isSame = (step: Step): boolean =>
       step.kind === op.kind &&
@@ -69,11 +72,9 @@ export class Compensations {
     return this.#flushing;
   }
 
-  /** A saved one that no code has asked for stands for one of its name or task, which has moved or changed. */
-  #claimLeftOver({ op, identity: [types] }: Wanted): boolean {
-    const saved = this.#claim(
-      (step) => step.name === op.name || (signatureOf(step).undo?.[0] ?? types) === types,
-    );
+  #claimLeftOver(wanted: Wanted): boolean {
+    const { op } = wanted;
+    const saved = this.#claim((step) => standsFor(step, wanted));
     if (saved?.kind === op.kind && saved.name === op.name && this.replay.hasCodeChanged)
       this.link.attempt.warn(
         "compensation_changed",
@@ -88,7 +89,7 @@ export class Compensations {
     return undefined;
   }
 
-  #register({ op, undo, identity, child }: Wanted, isLate: boolean): Promise<void> {
+  #register({ op, undo, identity, child, previous }: Wanted, isLate: boolean): Promise<void> {
     const { replay } = this;
     const children = new Children(this.link);
     if (op.kind === StepKind.CALL && op.saved) {
@@ -96,9 +97,27 @@ export class Compensations {
       return children.compensateCall({ ...replay.ref(op), depth: NO_PROGRESS, signature }, child, undo);
     }
     while (replay.has(op)) op.occurrence = replay.number(op.kind, op.name);
+    const after = previous?.kind === StepKind.CALL ? checksumOfCall(previous) : undefined;
     return children.compensate(
-      { ...replay.newRef(op, { undo: identity }), ...(isLate && { depth: NO_PROGRESS }) },
+      { ...replay.newRef(op, { undo: identity, after }), ...(isLate && { depth: NO_PROGRESS }) },
       undo,
     );
   }
+}
+
+/**
+ * Whether a saved compensation that no code has asked for is the wanted one, which has been changed, renamed, or
+ * moved into or out of its call. A shared task type is not enough, because a deploy may have removed the saved one.
+ */
+function standsFor(saved: Step, { op, identity, previous }: Wanted): boolean {
+  const { undo, after } = signatureOf(saved);
+  if (!undo) return true; // release 0.4.0 has saved nothing to compare
+  const hasSameTask = undo[0] === identity[0];
+  if (op.kind === StepKind.CALL) return hasSameTask && after === checksumOfCall(op);
+  if (saved.kind === StepKind.CALL) return hasSameTask && saved === previous?.saved;
+  return saved.name === op.name || undo.join() === identity.join();
+}
+
+function checksumOfCall({ name, occurrence }: Operation): string {
+  return checksum([name, occurrence]);
 }

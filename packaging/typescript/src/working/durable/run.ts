@@ -113,6 +113,7 @@ export class Run implements WaitOwner {
       return await body(op);
     })().then(
       (value) => {
+        if (!isAlwaysAdmitted) this.compensations.previous = op;
         this.#close(op);
         resolve(value);
       },

@@ -21,6 +21,8 @@ export interface Signature {
   child?: Identity;
   /** The workflow of a compensation, or of a call's `compensate`. */
   undo?: Identity;
+  /** A checksum of the call that a compensation directly follows. */
+  after?: string;
 }
 
 /** Checksums of a workflow's task types and of their inputs. */
