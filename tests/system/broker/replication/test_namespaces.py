@@ -14,6 +14,8 @@ from tq import messages as m
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.verify import verify_directory
 
+STOPS_MAX = 5
+
 
 @pytest.fixture(scope="module")
 def brokers(tmp_path_factory):
@@ -102,11 +104,18 @@ def test_tasks_survive_a_failover_and_every_node_stores_the_same_rows(brokers, a
     def is_applied_everywhere():
         return len({member["applied_index"] for member in brokers.members(old).values()}) == 1 or None
 
-    wait_until(is_applied_everywhere, DEADLINE_S, what=lambda: str(brokers.members(old)))
-    for name in (*brokers.followers(), brokers.wait_for_leader()):
-        assert brokers.processes[name].stop() == 0
-    digests = [digest_directory(brokers.data_dir(name)).tables for name in brokers.processes]
-    assert "ns_live" in digests[0]
+    # An idle leader saves its statistics, so the nodes may stop at different entries.
+    for _ in range(STOPS_MAX):
+        wait_until(is_applied_everywhere, DEADLINE_S, what=lambda: str(brokers.members(old)))
+        for name in (*brokers.followers(), brokers.wait_for_leader()):
+            assert brokers.processes[name].stop() == 0
+        digests = [digest_directory(brokers.data_dir(name)) for name in brokers.processes]
+        if len({each.index for each in digests}) == 1:
+            break
+        for name in list(brokers.processes):
+            brokers.start(name)
+        brokers.wait_for_leader()
+    assert "ns_live" in digests[0].tables
     assert digests[0] == digests[1] == digests[2]
     tables = set()
     assert verify_directory(brokers.data_dir(old), lambda table, _: tables.add(table)).damage == ()
