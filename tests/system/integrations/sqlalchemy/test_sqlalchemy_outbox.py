@@ -223,11 +223,12 @@ async def test_a_row_holds_a_reference_to_a_large_call(shop, async_engine, tmp_p
     shop.leave(value)
     async with AsyncSession(async_engine) as session, session.begin():
         shop.send(session, value * 2)
-        assert len(list(objects.iterdir())) == 1
+        assert sum(path.is_file() for path in objects.iterdir()) == 1
 
     assert [len(row.spec) < 200 for row in shop.rows()] == [True]
     shop.outbox.relay(shop.engine, burst=True)
     assert sorted(shop.submitted()) == [value, value * 2]
+    app.close()
 
 
 async def test_an_async_relay_runs_as_a_burst_or_until_it_is_cancelled(shop, async_engine):
