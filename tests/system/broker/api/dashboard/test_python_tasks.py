@@ -1,6 +1,7 @@
 """Calling an `@app.task` from the dashboard, and reading its arguments and result."""
 
 import json
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import date, timedelta
 from decimal import Decimal
@@ -78,11 +79,13 @@ def test_an_encrypted_payload_is_shown_as_such_and_cloned_unchanged(tab, site):
 
 
 def test_an_offloaded_payload_is_shown_by_its_size_and_cloned_unchanged(tab, site, tmp_path):
-    @App(site.address, offload=Offload(tmp_path.as_uri(), above="1KiB")).task(queue="offloaded")
-    def resize(image): ...
+    with closing(App(site.address, offload=Offload(tmp_path.as_uri(), above="1KiB"))) as app:
 
-    call = resize.prepare(bytes(100_000))
-    (task_id,) = site.client.submit_tasks([call.task])
+        @app.task(queue="offloaded")
+        def resize(image): ...
+
+        task = resize.prepare(bytes(100_000)).task
+    (task_id,) = site.client.submit_tasks([task])
     (stored,) = tmp_path.glob("?" * 64)
     tab.open(f"/tasks/{task_id}", "task")
     shown = json.loads(tab.find("payload").locator("code").inner_text())
@@ -93,7 +96,7 @@ def test_an_offloaded_payload_is_shown_by_its_size_and_cloned_unchanged(tab, sit
 
     wait_until(lambda: site.client.list_tasks(queue="offloaded").total == 2, what="there is no clone")
     clone_id = site.client.list_tasks(queue="offloaded").tasks[0].task_id
-    assert site.client.get_task(clone_id, with_payload=True).payload == call.task.payload
+    assert site.client.get_task(clone_id, with_payload=True).payload == task.payload
 
 
 def test_an_encrypted_error_is_shown_without_its_ciphertext(tab, site):
