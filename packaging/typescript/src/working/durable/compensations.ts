@@ -111,7 +111,8 @@ export class Compensations {
  */
 function standsFor(saved: Step, { op, identity, previous }: Wanted): boolean {
   const { undo, after } = signatureOf(saved);
-  if (!undo) return true; // release 0.4.0 has saved nothing to compare
+  // Release 0.4.0 saved no signature. It matched by name, and added no compensation to a saved call.
+  if (!undo) return op.kind === StepKind.CALL || saved.name === op.name;
   const hasSameTask = undo[0] === identity[0];
   if (op.kind === StepKind.CALL) return hasSameTask && after === checksumOfCall(op);
   if (saved.kind === StepKind.CALL) return hasSameTask && saved === previous?.saved;
