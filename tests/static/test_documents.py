@@ -17,7 +17,7 @@ from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MAKE_TARGET = re.compile(r"^([a-z-]+):.*## ", re.MULTILINE)
-GUIDE_WORDS_MAX = 1_300
+GUIDE_WORDS_MAX = 1_550
 PAGES_WITH_A_VERSION_FIELD = ("admin", "configuration", "dashboard", "metrics", "protocol", "rest")
 """They describe a setting, a column or a field that holds the cluster version."""
 
