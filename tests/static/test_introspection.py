@@ -1,9 +1,11 @@
-"""The modules that read CPython's frames, bytecode or object graph are a closed list.
+"""The modules that read CPython's internals, and those that patch the standard library, are closed lists.
 
-What they infer can change with any version of Python, so `make test-pythons` runs their tests on each.
+What they rely on can change with any version of Python, so `make test-pythons` runs their tests on each.
 """
 
 import ast
+import sys
+from collections import defaultdict
 
 import pytest
 
@@ -33,6 +35,16 @@ READERS = {
     "tq/worker/diagnostics/blocked_loop.py": {"the object graph"},
     "tq/worker/diagnostics/task_logs.py": {"frames"},
 }
+PATCHERS = {
+    "tq/integrations/celery/tq_worker/log_signals.py": {"sys"},
+    "tq/worker/command_hooks.py": {"asyncio", "concurrent", "multiprocessing", "os", "subprocess"},
+    "tq/worker/diagnostics/command_output.py": {"asyncio", "subprocess"},
+    "tq/worker/diagnostics/task_logs.py": {"logging"},
+    "tq/worker/executors/interrupt.py": {"sys"},
+    "tq/worker/output.py": {"logging", "sys"},
+    "tq/worker/redirection.py": {"logging", "sys"},
+}
+"""docs/worker-reference.md tells users what these replace."""
 
 
 def names_in(tree):
@@ -75,3 +87,60 @@ def test_only_the_listed_modules_read_the_interpreters_internals():
 )
 def test_each_way_of_reading_them_is_recognized(source, internals):
     assert internals_of(ast.parse(source)) == internals
+
+
+def root_of(node):
+    """The name at the start of an expression such as `a.b.c`, or None."""
+    while isinstance(node, ast.Attribute):
+        node = node.value
+    return node.id if isinstance(node, ast.Name) else None
+
+
+def standard_names(tree):
+    """Map each name to the top-level modules of the standard library for whose parts it stands."""
+    packages = defaultdict(set)
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import(names=aliases):
+                for alias in aliases:
+                    package = alias.name.partition(".")[0]
+                    packages[alias.asname or package].add(package)
+            case ast.ImportFrom(module=str(module), names=aliases):
+                for alias in aliases:
+                    packages[alias.asname or alias.name].add(module.partition(".")[0])
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
+                packages[name] |= packages[root_of(node.value)]
+    return {name: found & sys.stdlib_module_names for name, found in packages.items()}
+
+
+def patched_by(tree):
+    """The standard modules in which a module assigns an attribute."""
+    names, owners = standard_names(tree), []
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(ctx=ast.Store()):
+                owners.append(root_of(node))
+            case ast.Call(func=ast.Name(id="setattr"), args=[owner, *_]):
+                owners.append(root_of(owner))
+    return {package for owner in owners for package in names.get(owner, ())}
+
+
+def test_only_the_listed_modules_patch_the_standard_library():
+    found = {name_of(path): used for path in sources("tq/*.py") if (used := patched_by(tree_of(path)))}
+
+    assert found == PATCHERS, "patch nothing more"
+
+
+@pytest.mark.parametrize(
+    ("source", "patched"),
+    [
+        ("import os; os.system = run", {"os"}),
+        ("from subprocess import Popen; setattr(Popen, 'wait', wait)", {"subprocess"}),
+        ("import subprocess; popen = subprocess.Popen; popen.wait = wait", {"subprocess"}),
+        ("import threading; timer = threading.Timer(1, run); timer.daemon = True", set()),
+    ],
+)
+def test_each_way_of_patching_is_recognized(source, patched):
+    assert patched_by(ast.parse(source)) == patched

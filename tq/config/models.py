@@ -105,31 +105,33 @@ class BrokerSection:
     bytes_in_flight_per_connection: int = setting(
         64 * 1024 * 1024,
         Integer(1024 * 1024, 4 * 1024**3),
-        "Bytes of in-flight requests and unread replies at which the broker stops reading a connection.",
+        "The broker stops reading from a connection while its requests in flight and unread replies exceed "
+        "this many bytes.",
     )
     memory_budget_bytes: int = setting(
         1024**3,
         Integer(128 * 1024**2, 1024**4),
-        "Bytes of requests, replies and pushes in flight, over all connections and APIs.",
+        "Maximum bytes of requests, replies and pushes in flight, over all connections and APIs.",
     )
     max_cluster_version: int = setting(
         0,
         Integer(0, 65_535),
-        "Do not raise the cluster version above this, so that an upgrade can be rolled back; 0 is no limit.",
+        "Highest cluster version to switch to. Set it before an upgrade, so that you can roll back; 0 is no "
+        "limit.",
         flag="max-cluster-version N",
     )
     max_queue_depth: int = setting(
         0,
         Integer(0, 100_000_000),
-        "Maximum waiting tasks in any one queue, so that it cannot block the others; 0 is no limit. "
-        "Native backend only.",
+        "Maximum waiting tasks in any one queue, so that a full queue cannot block the others; 0 is no "
+        "limit. Native backend only.",
         flag="max-queue-depth TASKS",
     )
     max_scheduled_tasks: int = setting(
         0,
         Integer(0, 100_000_000),
-        "Separate limit for scheduled tasks, which then do not count towards the other depth limits; "
-        "with 0 they do. Native backend only.",
+        "Maximum scheduled tasks. If you set it, they no longer count towards the other limits on waiting "
+        "tasks; 0 is no separate limit. Native backend only.",
         flag="max-scheduled-tasks TASKS",
     )
 
@@ -149,7 +151,8 @@ class PersistenceSection:
     wal_sync_interval_ms: int = setting(
         0,
         Duration(Integer(0, 1000), 1),
-        "Caps the 25 ms that a result nobody waits for may linger to share an fsync. Submits never wait.",
+        "If nobody is waiting for a task's result, the broker may delay writing it by 25 ms to share an "
+        "fsync. A value from 1 to 24 shortens that delay. Submits are not delayed.",
     )
     completed_task_retention_days: float = setting(
         7.0,
@@ -167,14 +170,14 @@ class PersistenceSection:
     max_completed_tasks: int = setting(
         0,
         Integer(0, 10**12),
-        "Completed tasks to keep in each namespace; 0 is no limit. Once a minute, the earliest submitted "
-        "beyond this are deleted, even within their retention. Native backend only.",
+        "Completed tasks to keep in each namespace; 0 is no limit. Once a minute, the broker deletes the "
+        "excess, earliest submitted first, even within their retention. Native backend only.",
     )
     max_history_bytes: int = setting(
         0,
         Integer(0, 1024**5),
-        "Estimated disk space for stored tasks; 0 is no limit. Above it, completed tasks are deleted as for "
-        "`max_completed_tasks`. Native backend only.",
+        "Limit on the estimated disk space of stored tasks; 0 is no limit. Above it, the broker deletes "
+        "completed tasks, earliest submitted first. Native backend only.",
     )
 
 
@@ -185,7 +188,8 @@ class BackupSection:
     directory: str | None = setting(
         None,
         Optional(PATH, "no scheduled backups"),
-        "A directory outside the data directory, created if missing; or an s3, gs, az or file URL.",
+        "Where to write backups: an s3, gs, az or file URL, or a directory outside the data directory, "
+        "created if missing.",
         flag="backup-dir DIR",
     )
     interval_seconds: float = setting(
@@ -197,7 +201,8 @@ class BackupSection:
     log_interval_seconds: float | None = setting(
         None,
         Optional(Duration(Number(0.1, 3600), SECOND_MS), f"{LOG_INTERVAL_S:g} for a URL"),
-        "Seconds between uploads of committed entries. With it, a directory gets a continuous backup too.",
+        "Seconds between a continuous backup's uploads of new changes. If you set it and `directory` is a "
+        "local path, that backup becomes continuous too.",
     )
 
     @property
@@ -249,7 +254,7 @@ class RaftSection:
     second_secret: str | None = setting(
         None,
         _RAFT_SECRET,
-        "Another secret that peers may use, while `secret` is being replaced.",
+        "A second Raft secret to accept from other nodes while you replace `raft.secret`.",
         flag="raft-second-secret SECRET",
         secret=True,
     )
@@ -282,7 +287,8 @@ class ApiSection:
     tls_client_ca_path: str | None = setting(
         None,
         _CERTIFICATE,
-        "PEM file of the CAs that sign client certificates. Setting it requires mutual TLS.",
+        "PEM file of the CAs that sign client certificates. If you set it, clients must present a "
+        "certificate.",
     )
     stackduck_strict_retries: bool = setting(
         False,
@@ -296,7 +302,8 @@ class UserRuleSection:
     """What the matching users of a proxy's key may do."""
 
     permissions: tuple[str, ...] = required(
-        Listed(Choice(PERMISSIONS)), "Permissions of the matching users. The key must have them too."
+        Listed(Choice(PERMISSIONS)),
+        "Permissions of the users that this rule matches. The proxy's key must have them too.",
     )
     group: str | None = setting(
         None,
@@ -313,7 +320,9 @@ class UserRuleSection:
         "The rule matches this user. `*` stands for any characters.",
     )
     namespace: str | None = setting(
-        None, _KEY_NAMESPACE, "The namespace that the users reach, within the key's. Without it, the key's."
+        None,
+        _KEY_NAMESPACE,
+        "The namespace that these users can access, which the key must also reach. Default: the key's.",
     )
 
 
@@ -342,10 +351,12 @@ class ApiKeySection:
     namespace: str | None = setting(
         None,
         _KEY_NAMESPACE,
-        'The only namespace that the key reaches, or "*" for all. Without it, the key reaches `default`.',
+        'The only namespace that the key can access, or "*" for all. Without it, the key can access '
+        "`default`.",
     )
     users: tuple[UserRuleSection, ...] = sections(
-        UserRuleSection, "Makes it the key of a proxy that signs users in. The first matching rule applies."
+        UserRuleSection,
+        "For the key of a proxy that signs users in: what each user may do. The first matching rule applies.",
     )
 
 
@@ -390,8 +401,8 @@ class WorkerSection:
     broker_addrs: tuple[str, ...] = setting(
         (),
         Listed(BrokerAddress()),
-        "Broker addresses, tried in order; a repeated flag adds its own in front. A path names a namespace. "
-        "Default: the App's addresses, or 127.0.0.1:6379.",
+        "Broker addresses, tried in order. If you repeat the flag, the last flag's addresses come first. "
+        "HOST:PORT/NAME selects a namespace. Default: the App's addresses, or 127.0.0.1:6379.",
         flag="broker-addr HOST:PORT[,...]",
     )
     api_key: str | None = setting(
@@ -426,13 +437,13 @@ class WorkerSection:
     concurrency: int | Literal["auto"] = setting(
         4,
         IntegerOrAuto(Integer(1, 10_000)),
-        "Maximum tasks running at once in each worker process; `auto` adapts it to the work.",
+        "Maximum tasks running at once in each worker process; `auto` adapts the number to the workload.",
         flag="concurrency {N,auto}",
     )
     kind: str = setting(
         "auto",
         Choice(("auto", "async", "thread", "process")),
-        "Executor for handlers; `auto` uses the event loop for async functions and threads for the rest.",
+        "Where tasks run. `auto` runs async functions on the event loop and other functions in threads.",
         flag="kind {auto,async,thread,process}",
     )
     queues: tuple[str, ...] = setting(
@@ -466,7 +477,7 @@ class WorkerSection:
     processes: int | Literal["auto"] = setting(
         1,
         IntegerOrAuto(Integer(1, PROCESSES_MAX)),
-        "Worker processes under a supervisor, each with its own slots; `auto` starts one per usable core.",
+        "Number of worker processes, each with its own `concurrency`. `auto` starts one per usable core.",
         flag="processes {N,auto}",
     )
     max_tasks: int | None = setting(
@@ -493,19 +504,22 @@ class WorkerSection:
     prefetch: int = setting(
         1_000,
         Integer(0, 10_000),
-        "Most tasks to hold beyond the slots. The actual number adapts to the workload; 0 disables it.",
+        "Maximum tasks to fetch in advance, besides the running ones. The actual number adapts to the "
+        "workload; 0 disables prefetching.",
         flag="prefetch N",
     )
     queue_weights: tuple[str, ...] = setting(
         (),
         Listed(_NAME),
-        "Share the worker between queues, such as high=5,default=1. Default: priority, then FIFO.",
+        "Divide the worker between busy queues by weight, such as high=5,default=1. Default: tasks run by "
+        "priority, then oldest first.",
         flag="queue-weights QUEUE=N[,...]",
     )
     max_concurrency: int | None = setting(
         None,
         Optional(Integer(1, 10_000), "unlimited"),
-        "Caps `concurrency` in each worker process. `auto` never exceeds 32 threads and 500 coroutines.",
+        "Upper limit for `concurrency` in each worker process. Even without it, `auto` stops at 32 threads "
+        "and 500 coroutines.",
         flag="max-concurrency N",
     )
     release: str = setting(
@@ -515,8 +529,8 @@ class WorkerSection:
             r"[^\x00-\x1f\x7f-\x9f]*",
             chars_max=RELEASE_CHARS_MAX,
         ),
-        "Label of the deployed code, such as a version or a commit. Failure rates are shown per release,"
-        " and a new one resumes parked tasks.",
+        "Label of the deployed code, such as a version or a commit. tq shows failure rates per release, and "
+        "retries parked tasks when a worker with a new label connects.",
         flag="release LABEL",
     )
     discard_task_logs: bool = setting(
@@ -528,16 +542,23 @@ class WorkerSection:
     init: bool = setting(
         False,
         Boolean(),
-        "Run under a small parent process that reaps orphans and stays until a crash has been reported. "
-        "A container's first process always does.",
+        "Run under a small parent process that reaps orphaned processes and, after a crash, stays until the "
+        "crash has been reported. Always on if the worker is a container's first process.",
         flag="init",
     )
     disable_fault_handler: bool = setting(
         False,
         Boolean(),
-        "Do not enable Python's `faulthandler`, for native code that conflicts with it. Crashes then leave "
-        "no stack.",
+        "Do not enable Python's `faulthandler`. Use this if your native code conflicts with it. Crash "
+        "reports then have no stack trace.",
         flag="disable-fault-handler",
+    )
+    disable_subprocess_tracking: bool = setting(
+        False,
+        Boolean(),
+        "Do not patch the standard library to learn which task starts which subprocess. The subprocesses of "
+        "a thread or async task then keep running when the task times out or is cancelled.",
+        flag="disable-subprocess-tracking",
     )
 
 

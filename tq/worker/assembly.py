@@ -81,7 +81,8 @@ class Assembly:
         self.identity = _identity(self.registry, options)._replace(parameters=_parameters(app))
         context = SessionContext(connect, self._loop, clock, rng, self)
         self.consumer = Consumer(self.registry, options, self.identity, context, self)
-        watch_commands()
+        if options.startup is None or options.startup.tracks_subprocesses:
+            watch_commands()
         self.recorder = _start_diagnostics(self.registry, options)
         self.app_metrics = AppMetrics()
         self._executors = self._make_executors()

@@ -39,6 +39,7 @@ class StartupSettings(NamedTuple):
     keep_task_logs: bool = True
     uses_fault_handler: bool = True
     has_metrics: bool = False
+    tracks_subprocesses: bool = True
 
     def __repr__(self) -> str:
         return masked_repr(self)

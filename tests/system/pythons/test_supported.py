@@ -1,4 +1,4 @@
-"""The code that depends on CPython's frames, bytecode and asyncio internals works on each Python."""
+"""The code that reads CPython's internals, or patches its standard library, works on each Python."""
 
 import re
 import tomllib
@@ -11,6 +11,8 @@ from tests.support.paths import ROOT
 
 INTERPRETER_TESTS = (
     "tests/integration/app/test_step_model.py",
+    "tests/system/worker/test_cleanup.py",
+    "tests/system/worker/test_surviving_subprocesses.py",
     "tests/unit/app/test_asyncio_internals.py",
     "tests/unit/app/test_thread_frames.py",
     "tests/unit/worker/test_critical_sections.py",

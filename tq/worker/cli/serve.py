@@ -61,7 +61,8 @@ def serve(
     """Return the exit code. `link` leads to the supervisor and `init_link` to the init process, if any."""
     os.environ[INDEX_VARIABLE] = os.environ.get(INDEX_VARIABLE) or "0"
     startup = startup_settings(config, app_path)
-    watch_commands()
+    if startup.tracks_subprocesses:
+        watch_commands()
     try:
         options = worker_options(config.worker, startup)
         with reporting_slow_import(app_path), startup.loading_app() as app:

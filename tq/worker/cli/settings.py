@@ -97,6 +97,7 @@ def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:
         keep_task_logs=not section.discard_task_logs,
         uses_fault_handler=not section.disable_fault_handler,
         has_metrics=section.metrics_port is not None,
+        tracks_subprocesses=not section.disable_subprocess_tracking,
     )
 
 

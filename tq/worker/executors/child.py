@@ -294,12 +294,13 @@ def main() -> None:
     # Ctrl-C and a service manager's SIGTERM are meant for the worker, which drains.
     outlive_signals()
     reset_signals_after_fork()
-    watch_commands()
     pipe = socket.socket(fileno=int(fd))
     tickets = TicketReader(int(tickets_fd))
     settings, flags = _read_message(pipe)
     if settings:
         startup = StartupSettings(*settings)
+        if startup.tracks_subprocesses:
+            watch_commands()
         with startup.loading_app() as app:
             if flags and isinstance(app, FrameworkApp):
                 app.configure(WorkerFlags(*flags)._replace(is_child=True))
@@ -307,6 +308,7 @@ def main() -> None:
     else:
         sys.path.insert(0, os.getcwd())
         install_fault_handler()
+        watch_commands()
         note_own_streams()
         app = load_app(app_path)
     # Only now, so that a crash while loading is printed as usual.

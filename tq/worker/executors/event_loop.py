@@ -103,8 +103,8 @@ class AsyncExecutor:
     def stop(self, attempt: RunningAttempt) -> None:
         handler_loop = self._loop_of(attempt)
         handler_loop.prepare_interrupt()
+        end_commands(attempt.context)  # first, because the cancellation may start a clean-up subprocess
         handler_loop.cancel(attempt)
-        end_commands(attempt.context)
         self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, attempt)
 
     def abandon(self, attempt: RunningAttempt) -> bool:
