@@ -39,6 +39,17 @@ WORKER = """
     });
     await app.work({ queues: [queue] });
 """
+CANCELLING_WORKER = """
+    import { existsSync } from "node:fs";
+    const { CANCELLED: cancelled, QUEUE: queue } = process.env;
+    const app = new tq.App();
+    app.task("order", { queue }, async (_, ctx) => {
+      if (existsSync(cancelled)) throw new Error("the order was cancelled");
+      await ctx.step("charge", () => 1);
+      await ctx.waitForSignal("go");
+    });
+    await app.work({ queues: [queue] });
+"""
 START = """
     const order = await new tq.App().external("order", { queue: process.env.QUEUE }).send({});
     await order.signal("note", "first");
@@ -102,3 +113,22 @@ def test_a_waiting_task_finishes_on_the_other_version(release, change, built, en
     assert result == [str(2**70), ["TypeError", "no", 402], 250, "first", "last"]
     assert items == ["quoted", "done"]
     assert (tmp_path / "calls").read_text().split() == ["quote", "card", "pay"]
+
+
+def test_an_error_parks_a_task_only_if_the_release_recorded_its_code(release, built, env, tmp_path):
+    env = env | {"CANCELLED": str(tmp_path / "cancelled"), "QUEUE": f"error-{release}"}
+    command = [node(), "--input-type=module", "--eval", PRELUDE + CANCELLING_WORKER]
+
+    def worker(package, label):
+        return Process(command, log_path=tmp_path / label, env=env | {"TQ_RELEASE": label}, directory=package)
+
+    with Client(env["TQ_BROKER_ADDR"]) as client:
+        order_id = client.submit_task("order", b"{}", queue=env["QUEUE"], max_retries=0)
+        with worker(built(release), "v1"):
+            wait_until(lambda: client.get_task(order_id).status == "blocked")
+        (tmp_path / "cancelled").touch()
+        with worker(PACKAGE, "v2"):
+            client.signal(order_id, "go")
+            wait_until(lambda: client.get_task(order_id).status in ("dead_letter", "scheduled"))
+
+        assert client.get_task(order_id).status == ("dead_letter" if release == "0.4.0" else "scheduled")

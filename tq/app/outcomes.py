@@ -62,10 +62,21 @@ def is_snooze(error: BaseException) -> bool:
     return decide(error).meaning is Meaning.SNOOZE
 
 
-def is_deliberate(error: BaseException) -> bool:
-    """Whether the code raised Fatal, Snooze or RetryLater, or was stopped. `if_uncaught` does not count."""
+def is_deliberate(error: BaseException, definition: Definition | None) -> bool:
+    """Whether the code chose this outcome, so that it is no sign of a bug.
+
+    That holds for Fatal, Snooze, RetryLater, a stop, and a class that `no_retry_on` names. A built-in class
+    does not count, because a typo raises those too. Nor does an outcome that `if_uncaught` has marked.
+    """
     member = decide(error).error
-    return isinstance(member, Fatal | Snooze | RetryLater | Stopped) and _contains(error, member)
+    if isinstance(member, Fatal | Snooze | RetryLater | Stopped) and _contains(error, member):
+        return True
+    if definition is None or decide(error, definition).meaning is Meaning.RETRY:
+        return False
+    declared = tuple(each for each in definition.no_retry_on if each.__module__ != "builtins")
+    if isinstance(error, BaseExceptionGroup):
+        return error.subgroup(lambda each: isinstance(each, declared)) is not None
+    return isinstance(error, declared)
 
 
 def _contains(error: BaseException, member: BaseException) -> bool:

@@ -8,7 +8,7 @@ from enum import Enum
 
 import pytest
 
-from tq import App, Encryption, Fatal, RetryLater, Snooze, TaskFailed, current, group, ids
+from tq import App, Encryption, Fatal, RetryLater, Snooze, TaskFailed, current, group, ids, if_uncaught
 from tq.app.steps import stand_by
 from tq.errors import BadRequest
 from tq.messages import GetTask, ListSteps
@@ -155,6 +155,66 @@ def test_an_outcome_that_the_code_asks_for_stands(deploys, order, outcome, statu
     deploys.wake()
 
     assert (handle.status(), deploys.cause) == (status, "")
+
+
+class OrderCancelled(ValueError):
+    pass
+
+
+class OrderRefunded(OrderCancelled):
+    pass
+
+
+def raising(error):
+    def code(ctx):
+        raise error
+
+    return code
+
+
+@pytest.mark.parametrize("replay", ["lenient", "strict"])
+@pytest.mark.parametrize(
+    "error",
+    [
+        OrderCancelled(),
+        OrderRefunded(),
+        if_uncaught(OrderCancelled(), Fatal()),
+        ExceptionGroup("checks", [KeyError(), OrderCancelled()]),
+    ],
+    ids=repr,
+)
+def test_a_class_that_no_retry_on_names_fails_the_task_after_a_deploy(deploys, order, effects, replay, error):
+    deploys.options = {"replay": replay, "no_retry_on": [KeyError, OrderCancelled]}
+    handle = deploys.start(order)
+    deploys.serve(raising(error))
+    deploys.wake()
+
+    assert (handle.status(), effects) == ("dead_letter", ["charge", "refund"])
+
+
+@pytest.mark.parametrize(
+    ("no_retry_on", "error"),
+    [
+        ([NameError, OrderCancelled], NameError("amout")),
+        ([Exception], OrderCancelled()),
+        ([ValueError], OrderCancelled()),
+        ([OrderCancelled], ExceptionGroup("checks", [OrderCancelled(), NameError("amout")])),
+        ([], if_uncaught(OrderCancelled(), Fatal())),
+    ],
+    ids=repr,
+)
+def test_an_error_that_no_class_of_the_application_declares_still_parks(
+    deploys, order, effects, no_retry_on, error
+):
+    deploys.options = {"no_retry_on": no_retry_on}
+    handle = deploys.start(order)
+    deploys.serve(raising(error))
+    deploys.wake()
+    assert deploys.cause
+
+    deploys.serve(order)
+
+    assert (handle.result(), effects) == ("ship", ["charge", "ship"])
 
 
 def test_parking_does_not_repeat_a_failed_call_without_retries(tq_app, deploys, order, effects):

@@ -32,6 +32,14 @@ DURABLE_JOB = """
         current().sleep("pause", 0.01)
         current().emit(number)
 """
+ORDER_JOB = """
+    @app.task(**({"replay": os.environ["REPLAY"]} if "REPLAY" in os.environ else {}))
+    def order():
+        if os.path.exists("cancelled"):
+            raise LookupError("the order was cancelled")
+        current().step("charge", int)
+        current().wait_for_signal("go")
+"""
 
 
 def start_released_worker(project, directory, version):
@@ -47,6 +55,21 @@ def test_a_worker_of_the_last_release_runs_a_durable_task(project, tmp_path_fact
         assert project.finished(task_id).status == "completed"
     assert [step.name for step in project.client.list_steps(task_id)] == ["number", "pause"]
     assert project.client.call(ReadStream(ids.from_text(task_id))).values == (packb("before"), packb(7))
+
+
+@pytest.mark.parametrize(("replay", "status"), [("lenient", "dead_letter"), ("strict", "scheduled")])
+def test_upgrading_from_0_4_0_parks_only_a_strict_task_that_raises(project, tmp_path_factory, replay, status):
+    project.write(ORDER_JOB)
+    with start_released_worker(project, tmp_path_factory.mktemp("release"), "0.4.0"):
+        task_id = project.send("order")
+        wait_until(lambda: project.client.get_task(task_id).status == "blocked")
+    (project.directory / "cancelled").touch()
+    project.start(env={"REPLAY": replay})
+
+    project.client.signal(task_id, "go")
+
+    wait_until(lambda: project.client.get_task(task_id).status in ("dead_letter", "scheduled"))
+    assert project.client.get_task(task_id).status == status
 
 
 def test_an_old_worker_gives_no_stack_and_runs_a_last_attempt_alone(project, tmp_path_factory):

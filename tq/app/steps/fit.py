@@ -374,7 +374,7 @@ class Fit:
             return
         has_gone_on = self._context.has_progressed and not self.is_strict
         if (
-            is_deliberate(error)
+            is_deliberate(error, None if call is None else call.definition)
             or has_gone_on
             or not self.is_replaying
             or (ahead := self._find_missed(error)) is None
@@ -395,7 +395,10 @@ class Fit:
     def _find_missed(self, error: BaseException) -> Key | None:
         """Return a saved step that the run would have reached, had its code fitted."""
         everywhere, in_function, _ = self._required
-        has_changed, origin = self._replay.has_code_changed, self._origin_of(error)
+        # Workers of 0.4.0 recorded no code, and upgrading tq alone must not turn a failure into parking.
+        is_earlier_code_known = self._replay.has_begun
+        has_changed = self._replay.has_code_changed and (is_earlier_code_known or self.is_strict)
+        origin = self._origin_of(error)
         if origin is None:
             return everywhere.first() if has_changed else in_function.first() if self.is_strict else None
         if has_changed and origin.key.kind == STEP:  # its own code may have raised before its saved steps

@@ -137,9 +137,11 @@ export class Fit {
     const { replay } = this;
     const [missed] = replay.required;
     if (!missed || this.hasDiverged || !isFailure(ending) || isDeliberate(thrown?.error)) return;
+    // Workers of 0.4.0 recorded no code, and upgrading tq alone must not turn a failure into parking.
+    const isEarlierCodeKnown = replay.hasBegun;
     const isMismatch = this.#isStrict
       ? replay.hasCodeChanged || !isFromStep
-      : replay.hasCodeChanged && !replay.isAsDeep;
+      : replay.hasCodeChanged && isEarlierCodeKnown && !replay.isAsDeep;
     if (isMismatch)
       this.mismatch ||= `before the saved ${nameOf(missed)}, this code throws ${thrown ? headline(thrown.error) : (ending.error ?? "")}`;
   }
