@@ -3,6 +3,7 @@
 No task allows a retry, and each must complete or be back in its queue with no failure and no crash counted.
 """
 
+import json
 import os
 import signal
 import uuid
@@ -12,7 +13,7 @@ from functools import partial
 import pytest
 
 from lab.processes import TCP_ONLY, Process, broker_address
-from tests.conformance.node import node
+from tests.conformance.node import node, start
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -79,3 +80,29 @@ def test_no_task_fails(way, address, tmp_path):
             assert attempt.cause in (Cause.DONE, Cause.RELEASED), (name, attempt.error)
     assert "task_failed" not in [each["event"] for each in worker.events()], worker.log_tail()
     assert way.then_kill or exit_code == 0
+
+
+DRAINED = """
+    const app = new tq.App();
+    const stuck = () => new Promise(() => setInterval(() => {}, 1000));
+    app.task("run", { queue: process.env.QUEUE }, ({ isStuck }) => (isStuck ? stuck() : null));
+    await app.work({ workerId: process.env.QUEUE, gracefulShutdownTimeout: "10ms" });
+    setTimeout(() => console.log(JSON.stringify({ event: "went_on" })), 11_000).unref();
+"""
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_an_operators_drain_ends_the_worker_and_not_its_program(is_stuck, address, tmp_path):
+    queue = uuid.uuid4().hex
+    env = {"TQ_BROKER_ADDR": address, "QUEUE": queue}
+    with Client(address, timeout=DEADLINE_S) as client, start(DRAINED, tmp_path / "log", env) as worker:
+        task_id = client.submit_task("run", json.dumps({"isStuck": is_stuck}).encode(), queue=queue)
+        until(lambda: client.get_task(task_id).status == ("in_progress" if is_stuck else "completed"))
+
+        client.drain_worker(queue)
+
+        if is_stuck:
+            worker.wait_for_event("handlers_running")
+            worker.wait_for_event("went_on")
+            worker.terminate()
+        assert worker.wait() == (-signal.SIGTERM if is_stuck else 0)

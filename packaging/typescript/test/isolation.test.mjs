@@ -201,7 +201,10 @@ describe("with real waits", { concurrency: true }, () => {
       task("run", () => { process.emit = emit; Promise.reject(new Error("boom")); return new Promise(setImmediate); });
       await app.work();`,
     );
-    await assert.rejects((await worker.send("run")).result(), { cause: "error", error: /boom/ });
+    await assert.rejects((await worker.send("run")).result(), {
+      cause: "error",
+      error: /^Error: boom[^]*add \.catch\(\)/,
+    });
   });
 
   test("handlers that never end lose their slots, after a timeout or a cancel", async (t) => {

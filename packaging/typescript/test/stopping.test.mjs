@@ -1,29 +1,36 @@
 // Stopping a worker never fails a task. No task here allows a retry.
 import assert from "node:assert/strict";
-import { test } from "node:test";
+import { describe, test } from "node:test";
 
 import { gate, reaches, serve, startProgram, until } from "./serving.mjs";
 
 const STUBBORN = `task("run", () => new Promise(() => setInterval(() => process.stdout.write("writing\\n"), 5)));`;
 
-for (const [what, options, signals] of [
-  ["a second SIGINT", "", ["SIGINT", "SIGINT"]],
-  ["SIGQUIT", "", ["SIGQUIT"]],
-  ["the end of the grace period", "{ gracefulShutdownTimeout: '10ms' }", ["SIGTERM"]],
-]) {
-  test(`${what} requeues a task that ignores its signal, and the process ends`, async (t) => {
-    const worker = startProgram(t, `${STUBBORN} await app.work(${options}); console.log("cleaned up");`);
-    const handle = await worker.send("run");
-    await worker.printed("writing");
-    for (const signal of signals) {
-      worker.child.kill(signal);
-      await worker.printed('"draining"');
-    }
-    assert.equal(await worker.exited, 0);
-    assert.equal(await handle.status(), "pending");
-    await worker.printed("cleaned up");
-  });
-}
+// Concurrent, because a process whose handler is stuck takes 10 s to exit.
+describe("a handler that ignores its signal", { concurrency: true }, () => {
+  for (const [what, options, signals] of [
+    ["a second SIGINT", "", ["SIGINT", "SIGINT"]],
+    ["SIGQUIT", "", ["SIGQUIT"]],
+    ["the end of the grace period", "{ gracefulShutdownTimeout: '10ms' }", ["SIGTERM"]],
+  ]) {
+    test(`${what} requeues its task, and the process ends once the program has flushed`, async (t) => {
+      const worker = startProgram(
+        t,
+        `${STUBBORN} await app.work(${options}); setTimeout(() => console.log("flushed"), 3000);`,
+      );
+      const handle = await worker.send("run");
+      await worker.printed("writing");
+      for (const signal of signals) {
+        worker.child.kill(signal);
+        await worker.printed('"draining"');
+      }
+      assert.equal(await worker.exited, 0);
+      assert.equal(await handle.status(), "pending");
+      await worker.printed("signals: false");
+      assert.match(worker.output(), /flushed/);
+    });
+  }
+});
 
 test("a task finishes after SIGHUP, although nothing reads the worker's output", async (t) => {
   const worker = startProgram(

@@ -18,7 +18,7 @@ import { excuseFailure } from "./commands.js";
 import type { Context } from "./context.js";
 import { EndRun } from "./durable/link.js";
 import { Run } from "./durable/run.js";
-import { describe, headline } from "./error-text.js";
+import { describe, headline, withAdvice } from "./error-text.js";
 import { isFailure, parked, type Settlement, settlementOf, Snooze, Stopped } from "./outcomes.js";
 import type { Definition, Program } from "./program.js";
 import { currentAttempt } from "./stray-errors.js";
@@ -28,6 +28,8 @@ const WARNINGS_MAX = 20;
 const GRACE_MS = 5_000;
 /** The same for a cancelled durable task. The broker waits this long for its steps and compensations. */
 const DURABLE_GRACE_MS = 60_000;
+const STRAY_ERROR_ADVICE =
+  "Nothing awaited or caught this error, so it failed the task. If the task may go on without that call, add .catch() to it.";
 
 export interface AttemptOwner {
   readonly client: Client;
@@ -122,6 +124,7 @@ export class Attempt {
   /** Fail the attempt with an unhandled rejection or uncaught exception, unless its outcome is decided. */
   onStrayError(error: unknown): void {
     const settlement = settlementOf(error);
+    if (settlement.error) settlement.error = withAdvice(settlement.error, STRAY_ERROR_ADVICE);
     const isOpen = !(this.#hasHandlerEnded || this.#hasStrayError || this.stopped);
     if (isOpen && (this.#durable?.onStrayError(settlement, error) ?? true)) {
       this.#hasStrayError = true;

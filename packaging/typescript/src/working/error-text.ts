@@ -35,6 +35,12 @@ export function describe(error: unknown): string {
   }
 }
 
+/** Append a paragraph to what `describe` has returned. */
+export function withAdvice(description: string, advice: string): string {
+  const paragraph = `\n\n${advice}`;
+  return shorten(description, ERROR_CHARS_MAX - paragraph.length) + paragraph;
+}
+
 /** Of an object that is not an error, it gives only the names of the properties. */
 export function headline(error: unknown): string {
   if (typeof error !== "object" || error === null) return show(error);

@@ -5,8 +5,12 @@ import { interceptStrayErrors } from "./stray-errors.js";
 
 /** Marks the signal listeners of workers, in every copy of this package. */
 const IS_WORKER = Symbol.for("tq-sdk.worker");
-/** How long the program has for its own clean-up while a handler whose task was given back is still running. */
-const EXIT_MS = 1_000;
+/**
+ * How long the program has for its own clean-up while a handler whose task was given back is still running. The
+ * manual tells platforms to allow 15 s beyond the drain.
+ */
+export const EXIT_MS = 10_000;
+const POLL_MS = 250;
 
 let isPrepared = false;
 
@@ -34,14 +38,20 @@ export function onStopSignal(callback: (name: NodeJS.Signals) => void): () => vo
   return () => STOP_SIGNALS.forEach((name) => process.off(name, listener));
 }
 
-/** Nothing else can stop a handler that ignores its signal. The other workers of the process drain first. */
+/**
+ * Nothing else can stop a handler that ignores its signal. The program's time begins once every worker of the
+ * process has drained.
+ */
 export function exitUnlessEnded(haveHandlersEnded: () => boolean, onExit: () => void): void {
+  let exitAtMs = performance.now() + EXIT_MS;
   const timer = setInterval(() => {
     if (haveHandlersEnded()) {
       clearInterval(timer);
-    } else if (!process.listeners("SIGTERM").some((each) => IS_WORKER in each)) {
+    } else if (process.listeners("SIGTERM").some((each) => IS_WORKER in each)) {
+      exitAtMs = performance.now() + EXIT_MS;
+    } else if (performance.now() >= exitAtMs) {
       onExit();
       process.exit();
     }
-  }, EXIT_MS).unref();
+  }, POLL_MS).unref();
 }

@@ -24,7 +24,7 @@ import { deferred, onAbort, pause } from "../waiting.js";
 import { Attempt, type AttemptOwner } from "./attempt.js";
 import { sourceDigest } from "./code-identity.js";
 import type { WorkOptions } from "./context.js";
-import { exitUnlessEnded, onStopSignal, prepareProcess } from "./host-process.js";
+import { EXIT_MS, exitUnlessEnded, onStopSignal, prepareProcess } from "./host-process.js";
 import type { Settlement } from "./outcomes.js";
 import type { Program } from "./program.js";
 
@@ -32,6 +32,8 @@ import type { Program } from "./program.js";
 const OVERDUE_MAX = 1_000;
 /** How long a worker that has drained still tries to deliver its results. */
 const GOODBYE_MS = 5_000;
+/** How long a stopped worker's handlers have to react to their signals before it warns of them. */
+const UNWIND_MS = 1_000;
 const REDECLARE_MS = 30_000;
 const PROGRESS_MS = 200;
 const RESEND_MS = 100;
@@ -58,8 +60,6 @@ export class Worker implements AttemptOwner {
   readonly #closing = new AbortController();
   drainBeganMs = Infinity;
   isSignalled = false;
-  /** The stop came from outside the program, which therefore may not expect it. */
-  #mustExit = false;
   #failure: TooManyAbandoned | undefined;
   #offered = 0;
   #isSettling = false;
@@ -102,10 +102,7 @@ export class Worker implements AttemptOwner {
       pushes: {
         Deliver: ({ tasks }) => tasks.forEach((task) => this.#accept(task)),
         Abort: (push) => this.#abort(push),
-        Drain: ({ reason }) => {
-          this.#mustExit = this.#ownsProcess;
-          this.drain(reason || "an operator asked for it");
-        },
+        Drain: ({ reason }) => this.drain(reason || "an operator asked for it"),
       },
     });
   }
@@ -134,12 +131,26 @@ export class Worker implements AttemptOwner {
       this.#stopDrainTimer?.();
       this.client.close();
       for (const attempt of this.#leases.values()) attempt.requeue();
-      if (this.#mustExit) {
-        const onExit = (): void =>
-          this.program.log("warning", "exiting", "exiting, because stopped handlers are still running");
-        exitUnlessEnded(() => !this.#running.size && !this.#overdue.size, onExit);
-      }
+      this.#watchRemainingHandlers();
     }
+  }
+
+  /** A handler that ignores its signal keeps the process alive. Only a stop signal asks for the process to end. */
+  #watchRemainingHandlers(): void {
+    const haveEnded = (): boolean => !this.#running.size && !this.#overdue.size;
+    if (haveEnded()) return;
+    if (this.isSignalled) {
+      const text = `exiting, because stopped handlers are still running after ${EXIT_MS / 1000} s`;
+      const advice =
+        "if the program needs longer, pass signals: false to app.work and handle signals yourself";
+      exitUnlessEnded(haveEnded, () => this.program.log("warning", "exiting", `${text}; ${advice}`));
+      return;
+    }
+    const text = "the worker has stopped, but handlers are still running and may keep the process alive";
+    setTimeout(() => {
+      if (!haveEnded())
+        this.program.log("warning", "handlers_running", `${text}; pass ctx.signal to whatever they await`);
+    }, UNWIND_MS).unref();
   }
 
   // The session
@@ -371,7 +382,7 @@ export class Worker implements AttemptOwner {
   /** A terminal that closes sends SIGHUP twice, so only the other signals cut a drain short. */
   #onSignal(name: NodeJS.Signals): void {
     const mustRequeue = name === "SIGQUIT" || (this.isDraining && name !== "SIGHUP");
-    this.isSignalled = this.#mustExit = true;
+    this.isSignalled = true;
     this.drain(name, { signal: name });
     if (mustRequeue) this.#requeueAll();
   }
