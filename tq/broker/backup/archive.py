@@ -170,4 +170,7 @@ def _request(what: str) -> Iterator[None]:
     except TqError:
         raise
     except Exception as error:  # noqa: BLE001  a credential provider may raise anything
-        raise BrokerUnavailable(f"cannot {what}: {summarize(error)}") from None
+        cause = summarize(error)
+        if "builder error" in cause:  # all that obstore says when it refuses an endpoint without TLS
+            cause += "; for an http:// endpoint, set AWS_ALLOW_HTTP=true"
+        raise BrokerUnavailable(f"cannot {what}: {cause}") from None
