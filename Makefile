@@ -49,7 +49,7 @@ MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/p
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup uv node typescript typescript-package tools tracers h2load chromium servers seaweedfs azurite demo $(AREAS) test-all test-changed coverage coverage-html test-ranges test-celery interop bench-stackduck protoc buildah bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
+.PHONY: help setup uv node typescript typescript-package tools tracers h2load chromium servers seaweedfs azurite demo $(AREAS) test-all test-long test-changed coverage coverage-html test-ranges test-celery interop bench-stackduck protoc buildah bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -143,10 +143,10 @@ test: setup  ## checks, unit and integration tests, and real brokers and workers
 	@echo "checks passed"
 	@$(MEASURED) $(PYTEST_AREA)
 
-test-cluster: bytecode tracers servers  ## replication, upgrades, namespaces, full disks, the simulator and fault campaigns
+test-cluster: bytecode tracers servers  ## replication, upgrades, namespaces, full disks, simulated scenarios and a short chaos campaign
 	@$(PYTEST_AREA)
 
-test-integrations: bytecode servers seaweedfs azurite  ## Celery, Django, SQLAlchemy, object stores, StackDuck, rustq, proxies and the releases' own tests
+test-integrations: bytecode typescript servers seaweedfs azurite  ## Celery, Django, SQLAlchemy, object stores, StackDuck, rustq, proxies and the releases' own tests
 	@$(MEASURED) $(PYTEST_AREA)
 
 test-web: bytecode dashboard chromium servers  ## the dashboard in Chromium, the REST fuzzer and the gRPC example worker
@@ -159,14 +159,17 @@ test-typescript: bytecode typescript seaweedfs  ## the TypeScript SDK: its linte
 test-guides: bytecode chromium servers  ## installation, the production guide, deployments, examples and the demo
 	@$(PYTEST_AREA)
 
-test-pythons: bytecode uv  ## the code that reads CPython's frames on Python 3.11 to 3.14, and installation on later ones
+test-pythons: bytecode uv  ## the code that reads CPython's frames or patches its library on Python 3.11 to 3.14, and installation on later ones
 	@$(PYTEST_AREA)
 
-test-all:  ## all seven of the above, with the coverage gates; CI runs the same
-	@$(SUBMAKE) --jobs=1 --keep-going COVERAGE=1 $(AREAS) coverage
+test-all:  ## all seven of the above and the coverage gates, even after one fails, with their durations; CI runs this
+	@COVERAGE=1 MAKE=$(MAKE) sh scripts/run_targets.sh $(AREAS) coverage
+
+test-long: bytecode servers typescript  ## the slow campaigns that test-all leaves out
+	@$(PYTEST_AREA)
 
 test-changed: setup  ## make test, and the areas that changes since BASE (the upstream branch, or HEAD) touch
-	@areas=$$($(BIN)/python -m tests.support.areas $(BASE)) && echo "make $$areas" && $(SUBMAKE) --jobs=1 $$areas
+	@areas=$$($(BIN)/python -m tests.support.areas $(BASE)) && MAKE=$(MAKE) sh scripts/run_targets.sh $$areas
 
 coverage: setup
 	@$(COVERAGE_DATA) $(BIN)/coverage combine --quiet --append && rm -f build/coverage/data.*

@@ -1,14 +1,16 @@
 """Rules that keep the test suite complete, quick and deterministic."""
 
 import ast
+import os
 import re
+import subprocess
 from collections import Counter
 
 import pytest
 
 from tests.static.sources import ROOT, name_of, sources, text_of, tree_of
 from tests.support import durations
-from tests.support.areas import AREAS, CORE, PATHS, UNASSIGNED, area_of, areas_for
+from tests.support.areas import AREAS, CORE, LONG, PATHS, UNASSIGNED, area_of, areas_for
 
 TARGETS = [area.target for area in AREAS]
 OUTSIDE_PROGRAMS = re.compile(
@@ -37,11 +39,25 @@ def test_every_path_of_an_area_exists():
     assert [str(path) for path in paths if not (ROOT / path).exists()] == []
 
 
-def test_ci_and_make_test_all_run_every_area_and_then_the_coverage_gates():
+def test_ci_runs_every_area_but_the_long_one_and_then_the_coverage_gates():
     makefile = text_of(ROOT / "Makefile")
 
-    assert re.findall(r"^make (\S+)$", text_of(ROOT / ".ci/run"), re.MULTILINE) == [*TARGETS, "coverage"]
-    assert re.search(r"^AREAS := (.*)$", makefile, re.MULTILINE)[1].split() == TARGETS
+    assert re.findall(r"^make (\S+)", text_of(ROOT / ".ci/run"), re.MULTILINE) == ["test-all"]
+    assert re.search(r"^test-all:.*\n.*run_targets.sh \$\(AREAS\) coverage$", makefile, re.MULTILINE)
+    assert [*re.search(r"^AREAS := (.*)$", makefile, re.MULTILINE)[1].split(), LONG.target] == TARGETS
+
+
+def test_a_run_goes_on_after_a_failing_area_and_lists_each_duration(tmp_path):
+    command = ["sh", ROOT / "scripts/run_targets.sh", "first", "second"]
+    make = tmp_path / "make"
+    make.write_text('#!/bin/sh\ntest "$3" = second\n')
+    make.chmod(0o755)
+
+    run = subprocess.run(command, env=os.environ | {"MAKE": str(make)}, capture_output=True, text=True)
+
+    assert run.returncode == 1
+    rows = re.findall(r"(?m)^(\w+) +(\w*) +\d+ min \d\d s$", run.stdout)
+    assert rows == [("first", "FAILED"), ("second", "passed"), ("total", "")]
 
 
 def test_make_test_starts_no_outside_program():
@@ -64,7 +80,9 @@ def test_make_test_starts_no_outside_program():
         ("tests/system/broker/replication/test_brokers.py", []),
         ("tests/system/broker/replication/test_health.py", ["test-cluster"]),
         ("tests/system/worker/conftest.py", ["test-integrations"]),
-        ("tq/broker/machine/state.py", ["test-cluster"]),
+        ("tq/broker/machine/state.py", ["test-cluster", "test-long"]),
+        ("tq/app/handle.py", ["test-integrations", "test-web", "test-typescript"]),
+        ("tq/object_stores.py", ["test-cluster", "test-integrations"]),
         ("tq/broker/api/dashboard/index.html", ["test-cluster", "test-web"]),
         ("tq/integrations/celery/backend.py", ["test-integrations"]),
         ("docs/production.md", ["test-guides"]),

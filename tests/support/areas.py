@@ -39,6 +39,20 @@ CORE = Area(
 )
 """Needs only Python, and runs after every change."""
 
+LONG = Area(
+    "test-long",
+    (
+        *("faults/app/test_campaign.py", "campaigns", "faults/sim/test_seeds.py"),
+        *("faults/sim/test_ablations.py", "system/releases/test_model_findings.py"),
+        *("system/integrations/rustq/test_faults.py", "system/broker/stackduck/test_faults.py"),
+    ),
+    sources=(
+        *("tq/broker/machine", "tq/broker/replication", "tq/broker/stackduck", "tq/integrations/rustq"),
+        *("tq/app/steps", "examples/document_pipeline", "tests/sim", "tests/model", "tests/differential"),
+    ),
+)
+"""Slow campaigns. `make test-all` leaves them out, so that it ends within an hour."""
+
 AREAS = (
     CORE,
     Area(
@@ -53,7 +67,7 @@ AREAS = (
         ),
         sources=(
             *("tq/broker", "tq/protocol", "tq/messages", "tq/client", "tq/admin/roles.py"),
-            *("tq/app/steps", "tq/app/streams", "tq/integrations/pydantic_ai"),
+            *("tq/app/steps", "tq/app/streams", "tq/integrations/pydantic_ai", "tq/object_stores.py"),
             *("tests/sim", "examples/document_pipeline", "benchmarks/workflows"),
         ),
     ),
@@ -68,13 +82,13 @@ AREAS = (
         sources=(
             *("tq/integrations", "tq/broker/stackduck", "tq/broker/api/grpc", "tq/proto"),
             *("tq/app", "tq/client", "tq/worker", "tq/testing", "deploy", "scripts/servers.sh"),
-            *("tests/differential", "docs/flask.md"),
+            *("tq/object_stores.py", "packaging/typescript", "tests/differential", "docs/flask.md"),
         ),
     ),
     Area(
         "test-web",
         ("system/broker/api/rest", "system/broker/api/dashboard", "system/broker/api/grpc"),
-        sources=("tq/broker/api", "tq/broker/auth", "tq/json_views", "tq/proto"),
+        sources=("tq/broker/api", "tq/broker/auth", "tq/json_views", "tq/proto", "tq/app"),
     ),
     Area(
         "test-typescript",
@@ -101,9 +115,11 @@ AREAS = (
         sources=(
             *("tq/app/asyncio_internals.py", "tq/app/thread_frames.py", "tq/app/steps", "tq/app/streams"),
             *("tq/app/resources", "tq/worker/executors", "tq/worker/diagnostics", "tq/worker/cli"),
+            *("tq/worker/command_hooks.py", "tq/worker/commands.py", "tq/worker/process_trees.py"),
             *("tests/model", "packaging/sdk"),
         ),
     ),
+    LONG,
 )
 SHARED_SOURCES = ("Makefile", "pyproject.toml", "constraints.txt", "lab", "tests/support")
 """A change to one of these calls for every area."""
