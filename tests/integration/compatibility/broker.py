@@ -26,12 +26,17 @@ KV_KEYS = tuple(f"{queue}-{name}" for queue in ("one", "two") for name in ("fiel
 
 
 @asynccontextmanager
-async def serving(data_dir: Path, clock: ManualClock, *, rest: bool = False) -> AsyncIterator[dict[str, str]]:
-    """Run a broker and yield its addresses."""
+async def serving(
+    data_dir: Path, clock: ManualClock, *, rest: bool = False, backup: Path | None = None
+) -> AsyncIterator[dict[str, str]]:
+    """Run a broker and yield its addresses. backup: the directory of its continuous backup."""
     ports = {"port": 0, "rest-port": 0 if rest else "null", "grpc-port": "null"}
     config = load_broker(flags={"host": "127.0.0.1", "data-dir": data_dir, **ports})
     # The grace period is in real time, and the recorded workers must keep their leases on a slow machine.
     config = replace(config, broker=replace(config.broker, session_grace_seconds=300))
+    if backup is not None:
+        section = replace(config.backup, directory=backup.absolute().as_uri(), log_interval_seconds=0.5)
+        config = replace(config, backup=section)
     node = Node(config, clock, Fatal(), tls=None)
     addresses = await node.start()
     try:

@@ -122,7 +122,7 @@ def record() -> None:
 
 def main() -> int:
     with TemporaryDirectory() as directory:
-        release = extract_release(Path(directory), LAST_RELEASE, ("tq", "scripts"))
+        release = extract_release(Path(directory), LAST_RELEASE, ("tq", "lab", "scripts"))
         (release.path / "tests").symlink_to(ROOT / "tests")
         anonymous = [
             "unshare",

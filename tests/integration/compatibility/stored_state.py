@@ -23,8 +23,10 @@ from tests.integration.compatibility.broker import (
     read_contents,
     serving,
 )
+from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import Travel
 from tests.support.release import LAST_RELEASE
+from tests.support.waiting import async_wait_until
 from tq import AsyncClient, Cause, OutcomeUnknown, RetryPolicy, State, messages
 from tq.broker.engine.reporting.history.recorder import SAVE_SECONDS
 from tq.broker.machine.commands import COMMAND_CODES
@@ -33,7 +35,8 @@ from tq.clock import ManualClock
 from tq.parameters import Parameters
 from tq.task import BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
 
-DIRECTORIES = ("stopped", "crashed", "backup", "interrupted", "application", OBJECTS)
+CONTINUOUS = "continuous"
+DIRECTORIES = ("stopped", "crashed", "backup", "interrupted", "application", CONTINUOUS, HISTORIES, OBJECTS)
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 BACKLOG = 2_500
 """More dependents and members than two log entries handle."""
@@ -221,6 +224,21 @@ async def write_diagnostics(client: AsyncClient, name: str) -> None:
         await client.call(messages.Settle((crash,)))
 
 
+async def write_stopped_attempts(client: AsyncClient, name: str) -> None:
+    """Leave a rescheduled task, and an abandoned attempt that holds its key, on a worker that drains."""
+    queue, task_id = f"{name}-stuck", partial(named_id, name)
+    flow = FlowSpec(concurrency=1, concurrency_key=name)
+    specs = [TaskSpec(task_id(each), "stuck", b"", queue, flow=flow) for each in ("abandoned", "behind")]
+    delayed = TaskSpec(task_id("moved"), "idle", b"", queue, delay_ms=HOUR_MS)
+    await client.call(messages.Submit((*specs, delayed)))
+    await client.call(messages.UpdateTask(task_id("moved"), schedule_at_ms=RECORDED_AT_MS + 9 * HOUR_MS))
+    await client.call(messages.Register(task_id("draining"), queue, (queue,), ("stuck",), 0, code="digest"))
+    (task,) = (await client.call(messages.Claim(1))).tasks
+    timeout = messages.SettleItem(task.task_id, task.token, Cause.TIMEOUT, error="slow", delay_ms=HOUR_MS)
+    await client.call(messages.Settle((timeout,), abandoned=((task.task_id, task.token),)))
+    await client.call(messages.SetCapacity(0, is_draining=True))
+
+
 async def cancel_with_compensation(client: AsyncClient, task: messages.Delivery, undo_id: bytes) -> None:
     """Cancel a running task. Its compensation, of the type `undo`, waits until the attempt has stopped."""
     undo = (messages.WorkflowNode(TaskSpec(undo_id, "undo", queue=task.queue)),)
@@ -230,10 +248,10 @@ async def cancel_with_compensation(client: AsyncClient, task: messages.Delivery,
 
 
 async def until_listed(list_tasks: Callable[[], Awaitable[Any]]) -> None:
-    """`tests.support.waiting` needs `lab`, which is not extracted with the release that runs this."""
-    async with asyncio.timeout(60):
-        while not (await list_tasks()).total:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    async def count() -> int:
+        return (await list_tasks()).total
+
+    await async_wait_until(count)
 
 
 async def write_namespaces(client: AsyncClient, name: str) -> None:
@@ -249,8 +267,8 @@ async def write_namespaces(client: AsyncClient, name: str) -> None:
 async def write_directories() -> None:
     """Write DIRECTORIES, and check that the log of `stopped` uses every command.
 
-    `stopped`, `backup` and `crashed` have the same contents. `crashed` is what a power failure leaves: the
-    state named `one` is in its store, and `two` only in its journal.
+    `stopped`, `backup`, `continuous` and `crashed` have the same contents. `crashed` is what a power failure
+    leaves: the state named `one` is in its store, and `two` only in its journal.
     """
     used, apply = set(), Machine.apply
 
@@ -273,6 +291,7 @@ async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> Non
         write_flow_control,
         write_closures,
         write_diagnostics,
+        write_stopped_attempts,
         write_keys,
         write_schedules,
     ):
@@ -286,12 +305,12 @@ async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> Non
 async def write_twice(stopped: Path, crashed: Path) -> None:
     for name, now_ms in (("one", RECORDED_AT_MS - 2 * MINUTE_MS), ("two", RECORDED_AT_MS)):
         clock = ManualClock(now_ms - 3_000)
-        async with serving(stopped, clock) as at, AsyncExitStack() as stack:
+        async with serving(stopped, clock, backup=Path(CONTINUOUS)) as at, AsyncExitStack() as stack:
             client = await stack.enter_async_context(AsyncClient(at["tcp"]))
             await write_namespaces(client, name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel, Auction):
+            for application in (Shop, Travel, Auction, Rental):
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
             clock.advance(3_000)

@@ -18,8 +18,10 @@ from tests.integration.compatibility.broker import (
     read_contents,
     serving,
 )
+from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.release import RELEASES, releases_since, unpack
+from tests.support.waiting import async_wait_until
 from tq import AsyncClient, Client, Restarted, TaskFailed, messages, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
@@ -30,6 +32,7 @@ from tq.task import FlowSpec, TaskSpec
 pytestmark = pytest.mark.anyio
 since_0_2_0 = pytest.mark.parametrize("release", releases_since("0.2.0"))
 since_0_3_0 = pytest.mark.parametrize("release", releases_since("0.3.0"))
+since_0_5_0 = pytest.mark.parametrize("release", releases_since("0.5.0"))
 since_0_4_0 = pytest.mark.parametrize("release", releases_since("0.4.0"))
 
 
@@ -94,6 +97,14 @@ def test_a_data_directory_verifies_and_opens(recorded: Path, release: str) -> No
 def test_a_backup_verifies_and_restores(recorded: Path, release: str) -> None:
     assert admin(["verify", str(recorded / "backup")]) == 0
     assert admin(["restore", str(recorded / "backup"), "--data-dir", str(recorded / "restored")]) == 0
+    asyncio.run(open_twice(recorded / "restored", release))
+
+
+@since_0_5_0
+def test_a_continuous_backup_verifies_and_restores(recorded: Path, release: str) -> None:
+    url = (recorded / "continuous").as_uri()
+    assert admin(["verify", url]) == 0
+    assert admin(["restore", url, "--data-dir", str(recorded / "restored")]) == 0
     asyncio.run(open_twice(recorded / "restored", release))
 
 
@@ -213,6 +224,53 @@ async def test_selects_races_and_offloaded_values_continue(recorded: Path, direc
                 await asyncio.to_thread(finish, auction, prefix)
     # No step or child runs again, whether it returned, raised or was cancelled.
     assert auction.calls == ["free lot 7", "free lot 7"]
+
+
+@since_0_5_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_parked_patched_and_continued_tasks_finish(recorded: Path, directory: str) -> None:
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / directory, clock) as at, AsyncClient(at["tcp"]) as client:
+        assert (await client.list_tasks(parked=True)).total == 4
+        clock.advance(10_000)  # past the backoff of the parked tasks
+        await until_count(client, 4, status="pending", queue="rental")
+        with Rental(at["tcp"], clock) as rental:
+            for prefix in ("one", "two"):
+                assert await asyncio.to_thread(rental.finish_work, prefix) == {
+                    "renamed": ["hold van", False, "full"],
+                    "patched": ["hold bus", True, "full"],
+                    "parked": ["hold cab", True, "late"],
+                    "invoice": ["draft", "send", "cash"],
+                    "meter": 15,
+                }
+    # No saved step runs again, and only the cancelled rentals are released.
+    assert rental.calls == ["release", "release"]
+
+
+@since_0_5_0
+@pytest.mark.parametrize(("version", "verdict"), [("second", "4 fit"), ("broken", "4 of 4 would be parked")])
+def test_saved_histories_are_replayed(recorded: Path, version: str, verdict: str) -> None:
+    with Rental("nowhere.invalid:1", ManualClock(RECORDED_AT_MS)) as rental:
+        rental.deploy("two", version)
+        report = rental.check_histories(recorded / HISTORIES / "two")
+
+    assert {f"two.rent: {verdict}", "two.invoice: 1 fit", "two.meter: 1 fit"} <= set(report)
+    assert not rental.calls
+
+
+@since_0_5_0
+async def test_an_abandoned_attempt_still_holds_its_key(recorded: Path) -> None:
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / "stopped", clock) as at, AsyncClient(at["tcp"]) as client:
+        await client.call(messages.Register(b"a-new-session...", "new", ("two-stuck",), ("stuck",), 0))
+        assert not (await client.call(messages.Claim(10))).tasks
+        clock.advance(11 * 60_000)
+        claimed = await async_wait_until(lambda: claim_one(client))
+        assert claimed.task_id == b"two-behind......"
+
+
+async def claim_one(client: AsyncClient) -> messages.Delivery | None:
+    return next(iter((await client.call(messages.Claim(1))).tasks), None)
 
 
 @since_0_3_0

@@ -108,7 +108,7 @@ PROBE_STEPS_VERSION = 4
 OWN_QUEUE_TYPES_VERSION = 4
 """Other namespaces could use up all pairs of queue and task type."""
 
-# ---------------------------------------------------------------- version 5 (unreleased)
+# ---------------------------------------------------------------- version 5 (tq 0.5.0)
 
 FAILED_STEPS_VERSION = 5
 """`SettleItem.failed_steps` was ignored, so only a step that went deeper than before was progress."""
