@@ -73,6 +73,7 @@ nav:
       - REST API: rest.md
       - gRPC: grpc.md
       - TCP protocol: protocol.md
+      - Older releases and cluster versions: upgrade-reference.md
   - Project:
       - Performance and sizing: performance.md
       - Architecture: architecture.md

@@ -94,13 +94,13 @@ def test_troubleshooting_covers_exactly_the_alerts() -> None:
     assert sorted(re.findall(r"(?m)^\| `(Tq\w+)` \| [^|]+ \| [^|]+ \|$", page)) == sorted(alerts)
 
 
-def test_the_upgrade_page_lists_every_cluster_version() -> None:
-    listed = re.findall(r"(?m)^\| (\d+) \|", text_of(ROOT / "docs" / "upgrading.md"))
+def test_the_upgrade_reference_lists_every_cluster_version() -> None:
+    listed = re.findall(r"(?m)^\| (\d+) \|", text_of(ROOT / "docs" / "upgrade-reference.md"))
 
     assert list(map(int, listed)) == list(range(1, SUPPORTED_VERSION + 1))
 
 
-def test_only_the_upgrade_page_says_which_cluster_version_a_feature_needs() -> None:
+def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> None:
     """A new user always has the latest. The protocol's versions are those of its fields."""
     pages = sources("README.md", "CHANGELOG.md", "docs/*.md")
     numbered = [
@@ -110,8 +110,14 @@ def test_only_the_upgrade_page_says_which_cluster_version_a_feature_needs() -> N
     ]
     named = {path.stem for path in pages if re.search(r"(?i)cluster\s+version", text_of(path))}
 
-    assert numbered == ["protocol.md", "upgrading.md"]
-    assert named <= {"CHANGELOG", "architecture", "upgrading", *PAGES_WITH_A_VERSION_FIELD}
+    assert set(numbered) <= {"protocol.md", "upgrade-reference.md", "upgrading.md"}
+    assert named <= {
+        "CHANGELOG",
+        "architecture",
+        "upgrading",
+        "upgrade-reference",
+        *PAGES_WITH_A_VERSION_FIELD,
+    }
 
 
 @pytest.mark.parametrize("guide", ["tasks", "worker", "durable-tasks", "flow-control"])

@@ -7,11 +7,16 @@ from typing import NamedTuple
 
 
 class Difference(NamedTuple):
-    """A test that must fail. `symptom` is part of its failure's text, so that it fails for no other cause."""
+    """A test that must fail.
+
+    symptom: a part of its failure's text, so that it fails for no other cause.
+    documented: quotes the action on the upgrade pages, or the fix in the changelog, that tells users of it.
+    """
 
     test: str
     symptom: str
     reason: str
+    documented: str
 
 
 class Suite(NamedTuple):
@@ -23,24 +28,36 @@ class Suite(NamedTuple):
     differences: tuple[Difference, ...] = ()
 
 
-_CLIENT_IS_INHERITED = "It reads `vars(App)`. `App.client` is now inherited, and behaves as before."
+_PRIVATE_IN_0_4_0 = "Have tests that patch or read tq's private names"
+_CLIENT_IS_INHERITED = (
+    "It reads `vars(App)`. `App.client` is now inherited, and behaves as before.",
+    "Have tests that read `vars(App)`",
+)
 _BATCHES = "agreement/test_batches.py::"
-_NOT_SPLIT = "As in 0.3.0, a call with `max_retries=0` is not repeated. It passes with `split=True`."
+_NOT_SPLIT = (
+    "As in 0.3.0, a call with `max_retries=0` is not repeated. It passes with `split=True`.",
+    "Pass `split=True` to split a batch that has no retries",
+)
 _SIGNAL_IN_STEP = Difference(
     "app/test_steps.py::test_an_error_that_a_retry_would_repeat_dead_letters_at_once"
     "[<lambda>-outside the step 'outer']",
     "waiting for the signal 'go'",
     "A step can now wait for a signal, which was an error.",
+    "A step can wait for a signal, which used to fail its task",
 )
 
 _LONG_NAME = Difference(
     "app/test_steps.py::test_an_error_that_a_retry_would_repeat_dead_letters_at_once[<lambda>-255]",
     "4 == 1",
     "A step's name is shortened if it is too long, which was an error.",
+    "A name above 255 characters is shortened instead of refused",
 )
 _PARKED = tuple(
     Difference(
-        f"app/{test}", "'scheduled'", "A task whose saved value cannot be read is parked, and uses no retry."
+        f"app/{test}",
+        "'scheduled'",
+        "A task whose saved value cannot be read is parked, and uses no retry.",
+        "Load the alert for parked tasks",
     )
     for test in (
         "test_encryption.py::test_a_step_or_signal_with_a_missing_key_waits_for_a_worker_that_has_it[k2-k1-k2]",
@@ -54,6 +71,7 @@ _STORE_FAULTS = tuple(
         f"app/test_offload.py::{test}",
         "'scheduled'",
         "A task whose store fails is parked, and uses no retry.",
+        "Watch for tasks that wait for an object store",
     )
     for test in (
         "test_a_step_waits_for_a_worker_with_offload",
@@ -69,7 +87,10 @@ _STORE_FAULTS = tuple(
 )
 _WARNED = tuple(
     Difference(
-        f"app/test_step_deploys.py::{test}", symptom, "A step that runs in the past now has a warning first."
+        f"app/test_step_deploys.py::{test}",
+        symptom,
+        "A step that runs in the past now has a warning first.",
+        "Expect a warning when new code adds a step before saved ones",
     )
     for test, symptom in (
         ("test_a_renamed_step_is_reported", "too many values to unpack"),
@@ -91,11 +112,12 @@ SUITES = {
                 "testing/test_tq_app.py::test_plain_task_may_start_an_event_loop_as_it_may_in_a_worker",
                 "Actual message: 'no task is running",
                 "`tq.current()` raises the same RuntimeError outside a task, in other words.",
+                "Match on the text of errors or logs",
             ),
             Difference(
                 "testing/test_tq_app.py::test_apps_are_themselves_again_after_the_test",
                 "KeyError: 'client'",
-                _CLIENT_IS_INHERITED,
+                *_CLIENT_IS_INHERITED,
             ),
         ),
     ),
@@ -108,7 +130,7 @@ SUITES = {
             Difference(
                 "testing/test_tq_app.py::test_app_class_is_restored_after_the_test",
                 "KeyError: 'client'",
-                _CLIENT_IS_INHERITED,
+                *_CLIENT_IS_INHERITED,
             ),
             _SIGNAL_IN_STEP,
             _LONG_NAME,
@@ -123,16 +145,19 @@ SUITES = {
                 "app/test_step_branches.py::test_a_step_named_after_the_attempt_is_reported[True]",
                 "is dead_letter (error)",
                 "As in 0.2.0, a step that no later run replays does not reset the count of failures.",
+                "Have steps that no later run replays",
             ),
             Difference(
                 "app/test_step_failures.py::test_a_new_exception_without_from_keeps_the_failure_and_says_so",
                 "DID NOT RAISE",
                 "As in 0.2.0, RetryLater calls the failed step again, so the task completes.",
+                "Raise `RetryLater` or `Snooze` in an `except` block",
             ),
             Difference(
                 "app/test_timeline.py::test_long_histories_are_cut_and_say_so",
                 "has no attribute 'JOURNAL_ENTRIES_MAX'",
                 "It patches a constant of the broker that has been renamed.",
+                _PRIVATE_IN_0_4_0,
             ),
             _SIGNAL_IN_STEP,
             _LONG_NAME,
@@ -155,11 +180,12 @@ SUITES = {
                     f"[Emitter-{case}-streams]",
                     "Emitter'> has no attribute",
                     "It disables a private method that has moved. The tree's own test disables the new one.",
+                    "Import only public names",
                 )
                 for case in ("take_back-statement1", "_restore-statement2")
             ),
             *(
-                Difference(test, symptom, _NOT_SPLIT)
+                Difference(test, symptom, *_NOT_SPLIT)
                 for world in ("tq_app", "real")
                 for test, symptom in (
                     (f"{_BATCHES}test_only_the_bad_items_become_dead_letters[{world}-no retries]", "1 != 7"),
@@ -172,8 +198,13 @@ SUITES = {
             Difference(
                 "testing/test_batches.py::test_an_open_breaker_takes_back_the_rest_of_a_split_batch",
                 "[8] == [8, 4, 2, 1, 1]",
-                _NOT_SPLIT,
+                *_NOT_SPLIT,
             ),
         ),
+    ),
+    "0.5.0": Suite(
+        "tests/integration",
+        "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
+        tests_min=1_226,
     ),
 }
