@@ -19,7 +19,7 @@ DelayMs: TypeAlias = Annotated[int, Bounds(0, DELAY_MS_MAX)]
 
 
 class RetryPolicy(NamedTuple):
-    """The delay after the n-th failure.
+    """Sets the delay after the n-th failure, in the broker's units. `tq.Retry` is easier to write.
 
     strategy: EXPONENTIAL is base * factor^(n-1), FIXED is base, LINEAR is base * n, and CUSTOM is the n-th of
     `delays_ms`, repeating the last.

@@ -77,7 +77,7 @@ class Priority(IntEnum):
 class State(IntEnum):
     """Task states; the last four are final.
 
-    The set is closed, because released clients fail on other numbers. Put finer detail in `state_reason`.
+    No state will be added, because released clients fail on other numbers. `state_reason` has finer detail.
     """
 
     SCHEDULED = 1
@@ -333,7 +333,7 @@ class EndedTask(NamedTuple):
 
 
 class Cause(IntEnum):
-    """Why an attempt ended. Only ERROR and TIMEOUT use a retry. Like State, the set is closed."""
+    """Why an attempt ended. Only ERROR and TIMEOUT use a retry. No cause will be added."""
 
     DONE = 0
     ERROR = 1

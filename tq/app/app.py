@@ -94,7 +94,7 @@ KEY_CHECK_SECONDS = 1.0
 
 
 class App(AppConnection):
-    """A set of tasks with their middleware and hooks. It connects to the broker on first use."""
+    """Registers your tasks, middleware and hooks, and sends tasks. It connects to the broker on first use."""
 
     commit_hook: ClassVar[Callable[[App, Prepared[Any]], None] | None] = None
     """Submits a call if the current database transaction commits. Set by a framework integration."""
@@ -118,15 +118,15 @@ class App(AppConnection):
     ) -> None:
         """Create an App.
 
-        broker_addr: comma-separated `host:port` addresses. Defaults to TQ_BROKER_ADDR, then 127.0.0.1:6379.
-        A path names a namespace, as in `tq://b1:6379,b2:6379/shop`.
+        broker_addr: comma-separated `host:port` addresses. Defaults to TQ_BROKER_ADDR, then 127.0.0.1:6379. A
+        path names a namespace, as in `tq://b1:6379,b2:6379/shop`.
         api_key: defaults to TQ_API_KEY.
         tls: True trusts the system CAs. Defaults to the TQ_TLS* environment variables.
         send_timeout: deadline of a send, including retries. Defaults to 30 s.
         encryption: the keys that hide arguments, results, steps and signals from the broker.
         offload: the object store for large values, which then do not pass through the broker.
-        replay: what a durable task does when its code no longer follows its saved steps. `strict` parks it
-        before anything new happens, and `lenient` warns and goes on.
+        replay: what happens if, after a deploy, a durable task adds or skips steps that it should replay.
+        `strict` parks the task until a compatible release runs. `lenient` logs a warning and continues.
         clock, new_id: for tests.
         """
         super().__init__(broker_addr, api_key=api_key, tls=tls, send_timeout=send_timeout)
@@ -192,9 +192,9 @@ class App(AppConnection):
         kind: the executor, `async`, `thread` or `process`. `auto` picks `async` for an `async def` and
         `thread` for a `def`.
         options: defaults for `.options(...)`; see `SubmitOptions`. `timeout` is per attempt (default 300 s).
-        retry_on, no_retry_on: exception classes. An exception outside the first or inside the second
-        dead-letters the task immediately.
-        replay: replaces that of the App.
+        retry_on, no_retry_on: exception classes. An exception that is not in `retry_on`, or is in
+        `no_retry_on`, dead-letters the task immediately.
+        replay: overrides the App's `replay` for this task.
 
         Raises BadRequest at decoration time if an option is invalid.
         """
@@ -217,10 +217,11 @@ class App(AppConnection):
         name: str | None = None,
         **options: Unpack[TaskDefaults],
     ) -> Any:
-        """Declare a task that a TypeScript worker runs. It is sent like any task, and never served here.
+        """Declare a task that a TypeScript worker runs. You can send it, but Python workers do not run it.
 
-        The function gives only the types. Its arguments become one object, and the result is converted to
-        its return annotation. `name` defaults to the function's own, without the module.
+        tq uses only the function's signature. The TypeScript handler gets the arguments as one object, and
+        its result is converted to the return annotation. `name` defaults to the function's name, without the
+        module.
         """
         if isinstance(function, str):
             name, function = function, None
@@ -258,12 +259,13 @@ class App(AppConnection):
     ) -> BatchDecorator:
         """Register a function that takes a list of items, each of which is sent as a task of its own.
 
-        The function returns one value or exception per item, or None if all are done. Raising fails them all.
+        Return one value or exception per item, or None if all succeeded. If the function raises, all the
+        items fail.
 
         size: the most items in one call, up to 10,000.
         wait: how long a worker holds the first item while it collects more, up to an hour.
-        split: whether a batch that keeps failing is called again in smaller parts, to find its bad items. By
-        default it is, unless `max_retries` is 0.
+        split: whether a batch that keeps failing is called again in smaller parts, to find its bad items. The
+        default is True, unless `max_retries` is 0.
 
         Other arguments are as for `task`, and apply to each item. Raises BadRequest at decoration time if an
         option or the function's signature is invalid.
@@ -497,9 +499,10 @@ class App(AppConnection):
     # Middleware and hooks
 
     def middleware(self, layer: Middleware) -> Middleware:
-        """Add a middleware. The first one added is the outermost.
+        """Add a middleware, which wraps each task. The first one added is the outermost.
 
-        It is called as `layer(call, ctx)`. An `async def` wraps async tasks, and a `def` sync ones.
+        It is called as `layer(call, ctx)`. An `async def` middleware wraps only async tasks, and a `def`
+        middleware only sync tasks.
         """
         if inspect.iscoroutinefunction(layer) or inspect.iscoroutinefunction(type(layer).__call__):
             self.async_middleware.append(cast("AsyncMiddleware", layer))
@@ -510,9 +513,9 @@ class App(AppConnection):
     def before_send(self, hook: SendHookFunction) -> SendHookFunction:
         """Call `hook(task_type, metadata)` in the sender, for every task that this App sends.
 
-        It may add strings to the dict `metadata`. The entry `request_id` appears in the task's log lines.
-        Hooks run in the order they were added. If one raises, nothing is sent. The runs of a schedule are
-        sent by the broker, without hooks.
+        The hook may add strings to the dict `metadata`. The entry `request_id` appears in the task's log
+        lines. Hooks run in the order they were added, and if a hook raises, nothing is sent. Hooks do not run
+        for the tasks of a schedule, which the broker sends.
         """
         self._send_hooks.add(hook)
         return hook
@@ -526,7 +529,7 @@ class App(AppConnection):
         return hook
 
     def on_shutdown(self, hook: Hook) -> Hook:
-        """Call a function after the last task. Hooks run in reverse order; a killed child skips them."""
+        """Call a function after the last task. Hooks run in reverse order; a killed process skips them."""
         self._stop_hooks.append(hook)
         return hook
 
@@ -548,13 +551,13 @@ class App(AppConnection):
     ) -> Any:
         """Share the value that a sync or async generator yields, such as a client or a connection pool.
 
-        Each process opens it once: a sync one on first use, and an async one when the worker starts. After
-        the shutdown hooks, resources are closed in reverse order of opening.
+        Each process opens a resource once, on first use if it is sync, or when the worker starts if it is
+        async. After the shutdown hooks, resources are closed in reverse order of opening.
 
-        open_timeout: how long `get` and `aget` wait for it before they raise TimeoutError. The opening goes
-        on. With this, a sync resource always opens in a thread of its own.
+        open_timeout: how long `get` and `aget` wait for the resource before they raise TimeoutError. The
+        resource keeps opening in the background, in its own thread if it is sync.
 
-        Raises BadRequest unless the function is a generator without parameters, and any timeout is positive.
+        Raises BadRequest if the function is not a generator, has parameters, or the timeout is not positive.
         """
         if function is None:
             return partial(self.resource, open_timeout=open_timeout)
@@ -586,8 +589,8 @@ class App(AppConnection):
     def submit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """Submit calls built with `.prepare(...)`, in order and in as few requests as possible.
 
-        Up to 10,000 calls are atomic. For more, an error reports how many were accepted. Raises the
-        same errors as `send`.
+        Up to 10,000 calls, of 8 MiB in total, are accepted together or not at all. If a larger submit fails,
+        the error reports how many were accepted. Raises the same errors as `send`.
         """
         prepared = prepared_calls(calls)
         return self._handles(prepared, self.submit_specs(self._specs(prepared)))
@@ -649,8 +652,8 @@ class App(AppConnection):
     def handle(self, task_id: str | UUID, *, is_raw: bool = False, type: object = Any) -> Handle[Any]:
         """Return a handle for a task or workflow.
 
-        is_raw: its result is returned as bytes.
-        type: its result is converted to this type. `result` raises BadRequest if it does not fit.
+        is_raw: return the result as bytes.
+        type: convert the result to this type. `result` raises BadRequest if that is impossible.
         """
         if is_raw and type not in (Any, bytes):
             raise BadRequest("a raw result is bytes; pass either is_raw or type")

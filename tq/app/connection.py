@@ -120,9 +120,8 @@ class AppConnection:
     ) -> None:
         """Set the App's connection arguments after it was created, as an application factory does.
 
-        An argument that is None keeps its value. Once the App has connected, a change raises BadRequest, and
-        repeating the present values does nothing. A worker's own address overrides the App's, as it does
-        one that was passed to `App`.
+        An argument that is None leaves its setting unchanged. Once the App has connected, passing a different
+        value raises BadRequest. If you give `tq-worker` an address, that overrides the App's address.
         """
         given = _checked_arguments(broker_addr, api_key, tls, send_timeout)
         with self._client_lock:

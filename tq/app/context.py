@@ -68,7 +68,7 @@ class NullReporter:
 
 
 class TaskContext:
-    """A handler's view of the current attempt."""
+    """Gives a running task its details, progress reports and durable steps. Get it with `tq.current()`."""
 
     __slots__ = (
         "__weakref__",
@@ -129,14 +129,14 @@ class TaskContext:
 
     @property
     def attempt(self) -> int:
-        """The attempt number, starting at 1. Steps and crashes can take it past `max_retries + 1`."""
+        """The attempt number, starting at 1. With steps or crashes, it can exceed `max_retries + 1`."""
         return self._delivery.attempt
 
     @property
     def restarts(self) -> int:
         """How often the task has continued as new, or was retried with `restart=True`.
 
-        With `task_id` it makes an idempotency key that is new whenever the task starts over.
+        Combine it with `task_id` for an idempotency key that changes whenever the task starts over.
         """
         return self._delivery.restarts + earlier_restarts(self._delivery.metadata)
 
@@ -169,7 +169,7 @@ class TaskContext:
     def token(self) -> int:
         """The fencing token, which increases with every lease of this task.
 
-        A store that rejects lower tokens cannot be overwritten by a stale worker.
+        If your database rejects writes with a lower token, a stale worker cannot overwrite newer data.
         """
         return self._delivery.token
 
@@ -198,7 +198,7 @@ class TaskContext:
 
     @property
     def draining(self) -> bool:
-        """Whether the worker has begun to shut down, so that a long task should save its place and snooze.
+        """Whether the worker has begun to shut down. If so, a long task should save its position and snooze.
 
         The task may run until the worker's grace period ends. It is then stopped and requeued.
         """
@@ -215,8 +215,8 @@ class TaskContext:
     ) -> None:
         """Report progress from 0.0 to 1.0, or only a new text. Callers see the latest report within a second.
 
-        It stays visible through waits and failures, until the task reports again, completes or is restarted.
-        This never raises: of a mistaken report it uses what is clear, and warns once.
+        The report stays visible through waits and failures, until the task reports again, completes or is
+        restarted. If an argument is invalid, this warns once and uses the rest, instead of raising.
         """
         permille, sendable, problem = read_progress(fraction, text, extra)
         if problem or unknown:
@@ -230,7 +230,7 @@ class TaskContext:
     def emit(self, value: object) -> None:
         """Append a value to the task's stream; see `Handle.stream`. Without `offload` the limit is 1 MiB.
 
-        It waits only if the broker has fallen behind. All values are stored before the task completes.
+        The call blocks only if the broker has fallen behind. All values are stored before the task completes.
         In a direct call outside a worker, this does nothing.
         """
         if self._origin is not None:
@@ -261,9 +261,9 @@ class TaskContext:
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function and save its result, or return the result that an earlier run saved.
 
-        The result must be serializable and at most 1 MiB, unless the App offloads. An exception is saved once
-        the task has caught it and begun another step or wait. In a direct call outside a worker, the function
-        is only called.
+        The result must be serializable and at most 1 MiB, unless the App offloads. If the function raises,
+        and your task catches the exception and starts another step or wait, tq saves the exception and raises
+        it again in replays. Outside a worker, this just calls the function.
         """
         if self._origin is None:
             return function(*args, **kwargs)
@@ -285,7 +285,7 @@ class TaskContext:
         return await steps.aperform(STEP, name, steps.step, function, args, kwargs)
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
-        """Suspend the task for a duration, counted from when it first got here, or until an aware time.
+        """Suspend the task for a duration, counted from the first call, or until a timezone-aware time.
 
         The limit is a year. A time in the past or a negative duration means no wait.
         """
@@ -308,12 +308,12 @@ class TaskContext:
     ) -> R:
         """Send a signature, chain or group once, suspend the task until it ends, and return its result.
 
-        compensate: the broker registers this as the child completes, so that no cancel can come between. Made
-        with `s`, it receives the child's result.
+        compensate: a workflow that undoes the child's work. The broker registers it at the moment the child
+        completes, so a cancel cannot miss it. If you build it with `s`, it receives the child's result.
         stream: what the child emits also appears in this task's stream. The child must be one task.
 
-        Raises TaskFailed if it fails. At `timeout` it is cancelled and this raises TimeoutError. Uncaught,
-        either dead-letters this task without using its retries.
+        Raises TaskFailed if the child fails. At `timeout`, tq cancels the child and raises TimeoutError. If
+        you do not catch these errors, this task is dead-lettered without a retry.
         """
         steps = self._durable()
         return cast("R", steps.perform(CALL, name, steps.call, workflow, timeout, compensate, stream))
@@ -344,7 +344,7 @@ class TaskContext:
     ) -> Any:
         """Suspend the task until it has received the next signal of this name, and return its value.
 
-        type: convert the value to this type. A signal that does not fit is skipped, with a warning.
+        type: convert the value to this type. A signal that cannot be converted is skipped, with a warning.
 
         Raises TimeoutError at `timeout`, which is at most a year away. By default there is no timeout.
         """
@@ -369,9 +369,10 @@ class TaskContext:
     def select(
         self, name: str, signals: Collection[str], timeout: Duration | datetime | None = None
     ) -> tuple[str, Any]:
-        """Suspend the task until it has a signal with one of up to 100 names. Return that name and the value.
+        """Suspend the task until any of `signals`, up to 100 names, arrives. Return its name and value.
 
-        The oldest signal wins, and the others stay unread. Raises TimeoutError at `timeout`.
+        If several have arrived, you get the oldest, and the others stay unread. Raises TimeoutError at
+        `timeout`.
         """
         steps = self._durable()
         return steps.perform(SIGNAL, name, steps.waits.select, signals, timeout)
@@ -399,7 +400,8 @@ class TaskContext:
     def compensate(self, name: str, flow: Workflow[Any]) -> None:
         """Register a workflow to send if this task is cancelled, expires or is dead-lettered.
 
-        The broker sends each once, newest first and one after another. In a direct call this does nothing.
+        Use it to undo earlier work. If you register `refund` and then `restock`, the broker runs `restock`
+        and then `refund`, once each. In a direct call this does nothing.
         """
         if self._origin is not None:
             steps = self._durable()
@@ -412,7 +414,7 @@ class TaskContext:
             await steps.aperform(COMPENSATION, name, steps.compensations.compensate, flow)
 
     def forward_signals(self, successor: Handle[Any] | str) -> None:
-        """Send the signals that this task has not read to another, given as a handle or an id.
+        """Send the signals that this task has not read to another task, given as a handle or an id.
 
         From then on this task refuses signals, so that none is lost. In a direct call this does nothing.
         """
@@ -427,39 +429,40 @@ class TaskContext:
             await steps.aperform(STEP, _FORWARD_STEP, steps.waits.forward, successor)
 
     def renamed(self, old: str, *, to: str) -> None:
-        """Declare that the step, wait, signal, call or compensation `to` is `old` in earlier code.
+        """Declare that you renamed a step, wait, signal, call or compensation from `old` to `to`.
 
-        Each version of the code then finds what the other has saved. Either name may be a full one, such as
-        `pay/auth`. A step may also have become a call or the reverse, or have another function or other
-        arguments; to declare only that, give the same name twice. Call this before the step.
+        Call this before the step. The old and the new release then find each other's saved results. For a
+        nested step you can give the full name, such as `pay/auth`. If you kept the name but changed the
+        step's function or arguments, or turned a step into a call or the reverse, give the same name twice.
         """
         if self._origin is not None:
             steps = self._durable()
             steps.replay.names.rename(old, to, steps.prefix)
 
     def patched(self, name: str) -> bool:
-        """Return False if the task had passed this point before the code had this call, and else True.
+        """Return whether this task should run code that you added in a deploy: `if ctx.patched("name")`.
 
-        The answer is saved and numbered by occurrence, so a loop gets True from its present turn on. In a
-        direct call it is True.
+        The answer is False if the task passed this point under an earlier release, and otherwise True. tq
+        saves each answer. In a loop, a task that had finished two iterations gets False twice, and True from
+        the third. A direct call gets True.
         """
         if self._origin is None:
             return True
         steps = self._durable()
-        return steps.perform(STEP, steps.patches.marker_name(name), steps.patches.patched)
+        return steps.perform(STEP, steps.patches.answer_name(name), steps.patches.patched)
 
     async def apatched(self, name: str) -> bool:
         """`patched` for async code."""
         if self._origin is None:
             return True
         steps = self._durable()
-        return await steps.aperform(STEP, steps.patches.marker_name(name), steps.patches.patched)
+        return await steps.aperform(STEP, steps.patches.answer_name(name), steps.patches.patched)
 
     def continue_as_new(self, /, *args: object, **kwargs: object) -> NoReturn:
-        """Drop the task's steps, and start it again with these arguments, which may take 1 MiB.
+        """Discard the task's saved steps, and start it again with these arguments, of up to 1 MiB.
 
-        Its id, unread signals, stream, metadata, parent and keys stay. Its compensations lapse, as at
-        completion, and `restarts` rises. Call it outside steps.
+        The task keeps its id, unread signals, stream, metadata, parent and keys. Its compensations are
+        discarded without running, and `restarts` increases. Do not call this inside a step.
         """
         steps = self._durable()
         steps.perform(STEP, _CONTINUE_STEP, steps.continue_as_new, args, kwargs)
@@ -475,31 +478,34 @@ class TaskContext:
         return "" if self.steps is None else self.steps.prefix
 
     def keep_running(self) -> AbstractContextManager[None]:
-        """In async code, keep the waits of other branches from ending the run during a `with` block.
+        """In async code, keep a wait in another branch from suspending the task during a `with` block.
 
-        It is for code that awaits other things between its steps. It lapses while a wait inside the block is
-        open, and after 10 seconds in which no step or wait ended.
+        Use it if a branch awaits something other than a step, such as `asyncio.to_thread`. The task can still
+        be suspended while the block itself is in a wait, or after 10 seconds in which no step or wait ended.
         """
         return nullcontext() if self._origin is None else self._durable().keep_running()
 
     def optional_steps(self) -> AbstractContextManager[None]:
         """Let a replay add or leave out the steps of a `with` block without a mismatch.
 
-        It is for a library's steps that come and go with its configuration, such as one that lists tools.
+        Use it in a library whose steps depend on its configuration, such as a step that lists tools.
         """
         return nullcontext() if self._origin is None else self._durable().optional()
 
     async def asaved_steps(self) -> list[str]:
         """Return the names of the steps and waits that earlier runs saved at this level, oldest first.
 
-        A library uses it to find a step that it named otherwise before a deploy. A name is listed once for
-        each use. Steps that are to be retried, and those inside a finished step, are left out.
+        A library can use this to find a step that had another name before a deploy. A name that was used
+        twice is listed twice. Steps that are to be retried, and those inside a finished step, are left out.
         """
         return [] if self._origin is None else await self._durable().saved_names()
 
     @property
     def suspension(self) -> Suspended | None:
-        """The exception with which a wait has ended this run, if any. Lets `finally` blocks tell."""
+        """The `Suspended` exception if the task is suspending for a wait, or else None.
+
+        Check it in a `finally` block to tell a wait from the end of the task.
+        """
         return None if self.steps is None else self.steps.suspension
 
     def _streaming(self) -> Steps:
@@ -561,7 +567,10 @@ class TaskContext:
 
     @property
     def is_out_of_retries(self) -> bool:
-        """Whether an error or a timeout now dead-letters the task. A newly saved step resets the count."""
+        """Whether an error or a timeout would now dead-letter the task.
+
+        Each newly saved step resets the count of failures.
+        """
         delivery = self._delivery
         failures = delivery.attempt - 1 if delivery.failures < 0 else delivery.failures
         self.expects_dead_letter = (0 if self.has_progressed else failures) >= delivery.max_retries
@@ -599,14 +608,15 @@ DIRECT_CALL: ContextVar[tuple[str, str]] = ContextVar("tq_direct_call")
 
 
 def in_task() -> bool:
-    """Whether a worker or `tq_app` is running a task here. A direct call of a task function is not one."""
+    """Whether this code is in a task that a worker or `tq_app` is running. A direct call does not count."""
     return CURRENT.get(None) is not None
 
 
 def current() -> TaskContext:
     """Return the running task's context. Raises RuntimeError outside a task.
 
-    In a direct call outside a worker, the context has the nil UUID as its id and discards progress.
+    If you call a task function directly, outside a worker, the context has the nil UUID as its id and
+    discards progress.
     """
     if (context := CURRENT.get(None)) is not None:
         return context

@@ -23,17 +23,17 @@ _OUTCOME_ATTRIBUTE = "_tq_outcome"
 
 
 class Snooze(Exception):
-    """Run the task again after a delay, without using a retry.
+    """Raise this in a task to run the task again after a delay, without using a retry.
 
-    Raise it or return it; raising keeps it out of the function's return type. Raises BadRequest if the delay
-    exceeds a year.
+    You can also return it. Raises BadRequest if the delay exceeds a year.
 
-    pause: also start no other task under a limit's key, on any worker, until the delay has passed. A name
-    picks one of this task's limits. True picks all its rates, or its task type if it has none.
+    pause: also hold back related tasks, on all workers, until the delay has passed. Give the name of one of
+    this task's limits to pause the tasks that share its key. True does that for each of the task's rates, or
+    pauses the whole task type if there is no rate.
     """
 
     pause = ""
-    """As in `SettleItem`. The default serves subclasses that do not call this constructor."""
+    """The limit to pause. The default serves subclasses that do not call this constructor."""
 
     def __init__(self, delay: Duration, *, pause: str | bool | None = False) -> None:
         super().__init__(f"snoozed for {delay}")
@@ -43,9 +43,10 @@ class Snooze(Exception):
 
 
 class RetryLater(Exception):
-    """Fail this attempt and retry after `after`, or by the retry policy if None. Uses a retry.
+    """Raise this in a task to fail the attempt and retry after the delay `after`. It uses a retry.
 
-    `text` is the error recorded in the task's history. For `pause`, see `Snooze`.
+    Without `after`, the retry policy sets the delay. `text` is the error recorded in the task's history. For
+    `pause`, see `Snooze`.
     """
 
     pause = ""
@@ -65,7 +66,7 @@ class RetryLater(Exception):
 
 
 class Fatal(Exception):
-    """Dead-letter the task immediately, even if it has retries left."""
+    """Raise this in a task to dead-letter the task immediately, even if it has retries left."""
 
 
 class Misconfigured(Fatal):
@@ -138,10 +139,10 @@ def handled_by(error: BaseException) -> BaseException | None:
 
 
 def if_uncaught(error: E, outcome: Fatal | RetryLater) -> E:
-    """Return `error`, marked so that it acts as `outcome` if it leaves the task.
+    """Return `error`, marked so that tq treats it as `outcome` if the task does not catch it.
 
-    A library uses this to classify its errors, and its callers can still catch them by their own classes.
-    A `RetryLater` has no effect on an error that the task's `retry_on` or `no_retry_on` excludes.
+    A library uses this to classify its errors, and its callers can still catch them by their own classes. A
+    `RetryLater` has no effect on an error that the task's `retry_on` or `no_retry_on` excludes.
     """
     if not isinstance(outcome, Fatal | RetryLater):
         raise BadRequest(f"the outcome must be a Fatal or a RetryLater, not {outcome!r:.80}")

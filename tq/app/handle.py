@@ -48,7 +48,7 @@ class _Counts(NamedTuple):
 
 
 class Progress(_Counts):
-    """How far a task, chain or group has come. As a tuple, it is `(done, total)`.
+    """The progress of a task, chain or group. As a tuple, it is `(done, total)`.
 
     done, total: the completed tasks and all tasks, at any depth. A single task counts as 1.
     """
@@ -73,7 +73,10 @@ class Progress(_Counts):
 
 
 class Handle(Generic[R]):
-    """A reference to a task, chain or group with the result R. `App.handle(id)` creates one anywhere."""
+    """Lets you wait for, inspect and control a task, chain or group whose result has the type R.
+
+    `send` returns a handle. In another process, get one with `App.handle(id)`.
+    """
 
     __slots__ = ("_app", "_id", "_is_raw", "_types", "_unpack")
 
@@ -152,10 +155,10 @@ class Handle(Generic[R]):
         await self._app.async_client.cancel_task(self._id, force=force)
 
     def reschedule(self, when: Timestamp | Duration) -> None:
-        """Move a delayed, snoozed or retrying task. It keeps its id and keys.
+        """Change when a delayed, snoozed or retrying task runs. It keeps its id and keys.
 
         when: a time with a zone, or a duration to add to its present due time, such as "2h" or "-10m".
-        Raises InvalidStatus if it is not waiting for such a time, or would expire before the new one.
+        Raises InvalidStatus if the task is in another state, or would expire before the new time.
         """
         self._app.client.reschedule(self._id, when)
 
@@ -166,10 +169,10 @@ class Handle(Generic[R]):
     def retry(self, *, restart: bool = False, from_step: str = "") -> None:
         """Resume a dead-lettered or cancelled task or workflow. Completed members and steps are not repeated.
 
-        restart: discard the saved steps and start over. A compensated task can be retried only this way.
-        from_step: discard the step of this name and those after it, so that they run again. The task may also
-        be parked. It is refused if that would drop a compensation, or if one has run.
-        Raises InvalidStatus in any other state, and while its compensations are running.
+        restart: discard the saved steps and start over. Required if the task's compensations have run.
+        from_step: discard this step and the later ones, so that they run again. This also works on a parked
+        task. The broker refuses if a compensation would be discarded, or has already run.
+        Raises InvalidStatus if the task is in any other state, or while its compensations are running.
         """
         self._app.client.retry_task(self._id, restart=restart, from_step=from_step)
 
@@ -178,7 +181,7 @@ class Handle(Generic[R]):
         await self._app.async_client.retry_task(self._id, restart=restart, from_step=from_step)
 
     def progress(self) -> Progress:
-        """Return a task's latest report, or count the completed tasks of a chain or group."""
+        """Return a task's latest progress report, or count the completed tasks of a chain or group."""
         tree = self._app.client.get_workflow(self._id, members_max=0)
         return _progress(tree, self.info() if _may_have_report(tree) else None)
 
@@ -190,8 +193,9 @@ class Handle(Generic[R]):
     def stream(self, timeout: Duration | None = None, *, after: int = 0) -> Iterator[Any]:
         """Yield every value that the task emits, from the first, until it ends.
 
-        After a retry, a `Restarted` precedes the new attempt's values.
-        timeout: how long the task has to end, from the start of the iteration. By default there is no limit.
+        If the task is retried, you get a `Restarted` marker, and then the new attempt's values.
+        timeout: how long to wait for the task to end, counted from the start of the iteration. By default
+        there is no limit.
         after: how many items to skip, `Restarted` included, so that a reader can resume.
         Raises TaskFailed after the last value if the task ended without a result, or TimeoutError.
         """
@@ -209,8 +213,8 @@ class Handle(Generic[R]):
     def signal(self, name: str, value: object = None) -> None:
         """Send a value to the task's `ctx.wait_for_signal(name)`. It is kept until the task asks for it.
 
-        Raises InvalidStatus if the task has finished, BadRequest, OffloadFailed, or PayloadTooLarge above
-        1 MiB unless the App offloads.
+        Raises InvalidStatus if the task has finished, and PayloadTooLarge if the value exceeds 1 MiB and the
+        App has no `offload`. May also raise BadRequest or OffloadFailed.
         """
         self._app.client.signal(self._id, name, self._stored_signal(self._packed_signal(value)))
 

@@ -21,7 +21,7 @@ from tq.task_options import OPTIONS
 
 @dataclass(frozen=True)
 class Retry:
-    """The backoff between attempts. `max_retries` sets their number.
+    """Sets how long a failed task waits before each retry. `max_retries` sets the number of retries.
 
     strategy: the n-th delay is `base * factor**(n-1)` (exponential), `base` (fixed), `base * n` (linear) or
     the n-th of `delays` (custom).
@@ -113,17 +113,18 @@ class TaskOptions(TaskDefaults, total=False):
 
 @dataclass(frozen=True)
 class SubmitOptions:
-    """The options of one task.
+    """The options for sending a task, which you pass to `.options(...)`.
 
     delay, schedule_at: the earliest start, as a duration from arrival at the broker or as a timestamp.
     Mutually exclusive.
     expires: a duration from now or a timestamp. The task expires if it has not started by then.
-    unique_key: sending the key again returns the existing task while that is unfinished, or for `unique_ttl`
-    after its submission.
+    unique_key: if an unfinished task has this key, a send returns that task and creates none. With
+    `unique_ttl`, the task also keeps the key for that long after its submission, even if it has finished.
     dependencies: ids or handles of tasks that must complete first.
     task_id: a UUID string. Sending the same id again returns the existing task.
     result_ttl: how long the task and its result are kept after it completes.
-    concurrency, rate, fair_by, debounce, breaker: flow control. Keys are format strings over the parameters.
+    concurrency, rate, fair_by, debounce, breaker: flow control. A key is a format string, such as "{tenant}",
+    that tq fills from the task's arguments.
     unique: like `unique_key`, but a format string, and separate for each task type.
     """
 

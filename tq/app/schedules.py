@@ -36,7 +36,7 @@ class ScheduleApp(ClientProvider, Protocol):
 
 
 class AppSchedules:
-    """Manages the broker's schedules. Each request has an async form that starts with `a`."""
+    """Manages the broker's schedules, as `app.schedules`. Async methods start with `a`."""
 
     def __init__(self, app: ScheduleApp) -> None:
         self._app = app
@@ -88,7 +88,7 @@ class AppSchedules:
         return await self._app.async_client.schedules.pause(name)
 
     def resume(self, name: str) -> ScheduleInfo:
-        """Continue with the next due time. Those during the pause are not made up."""
+        """Resume at the next due time. Runs that were due during the pause are skipped."""
         return self._app.client.schedules.resume(name)
 
     async def aresume(self, name: str) -> ScheduleInfo:
@@ -104,7 +104,7 @@ class AppSchedules:
         return self._app.handle(await self._app.async_client.schedules.trigger(name))
 
     def delete(self, name: str) -> bool:
-        """Return whether the schedule existed. Its runs stay."""
+        """Delete a schedule, and return whether it existed. Tasks that it has already sent are kept."""
         return self._app.client.schedules.delete(name)
 
     async def adelete(self, name: str) -> bool:

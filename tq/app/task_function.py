@@ -157,7 +157,8 @@ class Sender(Generic[P, R]):
     def s(self, /, *args: Any, **kwargs: Any) -> Signature[Any]:
         """Serialize a call for a chain, group, `ctx.call` or schedule. Raises BadRequest or PayloadTooLarge.
 
-        If a task comes before it, that task's result is inserted as the first positional argument.
+        In a chain, the previous task's result becomes the first positional argument. For example,
+        `fetch.s(url) | parse.s("csv")` runs `parse(result, "csv")`.
         """
         return self._signature(args, kwargs, takes_input=True)
 
@@ -305,10 +306,10 @@ class Sender(Generic[P, R]):
 
 
 class TaskFunction(Sender[P, R], Generic[P, C, R]):
-    """A function registered as a task.
+    """A function registered as a task. Send it to a worker with `send`, or call it directly.
 
-    P is its parameters, C the type of a direct call and R the task's result type. For an `async def`, C is
-    the coroutine and R the value it returns.
+    In its type, P is the parameters, C the type of a direct call and R the task's result type. For an `async
+    def`, C is the coroutine and R the value it returns.
     """
 
     def __init__(self, app: Submitter, definition: Definition) -> None:

@@ -134,7 +134,7 @@ class Build:
 
 
 class Workflow(ABC, Generic[R_co]):
-    """A signature, chain or group whose result is R."""
+    """The base class of what you can send or compose: a signature, chain or group. R is the result's type."""
 
     __slots__ = ("_handlers",)
     _handlers: tuple[Signature[Any], ...]
@@ -159,7 +159,7 @@ class Workflow(ABC, Generic[R_co]):
         return chain(self, other)
 
     def on_error(self, handler: Signature[Any]) -> Self:
-        """Send `handler`, with the failed task's id as its input, each time this fails.
+        """Each time this workflow fails, send `handler` with the failed task's id as its input.
 
         As in Celery, this changes the workflow and returns it.
         """
@@ -193,7 +193,7 @@ class Workflow(ABC, Generic[R_co]):
         may_block: bool = True,
         attempt: RunningTask | None = None,
     ) -> Node:
-        """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit.
+        """Return the tree for `Client.submit_workflow`. Raises BadRequest if a call has wrong arguments.
 
         is_template: the tree is for a schedule, so equal calls are encrypted to equal bytes.
         sender: the App that will submit the tree. A task from another namespace raises BadRequest.
@@ -281,7 +281,7 @@ class Workflow(ABC, Generic[R_co]):
 class Signature(Workflow[R_co], Generic[R_co, Input]):
     """A serialized call that has not been sent. `f.s(...)` and `f.si(...)` create one.
 
-    The optional second type argument is the type of the previous result that it needs.
+    The optional second type argument is the type that the call expects from the previous task in a chain.
     """
 
     __slots__ = ("_alone", "_payload", "_takes_input", "_target", "_with_input")
@@ -421,7 +421,7 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
 
 
 class Composition(Workflow[R_co]):
-    """A chain or group. `chain`, `group` and `|` create one."""
+    """A chain or group that has not been sent. `chain`, `group` and `|` create one."""
 
     __slots__ = ("_depth", "_members", "_result_ttl_ms", "_role", "_task_id", "_tolerates_failures")
 

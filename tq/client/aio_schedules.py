@@ -27,7 +27,10 @@ from tq.workflow import Node
 
 
 class AsyncSchedules:
-    """Schedules that the broker fires. Every call is retried until the client's timeout."""
+    """Manages the broker's schedules, as `client.schedules`.
+
+    Every call is retried until the client's timeout.
+    """
 
     def __init__(self, call: Callable[[Request], Awaitable[Reply]]) -> None:
         self._send = call
@@ -66,7 +69,10 @@ class AsyncSchedules:
         return ids.to_text(cast(TaskRef, await self._call(TriggerSchedule(name, ids.new_id()))).task_id)
 
     async def delete(self, name: str) -> bool:
-        """Return whether the schedule existed. Raises BadRequest if a connected worker declares it."""
+        """Delete a schedule, and return whether it existed.
+
+        Raises BadRequest if a connected worker declares it.
+        """
         return cast(ScheduleDeleted, await self._call(DeleteSchedule(name))).existed
 
     async def _change(self, request: Request) -> ScheduleInfo:

@@ -28,7 +28,7 @@ RETRY_SECONDS = 0.1
 
 
 class AsyncStreams:
-    """The values that tasks emit, as msgpack. `Handle.stream` decodes them."""
+    """Reads the values that tasks emit, as msgpack. `Handle.stream` decodes them."""
 
     def __init__(self, transport: Callable[[], ClientTransport], cipher: TextCipher = NO_CIPHER) -> None:
         self._transport = transport
@@ -40,7 +40,8 @@ class AsyncStreams:
         """Yield a task's values and restart markers in order, until it has ended. It survives reconnects.
 
         after: how many to skip, markers included.
-        timeout: how long the task has to end, from the start of the iteration. By default there is no limit.
+        timeout: how long to wait for the task to end, counted from the start of the iteration. By default
+        there is no limit.
         Raises TaskFailed after the last value of a task that did not complete, TimeoutError or TaskNotFound.
         """
         request = check_request(ReadStream(ids.from_text(task_id), after))

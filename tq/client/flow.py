@@ -28,11 +28,12 @@ _READABLE_CHARS = 200
 
 @dataclass(frozen=True)
 class Concurrency:
-    """At most `limit` tasks per key run at once, across all workers.
+    """Limits how many tasks with the same key run at once, across all workers.
 
-    key: in a decorator, a format string over the function's parameters. In a `Task`, a literal.
-    name: shares the limit between task types.
-    ordered: also keep the key while a task waits for its retry. Needs a limit of 1.
+    key: in a decorator, a format string such as "{tenant}", filled from the arguments. In a `Task`, a
+    literal.
+    name: task types that give the same name share the limit.
+    ordered: while a task waits for its retry, later tasks with its key wait too. Needs a limit of 1.
     """
 
     limit: int
@@ -54,12 +55,14 @@ class Concurrency:
 
 @dataclass(frozen=True)
 class Rate:
-    """Limits the starts per key across all workers, to a rate such as "10/s", "100/m" or "5/10s".
+    """Limits how often tasks with the same key start, across all workers: "10/s", "100/m" or "5/10s".
 
     key, name: see `Concurrency`.
-    burst: how much an unused key saves up. At the default cost, that many tasks may start together.
-    cost: how much of the rate a start takes. In a decorator it may be a parameter, as in "{tokens}". A cost
-    above `burst` waits for a full bucket and leaves it in debt.
+    burst: how much of the rate an idle key can save up. At the default cost, that many tasks may start
+    together.
+    cost: how much of the rate one start uses. In a decorator it may be a parameter, as in "{tokens}". A task
+    that costs more than `burst` starts once the key has saved up `burst`, and later tasks wait longer to make
+    up the difference.
     """
 
     rate: str
@@ -84,9 +87,10 @@ class Rate:
 
 @dataclass(frozen=True)
 class Breaker:
-    """Holds a key's tasks after `failures` errors or timeouts in a row, counted across all workers.
+    """A circuit breaker: stops starting a key's tasks after `failures` errors or timeouts in a row.
 
-    After each `cooldown` one task probes. The breaker recovers if it succeeds. Until then no retry is used.
+    Failures are counted across all workers. After each `cooldown`, one task runs as a probe. If the probe
+    succeeds, the other tasks start again. A failed probe uses no retry.
     key, name: see `Concurrency`.
     """
 
@@ -108,7 +112,9 @@ class Breaker:
 
 @dataclass(frozen=True)
 class Debounce:
-    """Collapses the sends for a key into one task with the latest arguments, due `period` after the last.
+    """Merges repeated sends with the same key into one task, which runs with the latest arguments.
+
+    The task is due `period` after the last send.
 
     key: see `Concurrency`.
     max_wait: the task is due at most this long after the first send.

@@ -16,7 +16,7 @@ from tq.task import COMPLETED, PARKED_PREFIX, Attempt, Cause, Counters, State, T
 class TaskInfo(NamedTuple):
     """A snapshot of a task. `view` is the raw reply; the properties convert it to Python types.
 
-    match: in the results of a search for text, where it was found.
+    match: in search results, where the text was found.
     """
 
     view: TaskView
@@ -50,7 +50,10 @@ class TaskInfo(NamedTuple):
 
     @property
     def is_parked(self) -> bool:
-        """Whether it waits for code that can replay it. `state_reason` says why, and `error` has the rest."""
+        """Whether the task waits for a compatible release or a repair, such as of its object store.
+
+        `state_reason` says why, and `error` has the details.
+        """
         return not self.view.has_ended and self.view.state_reason.startswith(PARKED_PREFIX)
 
     @property
@@ -132,7 +135,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def cause_id(self) -> str | None:
-        """The root cause, if it is a dead letter that only passed on a failure from below."""
+        """If the task was dead-lettered because a member or child failed, the id of the root cause."""
         return ids.to_text(self.view.cause_id) if self.view.cause_id else None
 
     @property
@@ -190,13 +193,16 @@ class TaskInfo(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Restarted:
-    """Marks a retry in a task's stream. Discard the values so far: `attempt` emits its own from the start."""
+    """Tells the reader of a task's stream that the task was retried.
+
+    Discard the values that you have read so far, because the new attempt emits from the start.
+    """
 
     attempt: int
 
 
 class TaskList(NamedTuple):
-    """One page out of `total` matching tasks. `next_cursor` is 0 on the last page.
+    """One page from `Client.list_tasks`, out of `total` matching tasks. `next_cursor` is 0 on the last page.
 
     With `top_level` or `awaited_signal`, `total` counts only the matches that this request saw.
     """
@@ -207,7 +213,7 @@ class TaskList(NamedTuple):
 
 
 class SearchResult(NamedTuple):
-    """The matches among `scanned` tasks. `next_cursor` is 0 once the scan is complete."""
+    """The matches that `Client.search_tasks` found among `scanned` tasks. `next_cursor` is 0 at the end."""
 
     tasks: tuple[TaskInfo, ...]
     scanned: int

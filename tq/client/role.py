@@ -6,7 +6,7 @@ _role = "client"
 
 
 def declare_worker_process() -> None:
-    """Say that this process runs tasks. It applies to connections that are opened later, also after a fork.
+    """Tell the broker that this process runs tasks. It applies to later connections, also after a fork.
 
     A broker that is short of disk space then still accepts the submits and puts that those tasks make.
     """

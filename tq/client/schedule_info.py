@@ -23,7 +23,8 @@ class ScheduleOptions(TypedDict, total=False):
     cron, tz: a crontab(5) expression and its IANA time zone (default UTC).
     every: an interval of at least one second, counted from the schedule's creation.
     overlap: `skip` leaves out a due time while an earlier run is unfinished.
-    missed: while no worker takes the runs, keep one (`once`), none (`skip`) or up to 1,000 (`all`).
+    missed: how many overdue runs to keep while the workers or the broker are down: one (`once`), none
+    (`skip`) or up to 1,000 (`all`).
     expires: a run expires if it has not started this long after its due time.
     """
 
@@ -44,7 +45,7 @@ class RunInfo(NamedTuple):
 
 
 class ScheduleInfo(NamedTuple):
-    """A schedule. `next_run_at` is None while it is paused, and `runs` are the latest five, newest first.
+    """Describes a schedule. `next_run_at` is None while it is paused. `runs` has the last five, newest first.
 
     workflow: an outline of its chain or group, such as `group(fetch * 3) | merge`; None for a single task.
     """

@@ -87,7 +87,7 @@ _Reply = TypeVar("_Reply", bound=messages.Reply)
 
 
 class Client:
-    """Client for a broker or cluster.
+    """Submits, inspects and administers tasks on a broker or cluster, with payloads as bytes.
 
     It connects on the first call, reconnects automatically, and retries where that is safe until the call's
     deadline. An error's outcome says whether the request took effect:
@@ -400,9 +400,9 @@ class Client:
         status: such as `pending` or `dead_letter`; empty matches all.
         cursor: the previous page's `next_cursor`. Unlike `offset`, it is stable while tasks change.
         top_level: leave out the members of chains and groups, and the children of tasks.
-        awaited_signal: only tasks that wait for this signal. With either filter, repeat with `next_cursor`
-        until it is 0: even an empty page need not be the last.
-        parked: only tasks that wait for code that can replay them. It combines with `task_type` and `queue`.
+        awaited_signal: only tasks that wait for this signal. With this filter or `top_level`, a page can be
+        empty although more follow, so repeat until `next_cursor` is 0.
+        parked: only parked tasks (see `TaskInfo.is_parked`). It combines with `task_type` and `queue`.
         """
         state = state_of(status) if status else 0
         request = messages.ListTasks(state, task_type, queue, limit, offset, cursor)
@@ -427,10 +427,10 @@ class Client:
     ) -> SearchResult:
         """Scan for about a second for up to `limit` (1-100) tasks that match every filter, newest first.
 
-        Repeat with `next_cursor` until it is 0: even an empty page need not be the last.
+        A page can be empty although more follow, so repeat with `next_cursor` until it is 0.
 
-        text: part of the type, the arguments, the metadata or an error. Like the next two, it ignores case.
-        task_type, argument: part of the type, and of the arguments.
+        text: part of the type, the arguments, the metadata or an error. Case is ignored.
+        task_type, argument: like `text`, but searched only in the type, or only in the arguments.
         metadata: an exact `key` or `key=value`.
         since, until: the range of creation times.
         """
@@ -500,8 +500,8 @@ class Client:
 
         max_retries: None keeps the current value.
         restart: discard its saved steps, signals and children first. A compensated task needs this.
-        from_step: discard the step of this name and those after it first. The task may also be parked.
-        Raises TaskNotFound, InvalidStatus or OutcomeUnknown; after the last, check with `get_task`.
+        from_step: first discard this step and the later ones. This also works on a parked task.
+        Raises TaskNotFound, InvalidStatus or OutcomeUnknown; after OutcomeUnknown, check with `get_task`.
         """
         retries = -1 if max_retries is None else max_retries
         request = messages.Retry(ids.from_text(task_id), retries, restart, from_step)
@@ -530,12 +530,12 @@ class Client:
     def reschedule(
         self, task_id: str | UUID, when: Timestamp | Duration, *, call_timeout: Duration | None = None
     ) -> str:
-        """Move a delayed, snoozed or retrying task, and return its status. It keeps its id and keys.
+        """Change when a delayed, snoozed or retrying task runs. Return its status. Its id and keys stay.
 
         when: a time with a zone, or a duration to add to its present due time, such as "2h" or "-10m". A
         duration needs the permission `read_tasks` too. If the new time has passed, the task is ready at once.
         Raises TaskNotFound, InvalidStatus (not delayed, or it would expire first), Unsupported or
-        OutcomeUnknown. After the last, a call with a time can be repeated.
+        OutcomeUnknown. After OutcomeUnknown, it is safe to repeat the call only if `when` is a time.
         """
         wanted, timeout_s, now_s = ids.from_text(task_id), self._timeout_for(call_timeout), clock()
         deadline = now_s() + timeout_s
@@ -570,11 +570,12 @@ class Client:
         queue: str = "",
         call_timeout: Duration | None = None,
     ) -> int:
-        """Replay waiting durable tasks now, so that their waits follow new code, and return the count.
+        """Replay waiting durable tasks now, so that they pick up a new release. Return the count.
 
-        No deadline moves. Tasks that neither are parked nor wait for a sleep, signal or call are skipped.
+        Existing deadlines do not move. Only tasks that are parked, or wait for a sleep, signal or call, are
+        replayed. Each request of 500 tasks has its own `call_timeout`. After OutcomeUnknown, call this again.
+
         task_ids: up to 1,000 tasks to replay, in place of all that match `task_type` and `queue`.
-        Runs in steps of 500 tasks, each with its own `call_timeout`. After OutcomeUnknown, call it again.
         """
         named = tuple(dict.fromkeys(map(ids.from_text, task_ids or ())))
         if task_ids is not None and (task_type or queue):
@@ -600,8 +601,9 @@ class Client:
     ) -> int:
         """Delete tasks with this status, cancelling waiting ones first, and return the count.
 
+        Each request of 1,000 tasks has its own `call_timeout`. After OutcomeUnknown, call this again.
+
         older_than: minimum time since the task's last update.
-        Runs in steps of 1,000 tasks, each with its own `call_timeout`. After OutcomeUnknown, call it again.
         """
         request = messages.Purge(state_of(status), duration_ms(older_than, "older_than"), queue, task_type)
         purged = 0
@@ -621,7 +623,7 @@ class Client:
         self._call(messages.ResumeQueue(queue), messages.Done, call_timeout)
 
     def limits(self, limit: int = 100, *, call_timeout: Duration | None = None) -> messages.Limits:
-        """List the closed and the busiest flow-control keys, and every override."""
+        """List the flow-control keys that are paused, tripped or busiest, and every override."""
         return self._read(messages.ListLimits(limit), messages.Limits, call_timeout)
 
     def set_limit(
@@ -635,7 +637,7 @@ class Client:
         burst: int = 1,
         call_timeout: Duration | None = None,
     ) -> None:
-        """Set or replace the override of one queue, task type or named limit."""
+        """Override the concurrency or rate of one queue, task type or named limit, until `clear_limit`."""
         request = set_request(clear_request(queue, task_type, name), concurrency, rate, burst)
         self._call(request, messages.Done, call_timeout)
 
@@ -651,7 +653,7 @@ class Client:
         self._call(clear_request(queue, task_type, name), messages.Done, call_timeout)
 
     def reopen_limit(self, name: str, key: str | None = None, *, call_timeout: Duration | None = None) -> int:
-        """Let a limit's paused or tripped key run again, or all its keys. Return how many there were."""
+        """End the pause or reset the breaker of a limit's `key`, or of all its keys. Return the count."""
         request = check_request(messages.ReopenLimit(name, key))
         count, forms = 0, [key and self._cipher.encrypt_key(key)]
         if key and forms != [key]:

@@ -23,7 +23,8 @@ from tq.protocol.validate import check_request
 class KeyValue:
     """The replicated key-value store: each key has named fields, each with a value and its own TTL.
 
-    Every call is retried until its deadline, and first waits for this client's `_nowait` writes to its keys.
+    Every call is retried until its deadline. It first waits for this client's earlier `_nowait` writes to the
+    same keys, so you read your own writes.
     """
 
     def __init__(

@@ -30,7 +30,10 @@ from tq.workflow import Node
 
 
 class Schedules:
-    """Schedules that the broker fires. Every call is retried until the client's timeout."""
+    """Manages the broker's schedules, as `client.schedules`.
+
+    Every call is retried until the client's timeout.
+    """
 
     def __init__(self, call: Callable[[Request], Reply]) -> None:
         self._send = call
@@ -69,7 +72,10 @@ class Schedules:
         return ids.to_text(cast(TaskRef, self._call(TriggerSchedule(name, ids.new_id()))).task_id)
 
     def delete(self, name: str) -> bool:
-        """Return whether the schedule existed. Raises BadRequest if a connected worker declares it."""
+        """Delete a schedule, and return whether it existed.
+
+        Raises BadRequest if a connected worker declares it.
+        """
         return cast(ScheduleDeleted, self._call(DeleteSchedule(name))).existed
 
     def _change(self, request: Request) -> ScheduleInfo:

@@ -72,7 +72,7 @@ CallPlain: TypeAlias = "Callable[[Callable[[], AttemptResult]], Awaitable[Attemp
 
 
 class AppUnderTest:
-    """Sends tasks to an in-memory broker. Tasks run and time moves only when the test says so."""
+    """The `tq_app` fixture, with an in-memory broker. Tasks run and time moves only when the test says so."""
 
     def __init__(self, broker: MemoryBroker) -> None:
         self._broker = broker
@@ -123,8 +123,8 @@ class AppUnderTest:
     def serve(self, app: App) -> None:
         """Let `drain` run this App's tasks, and start the schedules that it declares.
 
-        Apps whose tasks are sent are registered automatically, but their schedules are not started. Of
-        two Apps with the same task, the last one served runs it, so this also stands for a deploy.
+        Apps whose tasks are sent are registered automatically, but their schedules are not started. To
+        simulate a deploy, serve a second App with the same task names: the App served last runs them.
         """
         self._register(app)
         self._apps[id(app)] = self._apps.pop(id(app))
@@ -202,7 +202,7 @@ class AppUnderTest:
         raise_on_failure: stop at the first failed attempt, even one that would be retried, and raise
         TaskFailed with its traceback.
 
-        Raises RuntimeError after RUNS_MAX tasks, or inside a running event loop (use `adrain` there).
+        Raises RuntimeError after 10,000 tasks, or inside a running event loop (use `adrain` there).
         """
         try:
             asyncio.get_running_loop()
@@ -219,8 +219,8 @@ class AppUnderTest:
     def finish(self, handle: Handle[R], *, within: Duration = "365d") -> R:
         """Drain, and move the clock from timer to timer, until a task or workflow ends. Return its result.
 
-        If it fails, this raises TaskFailed once its compensations have ended, and if it or a child is parked.
-        Raises AssertionError if it does not end `within` this much virtual time.
+        Raises TaskFailed if the task fails, after its compensations have ended, or if the task or a child is
+        parked. Raises AssertionError if the task has not ended after `within` on the virtual clock.
         """
         for _ in self._timers(handle, within):
             self.drain()

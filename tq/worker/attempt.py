@@ -45,9 +45,10 @@ _STEP_RUNTIME = tuple(
 
 
 class AttemptResult(NamedTuple):
-    """The outcome to settle. `cause` is a `tq.task.Cause`; a `delay_ms` of -1 uses the retry policy.
+    """Tells the broker how an attempt ended.
 
-    Its fields are those of a `SettleItem` between the token and the progress, and then `park_reason`.
+    `cause` is a `tq.Cause`, and a `delay_ms` of -1 uses the retry policy. The fields are those of a
+    `SettleItem` between the token and the progress, and then `park_reason`.
     """
 
     cause: int
@@ -196,7 +197,7 @@ def traceback_frames(error: str) -> str:
 
 
 def truncate_error(text: str) -> str:
-    """Shorten to ERROR_CHARS_MAX by cutting the middle, and replace lone surrogates with `?`."""
+    """Shorten an error to 16,384 characters by cutting the middle, and replace lone surrogates with `?`."""
     if len(text) > ERROR_CHARS_MAX:
         note = f"\n... {len(text) - ERROR_CHARS_MAX} characters left out ...\n"
         half = (ERROR_CHARS_MAX - len(note) - 10) // 2

@@ -8,10 +8,11 @@ from tq.worker.attempt import DONE, AttemptResult
 
 
 class DeferredResult(AttemptResult):
-    """The attempt keeps its lease until `final` is done, and is then settled with that result.
+    """Return this from a handler whose outcome arrives later, in the future `final`.
 
-    The future must get a result, not an exception, in bounded time. Timeouts and cancellation still apply.
-    Only the thread executor goes on to another task meanwhile; the others wait for it.
+    The attempt keeps its lease until then. Give the future a result, not an exception, in bounded time.
+    Timeouts and cancellation still apply. Meanwhile a thread can run another task, but the async and process
+    executors keep the slot occupied.
     """
 
     final: Future[AttemptResult]

@@ -57,8 +57,9 @@ class WorkerPlan(NamedTuple):
     """How the worker must run the App. `kind` and `queues` replace the flags of those names.
 
     A child process is replaced after exactly `max_tasks_per_child` tasks, or after a task that leaves its
-    resident set above `max_bytes_per_child`. Each of the two replaces the default rule of its kind.
-    A framework that logs each success itself turns off `logs_completions`, the worker's `Task completed`.
+    resident set above `max_bytes_per_child`. These replace tq's default limits on a child's tasks and memory.
+    If your framework logs each success itself, set `logs_completions=False` to turn off the worker's `Task
+    completed` line.
     """
 
     kind: ExecutorKind
@@ -69,7 +70,7 @@ class WorkerPlan(NamedTuple):
 
 
 class HeldTask(NamedTuple):
-    """A task that a worker has received and not finished. `pid` runs it, and is 0 while it waits."""
+    """A task that a worker has received and not finished. `pid` is its process, or 0 before it starts."""
 
     delivery: Delivery
     pid: int
@@ -87,7 +88,7 @@ class WorkerLink(Protocol):
 
 
 class RunningWorker(WorkerLink, Protocol):
-    """The worker, as its main process sees it. Thread-safe."""
+    """Lets a `FrameworkApp` inspect the worker and cancel tasks, in the main process. Thread-safe."""
 
     @property
     def queues(self) -> Sequence[str]:
@@ -119,15 +120,16 @@ class RunningWorker(WorkerLink, Protocol):
 
 
 class FrameworkApp(App):
-    """An App that takes part in running its worker. Each process has its own instance.
+    """Subclass this App to run another framework's tasks under `tq-worker`.
 
-    Override `configure`, and any of the other methods.
+    Each process has its own instance. Override `configure`, and any of the other methods.
     """
 
     def configure(self, flags: WorkerFlags) -> WorkerPlan:  # type: ignore[override]  # the name is released
         """Called first, in every process. Raise BadRequest to refuse to start.
 
-        As during the import, tq's log handler is `logging.lastResort`, and joins the root logger afterwards.
+        You can set up logging here. tq's handler is `logging.lastResort` during this call, and is added to
+        the root logger afterwards.
         """
         return WorkerPlan(flags.kind, flags.queues)
 

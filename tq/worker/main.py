@@ -28,7 +28,7 @@ examples:
   tq-worker shop.tasks:app --processes auto      use every core
   tq-worker shop.tasks:app --burst               stop when the queues are empty
   tq-worker shop.tasks:app --check               check that the App starts and a broker accepts it
-  tq-worker shop.tasks:app --check-replay        check that this code fits the unfinished durable tasks
+  tq-worker shop.tasks:app --check-replay        check that this release can replay unfinished tasks
 
 Settings can also come from environment variables: TQ_CONCURRENCY=100 is --concurrency 100, and TQ_APP is
 MODULE:APP. Flags override the environment, which overrides the file.
@@ -155,10 +155,11 @@ def _parser() -> argparse.ArgumentParser:
         nargs="?",
         const="",
         metavar="DIR",
-        help="Replay the broker's unfinished durable tasks, or the histories in DIR, without calling a step."
-        " Exit with 1 if this code would park any.",
+        help="Before a deploy, check that this release can replay the broker's unfinished durable "
+        "tasks, or the histories saved in DIR. No step runs. Exit with 1 if a task would be "
+        "parked.",
     )
-    parser.add_argument("--save", metavar="DIR", help="With --check-replay, also save the histories there.")
+    parser.add_argument("--save", metavar="DIR", help="With --check-replay, save the histories in DIR.")
     parser.add_argument(
         "--dev",
         action="store_true",

@@ -19,8 +19,8 @@ _IS_LOGGING = ContextVar("tq_is_logging", default=False)
 def redirect_output(logger: logging.Logger, level: int) -> None:
     """Make each write to `sys.stdout` and `sys.stderr` a record of `logger`. Call from a startup hook.
 
-    The text still appears once in the worker's output and in a failed attempt's logs: as the record if a
-    console handler of the application prints that, and otherwise as it does without redirection.
+    The text still appears once in the worker's output and in a failed attempt's logs. It appears as a log
+    record if your application has a console handler that prints the record, and otherwise as ordinary output.
     """
     _mark_handlers()
     for name in ("stdout", "stderr"):

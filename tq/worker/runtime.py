@@ -55,7 +55,7 @@ MEMORY_POLL_S = 0.25
 
 
 class Worker:
-    """Serves one App. `run` returns after `drain` or `stop_now`."""
+    """Runs an App's tasks inside your own program. `run` returns after `drain` or `stop_now`."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Worker:
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """Call on the event loop that will run the worker.
+        """Create the worker on the event loop that will run it.
 
         Raises BadRequest if the App has no tasks, or has process tasks and `app_path` is empty.
         """
@@ -130,8 +130,8 @@ class Worker:
     async def check(self) -> str:
         """Start as `run` does, but take no task and stop at once. Returns the broker's address.
 
-        Raises whatever would end a real start, but only warns of a metrics port that is in use: the check
-        often runs beside the worker that is about to be replaced.
+        Raises any error that would prevent a real start. A metrics port that is in use only causes a warning,
+        because the worker that you are about to replace may still hold it.
         """
         try:
             try:

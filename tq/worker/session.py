@@ -61,9 +61,10 @@ class SessionListener(Protocol):
 
 
 class Session:
-    """A worker's connection, for frameworks that run tasks themselves. It takes every type in its queues.
+    """Connects your own worker to the broker, if your framework runs tasks itself.
 
-    Give `run` a thread of its own, and call the other methods from any other.
+    The session receives tasks of every type in its queues. Call `run` in a dedicated thread, and the other
+    methods from any other thread.
 
     dialing: the connection settings, such as those from `App.dialing()`.
     worker_id: if empty, the host name and process id.
@@ -105,13 +106,13 @@ class Session:
     def configure(self, queues: tuple[str, ...], capacity: int, *, prefetch: int | None = None) -> None:
         """Run up to `capacity` tasks at a time from these queues.
 
-        prefetch: hold this many more, up to 10,000 tasks in all. Once it has been given, even as 0, call
-        `mark_started` for every task.
+        prefetch: receive this many extra tasks in advance, up to 10,000 tasks in all. If you pass it, even as
+        0, you must call `mark_started` for every task.
         """
         self._call(self._configure, queues, capacity, prefetch)
 
     def mark_started(self, key: LeaseKey) -> None:
-        """Report that a task is starting. Until then, losing this worker does not count as its attempt.
+        """Report that a task is starting. Until then, losing this worker does not count against the task.
 
         If the task has waited although a slot was free, this blocks for one commit, and at most a second.
         """
@@ -123,10 +124,11 @@ class Session:
     def settle(
         self, key: LeaseKey, cause: int, text: str = "", delay_ms: int = -1, *, backlog: int = 0
     ) -> None:
-        """End a lease. `text` is the result if the cause is DONE, and otherwise the error.
+        """Report how a task ended. `text` is the result if the cause is DONE, and otherwise the error.
 
         delay_ms: the time until the next attempt; -1 uses the retry policy.
-        backlog: the number of tasks waiting to start. While it lasts, settles share a commit.
+        backlog: how many of your tasks are waiting to start. With a backlog, the session sends results in
+        batches.
         """
         if cause == DONE:
             self._outbox.append((key, AttemptResult(DONE, text.encode("utf-8", "replace"))))
@@ -139,7 +141,7 @@ class Session:
             self._call(self._loop.call_later, LINGER_SECONDS, self._end_linger)
 
     def claim(self, on_done: Callable[[Delivery | TqError | None], object], timeout_s: float) -> None:
-        """Lease one task now, in a session whose capacity stays 0. It needs the permission `read_tasks` too.
+        """Fetch one task on demand. Keep the session's capacity at 0. The API key also needs `read_tasks`.
 
         on_done: gets the task, None if the broker leased none, or an error, on the session's thread. The
         listener gets no deliveries.
@@ -154,14 +156,14 @@ class Session:
         self._call(self._start_call, lambda: self._wait_for_settles(timeout_s), on_done)
 
     def drain(self) -> None:
-        """Take no more tasks, for good. Call it when a shutdown begins, but not for a pause.
+        """Stop taking tasks permanently. Call it when a shutdown begins, but not for a pause.
 
         If the process is then killed, that does not count as a crash of the tasks that it still holds.
         """
         self._call(lambda: self._session.connection.drain())
 
     def stop(self) -> None:
-        """Send the remaining settles, then requeue what is still held."""
+        """Send the remaining results, then requeue the tasks that you have not settled."""
         self._call(self._closing.set)
 
     # LeaseHolder and SessionEvents

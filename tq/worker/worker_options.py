@@ -22,8 +22,8 @@ METRICS_HOST = "0.0.0.0"
 class WorkerOptions:
     """Worker settings; see `tq-worker --help`.
 
-    concurrency: the slots, or `auto` to adapt them.
-    max_concurrency: a cap on either.
+    concurrency: how many tasks run at once, or `auto` to adapt that number.
+    max_concurrency: an upper limit on `concurrency`, also with `auto`.
     processes: how many workers share the machine's cores. It sizes the process pool for `auto`.
     queues: defaults to the queues of the App's tasks, plus `default`.
     worker_id: defaults to the host name and process id.
@@ -37,7 +37,7 @@ class WorkerOptions:
     supervisor_fd: the link to the supervisor, set by `tq-worker` in a supervised process.
     startup: set by `tq-worker`. A worker embedded in another program has none, and no lease keeper.
     flags, child_limits, logs_completions: set by `tq-worker` for a FrameworkApp.
-    is_log_throttled: if false, as under `--dev`, every task gets its line.
+    is_log_throttled: if false, as under `--dev`, the worker logs a line for every task.
     """
 
     concurrency: int | Literal["auto"] = 4

@@ -85,7 +85,8 @@ def list_backups(
 ) -> None:
     """List the times that a backup URL can restore.
 
-    Each restore begins a new generation. A generation has several rows if its log has a gap.
+    Each row is a period that you can restore with --until. A restored cluster continues the backup as a new
+    generation. If a generation's log has a gap, the generation has several rows.
     """
     options = local_options(context, "backups", *offline.LIBRARIES)
     try:
@@ -103,8 +104,8 @@ def list_backups(
 def verify(context: typer.Context, directory: Source, until: Until = None) -> None:
     """Check a backup or data directory for corruption.
 
-    Reads every byte, and exits with 1 if anything is corrupt. Of a continuous backup, it reads what a restore
-    would, into a temporary directory.
+    Reads every byte, and exits with 1 if anything is corrupt. For a continuous backup, it downloads the data
+    that a restore would need into a temporary directory.
     """
     options = local_options(context, "verify", *offline.LIBRARIES)
     source = BackupSource(directory, until)
@@ -201,9 +202,9 @@ def recover(
 ) -> None:
     """Add a namespace's missing tasks from a backup.
 
-    The cluster keeps serving. Tasks that exist and other namespaces are not changed, and a deleted namespace
-    is created again. It is safe to interrupt and repeat. Exits with 1 if a task is left out, or has failed
-    since the backup.
+    The cluster keeps serving. Existing tasks and other namespaces are not changed. If the namespace was
+    deleted, it is created again. The command is safe to interrupt and repeat. Exits with 1 if a task is left
+    out, or has failed since the backup.
     """
     options = local_options(context, "recover", *offline.LIBRARIES)
     source = BackupSource(directory, until)

@@ -110,7 +110,7 @@ def cluster_status(
     ] = False,
     wait_timeout: Annotated[
         int | None,
-        typer.Option(parser=duration_ms, metavar="DURATION", help="The limit for --wait. Default: 5min."),
+        typer.Option(parser=duration_ms, metavar="DURATION", help="How long --wait waits. Default: 5min."),
     ] = None,
 ) -> None:
     """Show members, roles, lag and versions.
@@ -162,7 +162,8 @@ def remove_node(
 ) -> None:
     """Remove a node from the cluster.
 
-    A leader transfers leadership first. Stop the node afterwards; its peers now ignore it.
+    If the node is the leader, it transfers leadership first. Stop the node afterwards, since the other nodes
+    now ignore it.
     """
     _change(context, RemoveNode(node))
 

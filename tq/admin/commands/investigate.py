@@ -77,7 +77,7 @@ def search(
     scan_time: Annotated[
         float,
         typer.Option(
-            metavar="DURATION", parser=values.interval_s, help="Stop and print a cursor after this."
+            metavar="DURATION", parser=values.interval_s, help="Stop after this long, and print a cursor."
         ),
     ] = SCAN_SECONDS,
 ) -> None:
@@ -162,7 +162,9 @@ def retry_all(
     context: typer.Context,
     task_type: TaskType = "",
     queue: Queue = "",
-    group: Annotated[str, typer.Option(metavar="GROUP", help="Only this group of `dead-letters`.")] = "",
+    group: Annotated[
+        str, typer.Option(metavar="GROUP", help="Only this group, as listed by `dead-letters`.")
+    ] = "",
     max_retries: Annotated[
         int | None,
         typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="New retry limit. Default: unchanged."),
@@ -172,8 +174,8 @@ def retry_all(
 ) -> None:
     """Requeue all matching dead letters.
 
-    The runs that they are part of resume. Dependencies are retried before their dependents, so one pass
-    revives both.
+    If a dead letter is part of a workflow, the workflow resumes too. Dependencies are retried before the
+    tasks that depend on them, so you need to run the command only once.
     """
     options = options_of(context)
     retries = -1 if max_retries is None else max_retries

@@ -35,7 +35,8 @@ def create_key(
         str | None,
         typer.Option(
             metavar="NAME|'*'",
-            help="The namespace that it reaches, or all. Default: the broker address's, or `default`.",
+            help="The namespace that the key can access, or all. Default: the namespace in the broker "
+            "address, or `default`.",
         ),
     ] = None,
 ) -> None:

@@ -32,7 +32,7 @@ Name = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Each k
 def list_limits(
     context: typer.Context,
     limit: Annotated[
-        int, typer.Option(min=0, max=KEYS_SHOWN_MAX, metavar="N", help="Most keys to list.")
+        int, typer.Option(min=0, max=KEYS_SHOWN_MAX, metavar="N", help="Maximum keys to list.")
     ] = 20,
 ) -> None:
     """List the paused and tripped keys, those with the most waiting tasks, and every override."""
@@ -44,13 +44,20 @@ def set_limit(
     queue: Queue = None,
     task_type: TaskType = None,
     name: Name = None,
-    concurrency: Annotated[int | None, typer.Option(metavar="N", help="Most tasks running at once.")] = None,
-    rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="Most starts, such as 10/s.")] = None,
-    burst: Annotated[int, typer.Option(metavar="N", help="Starts allowed together after a pause.")] = 1,
+    concurrency: Annotated[
+        int | None, typer.Option(metavar="N", help="Maximum tasks running at once.")
+    ] = None,
+    rate: Annotated[
+        str | None, typer.Option(metavar="N/PERIOD", help="Maximum start rate, such as 10/s.")
+    ] = None,
+    burst: Annotated[
+        int, typer.Option(metavar="N", help="Tasks that may start together after an idle time.")
+    ] = 1,
 ) -> None:
     """Set or replace the override of a queue, a task type or a named limit.
 
-    It applies to waiting tasks at once and lasts until it is cleared. Running tasks continue.
+    The override applies to waiting tasks at once, and lasts until you run `limits clear`. Running tasks
+    continue.
     """
     from tq.client.flow import clear_request, set_request
 
@@ -74,7 +81,9 @@ def clear_limit(
 def reopen_limit(
     context: typer.Context,
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="The limit, or a paused task type.")],
-    key: Annotated[str | None, typer.Option("--key", metavar="KEY", help="Only this key of it.")] = None,
+    key: Annotated[
+        str | None, typer.Option("--key", metavar="KEY", help="Only this key of the limit.")
+    ] = None,
 ) -> None:
     """End a pause and reset a breaker, so that the waiting tasks start."""
     options = options_of(context)

@@ -36,12 +36,14 @@ _RETENTION_WORDS = {"broker": BROKER_RETENTION, "forever": 0}
 
 Name = Annotated[str, typer.Argument(metavar="NAME", parser=values.namespace, help="The namespace.")]
 MaxWaiting = Annotated[
-    str | None, typer.Option(metavar="N|none", help="Most waiting tasks. A new namespace has 10000.")
+    str | None, typer.Option(metavar="N|none", help="Maximum waiting tasks. A new namespace has 10000.")
 ]
 SubmitRate = Annotated[
-    str | None, typer.Option(metavar="N/PERIOD|none", help="Most tasks submitted, such as 2000/s.")
+    str | None, typer.Option(metavar="N/PERIOD|none", help="Maximum submit rate, such as 2000/s.")
 ]
-MaxConnections = Annotated[str | None, typer.Option(metavar="N|none", help="Most connections to each node.")]
+MaxConnections = Annotated[
+    str | None, typer.Option(metavar="N|none", help="Maximum connections to each node.")
+]
 Retention = Annotated[
     str | None,
     typer.Option(metavar="DURATION|forever|broker", help="How long to keep finished tasks, such as 7d."),

@@ -43,9 +43,16 @@ def set_schedule(
         str, typer.Option(metavar="TEXT", help="For an @app.task, its arguments as JSON.")
     ] = "",
     queue: Annotated[str, typer.Option(metavar="QUEUE", help="Target queue.")] = DEFAULT_QUEUE,
-    overlap: Annotated[str, typer.Option(metavar="allow|skip", help="Run beside an earlier run?")] = "allow",
+    overlap: Annotated[
+        str,
+        typer.Option(metavar="allow|skip", help="Whether to start a run while an earlier run is unfinished."),
+    ] = "allow",
     missed: Annotated[
-        str, typer.Option(metavar="once|skip|all", help="The runs to keep while no worker takes them.")
+        str,
+        typer.Option(
+            metavar="once|skip|all",
+            help="Which overdue runs to keep while the workers or the broker are down.",
+        ),
     ] = "once",
 ) -> None:
     """Create or replace a schedule."""

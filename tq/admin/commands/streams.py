@@ -25,7 +25,7 @@ def stream(
 ) -> None:
     """Print the values that a task emits.
 
-    It prints one per line until the task ends. The exit code is 1 if the task does not complete.
+    Prints one value per line until the task ends. The exit code is 1 if the task does not complete.
     """
     options = options_of(context)
     reject_watch(options)

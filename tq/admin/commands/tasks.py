@@ -62,7 +62,9 @@ PRIORITY_HELP = "0-255 (higher runs first), or high, normal or low."
 
 Restart = Annotated[
     bool,
-    typer.Option("--restart", help="Discard the saved steps and start over, as a compensated task must."),
+    typer.Option(
+        "--restart", help="Discard the saved steps and start over. Required if compensations have run."
+    ),
 ]
 TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id, a UUID.")]
 
@@ -82,7 +84,7 @@ def status(context: typer.Context, task_id: TaskId) -> None:
 
 
 def stack(context: typer.Context, task_id: TaskId) -> None:
-    """Show where a running task is.
+    """Show the stack trace of a running task.
 
     Its worker is asked for the stack, and the task keeps running.
     """
@@ -117,7 +119,9 @@ def list_tasks(
             metavar="CURSOR", min=0, help="Cursor from the previous page; stable while tasks change."
         ),
     ] = 0,
-    group: Annotated[str, typer.Option(metavar="GROUP", help="Only this group of `dead-letters`.")] = "",
+    group: Annotated[
+        str, typer.Option(metavar="GROUP", help="Only this group, as listed by `dead-letters`.")
+    ] = "",
     top_level: Annotated[
         bool, typer.Option("--top-level", help="Leave out the members and children of other tasks.")
     ] = False,
@@ -126,7 +130,10 @@ def list_tasks(
     ] = "",
     parked: Annotated[
         bool,
-        typer.Option("--parked", help="Only tasks that wait for other code or an object store, by cause."),
+        typer.Option(
+            "--parked",
+            help="Only parked tasks, grouped by cause. They wait for a compatible release or a repair.",
+        ),
     ] = False,
 ) -> None:
     """List tasks, newest first."""
@@ -186,12 +193,14 @@ def retry(
     restart: Restart = False,
     from_step: Annotated[
         str,
-        typer.Option(metavar="NAME", help="Discard this step and those after it. The task may be parked."),
+        typer.Option(
+            metavar="NAME", help="Discard this step and the later ones. Also works on a parked task."
+        ),
     ] = "",
 ) -> None:
     """Requeue a dead-lettered or cancelled task.
 
-    Its retry counters are reset, and the run that it is part of resumes.
+    The task's retry counters are reset. If it is part of a workflow, the workflow resumes too.
     """
     _change(
         context,
@@ -217,7 +226,7 @@ def run_now(
         bytes | None, typer.Argument(metavar="[ID]", parser=values.task_id, help="A task's id, a UUID.")
     ] = None,
     replay: Annotated[
-        bool, typer.Option("--replay", help="Only replay a waiting durable task, and end no sleep.")
+        bool, typer.Option("--replay", help="Replay a waiting durable task without ending its sleep.")
     ] = False,
     task_type: Annotated[
         str,
@@ -231,8 +240,11 @@ def run_now(
 ) -> None:
     """Run a waiting task now, or replay durable tasks.
 
-    With only an ID, the task skips its delay, sleep or retry backoff. One that is blocked by its dependencies
-    is rejected. A replay makes a task's waits follow the present code, and moves no deadline.
+    With only an ID, the task skips its delay, sleep or retry backoff. The command fails if the task still
+    waits for its dependencies.
+
+    After a deploy, use the options below to replay waiting durable tasks, so that they wait for what the new
+    release asks for. Existing deadlines do not move.
     """
     if (task_id is None) != bool(task_type or queue):
         raise typer.BadParameter("give either an ID, or --type or --queue")
@@ -480,8 +492,8 @@ def empty(
 ) -> None:
     """Cancel the tasks that wait in a queue.
 
-    Shows a count and asks for confirmation. Delayed, blocked and retrying tasks are included. Running tasks
-    are left, and so are durable tasks that have started, with their children and compensations.
+    Shows a count and asks for confirmation. Delayed, blocked and retrying tasks are included. The command
+    does not cancel running tasks, durable tasks that have started, or their children and compensations.
     """
     if not queue:
         raise typer.BadParameter("QUEUE is empty; name the queue")

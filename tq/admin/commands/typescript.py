@@ -24,7 +24,8 @@ def typescript(
 ) -> None:
     """Print an App's tasks for the TypeScript SDK.
 
-    They have their types, queues and limits. It imports the App from the working directory.
+    The generated module includes each task's types, queue and limits. The command imports the App from the
+    working directory.
     """
     reject_watch(options_of(context))
     from tq.admin.typescript.module import render

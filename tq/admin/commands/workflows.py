@@ -60,7 +60,7 @@ def signal(
 ) -> None:
     """Send a signal to a task.
 
-    The task keeps it until it waits for NAME.
+    If the task is not yet waiting for NAME, the broker keeps the signal until it does.
     """
     options = options_of(context)
     with values.usage_errors():

@@ -44,7 +44,7 @@ Fake = TypeVar("Fake")
 
 
 class Resource(Generic[T]):
-    """A value that tasks share, as returned by `@app.resource`."""
+    """Gives tasks a shared value, such as a connection pool. `@app.resource` returns a Resource."""
 
     def __init__(
         self, function: Callable[[], object], owner: AppResources, open_timeout: Duration | None = None
@@ -57,10 +57,12 @@ class Resource(Generic[T]):
     def get(self) -> T:
         """Return the value. A sync resource is opened on first use, and by one thread only.
 
-        Up to 30 minutes of waiting for an opening do not count toward the task's timeout. A resource with an
-        `open_timeout` is waited for that long instead, and then this raises TimeoutError. If opening fails,
-        this raises its exception and the next call tries again. Raises RuntimeError for an async resource
-        unless it is open, as it is in a worker, and this runs on its event loop.
+        Time spent waiting for the resource to open, up to 30 minutes, does not count toward the task's
+        timeout. If you set `open_timeout`, this raises TimeoutError after that long. If opening fails, this
+        raises the exception, and the next call tries again.
+
+        An async resource must already be open, as it is in a worker, and you must call this on its event
+        loop. Otherwise this raises RuntimeError.
         """
         if overrides := self._overrides[-1:]:
             return cast("T", overrides[0])
@@ -87,11 +89,11 @@ class Resource(Generic[T]):
         return found[0]
 
     def reset(self) -> None:
-        """Close a broken value once the tasks that have got it have ended, and only then open a new one.
+        """Replace a broken value. tq closes it once the tasks that use it have ended, then opens a new one.
 
-        It returns at once. The resources that use this one are reset too. In a task, it applies to the value
-        that the task got, so tasks that fail together cause one reset. That task's next `get` returns the new
-        value; in async code, use `aget` for that. During an override, this does nothing.
+        The call returns at once, and also resets the resources that depend on this one. In a task, it resets
+        only the value that the task got, so ten tasks that fail on one connection cause one reset. The task's
+        next `get`, or `aget` in async code, returns the new value. During an `override`, this does nothing.
         """
         if self._overrides:
             return

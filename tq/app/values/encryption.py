@@ -68,8 +68,9 @@ class Encryption:
 
         An id has 1 to 64 printable ASCII characters, and is stored in plain text with each value.
         encrypt_errors: False stores messages, tracebacks and the keys of breakers as plain text.
-        hash_key: 32 bytes that make the keys of `unique`, `debounce` and breakers, so that those outlast a
-        rotation. By default it is the key whose id sorts first.
+        hash_key: 32 bytes that protect the keys of `unique`, `debounce` and breakers. Keep it unchanged when
+        you rotate `keys`, so that new sends still match earlier tasks. The default is the key whose id sorts
+        first.
         Raises BadRequest, or ImportError without the `encryption` extra.
         """
         _check_keys(keys)

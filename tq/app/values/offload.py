@@ -36,7 +36,9 @@ class Offload:
     __slots__ = ("_earlier", "_store", "above")
 
     def __init__(self, store: object, *, above: int | str = "512KiB", read_from: object = None) -> None:
-        """store: an `s3://`, `gs://`, `az://` or `file://` URL, or an obstore store. tq deletes no object.
+        """store: an `s3://`, `gs://`, `az://` or `file://` URL, or an obstore store.
+
+        tq does not delete objects from the store.
 
         above: a value whose serialized size exceeds this is offloaded. From 1 KiB to 1,000 KiB, as a number
         of bytes or as text. A value can have up to 256 MiB.

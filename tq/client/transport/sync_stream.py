@@ -42,9 +42,10 @@ class Source(Protocol):
 
 
 class Stream(Generic[_Item]):
-    """Delivers items to a callback or, without one, queues them for `get` and iteration.
+    """The base class of `Watch` and `Subscription`. It delivers items to your callback.
 
-    It outlives reconnects and failovers, until it or its client is closed.
+    Without a callback, it queues them for `get` and iteration. It survives reconnects and failovers, until
+    you close it or its client.
 
     error: the rejection that ended it, such as PermissionDenied, or None.
     dropped: the number of items discarded because the queue was full.
@@ -200,7 +201,7 @@ class Stream(Generic[_Item]):
 
 
 class Watch(Stream[Change]):
-    """The current fields of some keys, then each change."""
+    """Delivers the current fields of the watched keys, then each change. `KeyValue.watch` returns it."""
 
     request = KvWatch
 
@@ -213,7 +214,7 @@ class Watch(Stream[Change]):
 
 
 class Subscription(Stream[TopicMessage]):
-    """The messages of some topics."""
+    """Delivers the messages of the subscribed topics. `Topics.subscribe` returns it."""
 
     request = Subscribe
 

@@ -39,11 +39,11 @@ _PENDING: ContextVar[_Pending | None] = ContextVar("tq_pending_calls", default=N
 
 
 def resolve(app: tq.App, token: str, answer: object) -> None:
-    """Answer the wait that handed out `token`. The answer may be as large as a signal.
+    """Send an answer to the waiting agent that issued `token`. The size limit is that of a signal.
 
-    For tool calls it is a `DeferredToolResults` or its JSON form, and decides every call that the handler
-    received. Otherwise this raises BadRequest, and the agent keeps waiting. Raises InvalidStatus if the task
-    has finished.
+    If the agent waits for tool calls, pass a `DeferredToolResults` or its JSON form that decides every call
+    that the handler received. Otherwise this raises BadRequest, and the agent keeps waiting. Raises
+    InvalidStatus if the task has finished.
     """
     task_id, signal, value = _signal(token, answer)
     app.handle(task_id).signal(signal, value)

@@ -72,8 +72,9 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
 
     stream: emit the model's text as it arrives, for `Handle.stream`.
     models: other models that a run may select, by id.
-    event_stream_handler: gets the agent's events. Each event that is not the model's takes a step.
-    name: begins the names of the steps. The default is the agent's name.
+    event_stream_handler: gets the agent's events. Each event that does not come from the model is saved as a
+    step.
+    name: the prefix of the steps' names. The default is the agent's name.
     """
 
     engine_spec = DurabilityEngineSpec(
@@ -176,7 +177,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
             raise
 
     async def before_node_run(self, ctx: RunContext[AgentDepsT], *, node: Any) -> Any:
-        """Called by pydantic-ai. Keeps the outcomes of calls whose tools have come or gone."""
+        """Called by pydantic-ai. Keeps saved tool results valid if a deploy adds or removes a tool."""
         if tq.in_task() and (manager := ctx.tool_manager) is not None:
             if not isinstance(manager.toolset, PlaceholderToolset):
                 manager.toolset = PlaceholderToolset(manager.toolset, self._durable_placeholders)

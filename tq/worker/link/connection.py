@@ -79,7 +79,10 @@ class WorkerIdentity(NamedTuple):
 
 
 class ConnectOptions(NamedTuple):
-    """How a worker reaches the broker. Without `tls`, it uses plain TCP; without `namespace`, its key's."""
+    """Tells a worker how to reach the broker.
+
+    Without `tls`, it uses plain TCP. Without `namespace`, it uses the namespace of its API key.
+    """
 
     addresses: tuple[Address, ...]
     api_key: str
