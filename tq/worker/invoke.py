@@ -251,10 +251,10 @@ def _unless_repeating(steps: Steps, error: BaseException, result: AttemptResult)
 
 def _parked(steps: Steps, result: AttemptResult) -> AttemptResult:
     """Return the result of a run that has finished. Its cause is for a broker that cannot park."""
-    if not (mismatch := steps.fit.mismatch):
+    if not (mismatch := steps.checker.mismatch):
         return result
     error = result.error if result.cause in (ERROR, FATAL) else truncate_error(f"ReplayFailed: {mismatch}")
-    if steps.fit.is_strict:
+    if steps.checker.is_strict:
         return AttemptResult(
             SNOOZED, error=error, delay_ms=UNPARKED_DELAY_MS, park_reason=_park_reason(mismatch)
         )

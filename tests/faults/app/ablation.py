@@ -2,12 +2,13 @@
 
 from collections.abc import Callable
 
+from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.failures import Failures
-from tq.app.steps.fit import Fit
 
 
 def forget_failures(patch: Callable[[object, str, object], None]) -> None:
     """`patch` is `setattr`, or `monkeypatch.setattr` in a test."""
     assert callable(Failures.record)
     patch(Failures, "record", lambda *_: None)
-    patch(Fit, "is_behind", False)  # the strict rules would park the task before its second charge
+    # The strict rules would park the task before its second charge.
+    patch(ReplayChecker, "has_unreplayed_steps", False)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.logged import logged
 from tq import App, current
-from tq.app.steps import stand_by
+from tq.app.steps import branch_waiter
 
 
 @pytest.fixture
@@ -88,5 +88,5 @@ class Deploys:
 
 @pytest.fixture
 def deploys(tq_app, monkeypatch):
-    monkeypatch.setattr(stand_by, "CATCH_UP_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(branch_waiter, "CATCH_UP_SECONDS_MAX", 0.05)
     return Deploys(tq_app)

@@ -9,7 +9,7 @@ from enum import Enum
 import pytest
 
 from tq import App, Encryption, Fatal, RetryLater, Snooze, TaskFailed, current, group, ids, if_uncaught
-from tq.app.steps import stand_by
+from tq.app.steps import branch_waiter
 from tq.errors import BadRequest
 from tq.messages import GetTask, ListSteps
 
@@ -453,7 +453,7 @@ def test_a_rename_in_a_branch_parks_before_its_effect(deploys, effects):
 
 
 def test_a_thread_that_is_slower_than_before_is_no_mismatch(tq_app, deploys, effects, monkeypatch):
-    monkeypatch.setattr(stand_by, "CATCH_UP_SECONDS_MAX", 100)
+    monkeypatch.setattr(branch_waiter, "CATCH_UP_SECONDS_MAX", 100)
 
     def version(is_late):
         def code(ctx):

@@ -9,7 +9,7 @@ from tests.model.programs import Generator, Program, Statement
 from tests.model.rollout import FORWARD, Deploy
 from tests.model.search import Search
 from tq.app.steps.cancellations import Cancellations
-from tq.app.steps.fit import Fit
+from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.patches import Patches
 from tq.app.steps.replay import Replay
 from tq.app.streams.emitter import Emitter
@@ -80,7 +80,7 @@ async def _always(*_, **__):
 
 @pytest.mark.parametrize(
     ("cls", "method", "option", "rule"),
-    [(Fit, "check_new", "add", "deploys"), (Patches, "patched", "add patched", "parking")],
+    [(ReplayChecker, "check_new", "add", "deploys"), (Patches, "patched", "add patched", "parking")],
 )
 def test_the_model_notices_a_missing_check_of_deploys(monkeypatch, cls, method, option, rule):
     change = Statement("change", option, blocks=((), (Statement("step", key="p", name="p"),)))

@@ -13,12 +13,12 @@ from tq.app.steps import deadlines, digests
 from tq.app.steps.deadlines import Deadline
 from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, ask, once, request
 from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, Raised
+from tq.app.steps.fingerprints import StepFingerprint
 from tq.app.steps.flows import Flows, check_flow, types_of
 from tq.app.steps.in_progress import UNWIND_SECONDS, StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
-from tq.app.steps.signatures import StepSignature
 from tq.app.steps.stream import StreamEvents
 from tq.app.steps.waits import Waits
 from tq.app.values.classes import ValueTypes
@@ -54,7 +54,7 @@ class Children:
         self._replay = replay
         self._tracker = tracker
         self._waits = waits
-        self._fit, self._compensations = waits.fit, waits.compensations
+        self._checker, self._compensations = waits.checker, waits.compensations
         self._stream = stream
         self._in_progress = in_progress
 
@@ -99,20 +99,20 @@ class Children:
         self, op: Operation, saved: Step, workflow: Workflow[Any], undo: Workflow[Any] | None
     ) -> None:
         """Compare a call with the call or step that was saved for it."""
-        keys, signature = self._replay.encryption, self._replay.signature(self._replay.stored(op.key))
-        arguments = digests.of_workflow(workflow, keys) if signature.arguments else b""
-        if digests.differ(signature.arguments, arguments):  # some of its tasks may have been renamed
+        keys, fingerprint = self._replay.encryption, self._replay.fingerprint(self._replay.stored(op.key))
+        arguments = digests.of_workflow(workflow, keys) if fingerprint.arguments else b""
+        if digests.differ(fingerprint.arguments, arguments):  # some of its tasks may have been renamed
             aliases = max((len(definition.aliases) for definition, _ in calls_of(workflow)), default=0)
             earlier = (digests.of_workflow(workflow, keys, alias=each) for each in range(aliases))
-            arguments = signature.arguments if signature.arguments in earlier else arguments
-        self._fit.check_saved(op, saved, types_of(workflow), arguments)
+            arguments = fingerprint.arguments if fingerprint.arguments in earlier else arguments
+        self._checker.check_saved(op, saved, types_of(workflow), arguments)
         await self._compensations.reconcile(op, saved, workflow, undo)
 
     def result(self, key: Key, step: Step, workflow: Workflow[Any]) -> Any:
         if workflow.has_raw_result:
             return self._replay.saved_value(key, step, workflow.result_types(), lambda data, _: data) or b""
         value = self._replay.saved_value(key, step, workflow.result_types(), workflow.unpacker())
-        self._fit.check_value(key, value)
+        self._checker.check_value(key, value)
         return value
 
     async def _outcome(self, op: Operation, step: Step, *, is_saved: bool, is_streamed: bool) -> Step:
@@ -161,11 +161,11 @@ class Children:
         key = op.key
         options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
         arguments = digests.of_workflow(workflow, self._replay.encryption)
-        signature = StepSignature(arguments=arguments, function=types_of(workflow)[0])
+        fingerprint = StepFingerprint(arguments=arguments, function=types_of(workflow)[0])
         if undo is not None:
             check_flow(key, undo, "compensate")
-            signature.compensation = self._compensations.identity(undo)
-        await self._waits.begin_new(op, signature)
+            fingerprint.compensation = self._compensations.identity(undo)
+        await self._waits.begin_new(op, fingerprint)
         root = await self._flows.of_call(op, workflow)
         if is_streamed and not isinstance(root, Call):
             problem = "stream=True needs one task, without an error handler; a chain or group has no stream"

@@ -14,14 +14,14 @@ from typing import Any
 
 from tq import ids
 from tq.app.steps import digests
+from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.exchanges import REQUEST_SECONDS, Exchange, request
 from tq.app.steps.failure_tracker import BranchRunner
-from tq.app.steps.fit import Fit
+from tq.app.steps.fingerprints import StepFingerprint
 from tq.app.steps.flows import Flows, check_flow, types_of
 from tq.app.steps.keys import Key
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
-from tq.app.steps.signatures import StepSignature
 from tq.app.workflows import Workflow, converting
 from tq.messages.workflows import CALL, COMPENSATION, NO_PROGRESS, Step, StepRef
 from tq.workflow import Node, plan
@@ -31,7 +31,7 @@ from tq.workflow import Node, plan
 class _Wanted:
     """A compensation that the code has asked for.
 
-    key: its own, or that of its call. signature: what to save under that key.
+    key: its own, or that of its call. fingerprint: what to save under that key.
     identity: its task type and the digest of its call.
     call: the workflow whose result it receives, if any. replaces: see `SubmitWorkflow`.
     """
@@ -39,7 +39,7 @@ class _Wanted:
     key: Key
     flow: Workflow[Any]
     identity: tuple[str, bytes]
-    signature: StepSignature
+    fingerprint: StepFingerprint
     call: Workflow[Any] | None = None
     replaces: int = 0
 
@@ -48,22 +48,22 @@ class _Wanted:
 
 
 class Compensations:
-    """Those of one run. Its threads and asyncio tasks may share it.
+    """Registers the compensations of one run. Its threads and asyncio tasks may share it.
 
-    deferred: those that wait until the run has caught up, because a saved one may turn out to be the same,
-    or the task may be parked.
+    deferred: the ones that wait until the run has caught up, because a saved one may turn out to be the
+    same, or the task may be parked.
     previous: each branch's last operation, other than a compensation.
     """
 
-    def __init__(self, replay: Replay, fit: Fit, flows: Flows) -> None:
+    def __init__(self, replay: Replay, checker: ReplayChecker, flows: Flows) -> None:
         self.deferred: list[_Wanted] = []
         self.previous: dict[BranchRunner, Key] = {}
         self._replay = replay
-        self._fit = fit
+        self._checker = checker
         self._flows = flows
         self._lock = threading.Lock()
-        self._stand_ins: dict[Key, _Wanted] = {}
-        """Those that have taken a saved one of their name with another call, by its key."""
+        self._mismatched: dict[Key, _Wanted] = {}
+        """The compensations that were saved under the same name with another call, by the saved key."""
         self._added: set[Key] = set()
         self._dropped: dict[Key, str] = {}
         """The calls that no longer have their saved `compensate=`, each with the task type of that."""
@@ -94,46 +94,46 @@ class Compensations:
     async def compensate(self, op: Operation, flow: Workflow[Any]) -> None:
         check_flow(op.key, flow, "the second argument")
         function, arguments = identity = self.identity(flow)
-        wanted = _Wanted(op.key, flow, identity, StepSignature(arguments=arguments, function=function))
+        wanted = _Wanted(op.key, flow, identity, StepFingerprint(arguments=arguments, function=function))
         if (previous := self.previous.get(op.runner)) is not None:
             if self._dropped.get(previous) in types_of(flow):  # it has moved out of that call
                 del self._dropped[previous]
                 return
-            wanted.signature.after = self._replay.stored(previous)[1:]
+            wanted.fingerprint.after = self._replay.stored(previous)[1:]
         with self._lock:
             missing = self._claim(op, wanted) if self._replay.saved else wanted
             if missing is not None and not missing.replaces:
                 missing.key = op.key = self._free_key(missing.key)
-                self._fit.sign(op, missing.signature)
+                self._checker.sign(op, missing.fingerprint)
         if missing is not None:
             await self._register_soon(op, missing)
 
     def _claim(self, op: Operation, wanted: _Wanted) -> _Wanted | None:
         """Take the saved compensation that stands for this one. Return the one to save, if any."""
         replay, stored = self._replay, self._replay.stored(wanted.key)
-        names = [each.name for each in replay.names.spellings(wanted.key)]
+        names = [each.name for each in replay.names.alternative_keys(wanted.key)]
         if self._is_same(stored, wanted) and self._take(stored):
             return None
         unclaimed = [key for name in names for key in self._unclaimed.get(name, ())]
-        for key in (*unclaimed, *(key for key in self._stand_ins if key.name in names)):
+        for key in (*unclaimed, *(key for key in self._mismatched if key.name in names)):
             if self._is_same(key, wanted):
                 # Branches have come in another order, so the one that took this step is the new one.
-                return None if self._take(key) else self._stand_ins.pop(key)
+                return None if self._take(key) else self._mismatched.pop(key)
         if not unclaimed or (op.follows_new_step and not op.is_in_function):  # those are of other branches
             return wanted
         self._take(key := stored if stored in unclaimed else unclaimed[0])
         if replay.names.is_redeclared(wanted.key) and replay.has_code_changed:
-            signature = replace(
-                replay.signature(key), function=wanted.identity[0], arguments=wanted.identity[1]
+            fingerprint = replace(
+                replay.fingerprint(key), function=wanted.identity[0], arguments=wanted.identity[1]
             )
-            return replace(wanted, key=key, signature=signature, replaces=COMPENSATION)
-        if replay.signature(key).arguments:
-            self._stand_ins[key] = wanted
+            return replace(wanted, key=key, fingerprint=fingerprint, replaces=COMPENSATION)
+        if replay.fingerprint(key).arguments:
+            self._mismatched[key] = wanted
         return None
 
     def _is_same(self, saved: Key, wanted: _Wanted) -> bool:
-        signature = self._replay.signature(saved)
-        return wanted.is_saved_as(signature.function, signature.arguments)
+        fingerprint = self._replay.fingerprint(saved)
+        return wanted.is_saved_as(fingerprint.function, fingerprint.arguments)
 
     def _take(self, key: Key) -> bool:
         if self._unclaimed.get(key.name, {}).pop(key, False) is not None:
@@ -157,24 +157,24 @@ class Compensations:
         self, op: Operation, saved: Step, call: Workflow[Any], flow: Workflow[Any] | None
     ) -> None:
         replay, key = self._replay, self._replay.stored(op.key)
-        signature = replay.signature(key)
+        fingerprint = replay.fingerprint(key)
         if flow is None:
-            if signature.compensation:
-                self._dropped[op.key] = signature.compensation[0]
+            if fingerprint.compensation:
+                self._dropped[op.key] = fingerprint.compensation[0]
             return
         check_flow(op.key, flow, "compensate")
-        wanted = _Wanted(key, flow, self.identity(flow), signature, call, CALL)
-        wanted.signature = replace(signature, compensation=wanted.identity)
+        wanted = _Wanted(key, flow, self.identity(flow), fingerprint, call, CALL)
+        wanted.fingerprint = replace(fingerprint, compensation=wanted.identity)
         if key.kind != CALL:
             wanted.replaces = 0
         elif (
             saved.has_compensation
             or Key(COMPENSATION, f"{key.name}/compensation", key.occurrence) in replay.saved
         ):
-            if not signature.compensation or wanted.is_saved_as(*signature.compensation):
+            if not fingerprint.compensation or wanted.is_saved_as(*fingerprint.compensation):
                 return
             if not replay.names.is_redeclared(op.key):
-                self._stand_ins[key] = wanted
+                self._mismatched[key] = wanted
                 return
         elif not (saved.signature or replay.has_code_changed):  # the broker is too old to say
             return
@@ -183,7 +183,9 @@ class Compensations:
     # Saving
 
     async def _register_soon(self, op: Operation, wanted: _Wanted) -> None:
-        is_doubtful = wanted.call is not None or (self._replay.has_code_changed and self._fit.is_behind)
+        is_doubtful = wanted.call is not None or (
+            self._replay.has_code_changed and self._checker.has_unreplayed_steps
+        )
         if (is_doubtful or self._find_same(wanted)) and not op.follows_new_step:
             self.deferred.append(wanted)
         elif wanted.call is None or not self._has_moved(wanted):
@@ -204,7 +206,7 @@ class Compensations:
         if not replay.saved or wanted.replaces == COMPENSATION:
             return None
         for key in (key for keys in list(self._unclaimed.values()) for key in list(keys)):
-            saved = replay.signature(key)
+            saved = replay.fingerprint(key)
             if wanted.call is None:
                 is_same = self._is_same(key, wanted)
             elif saved.function:
@@ -231,7 +233,7 @@ class Compensations:
             return
         root = await self._flows.of_compensation(op, wanted.flow, has_input=call is not None)
         if wanted.replaces:
-            ref = replay.ref(wanted.key)._replace(depth=NO_PROGRESS, signature=wanted.signature.pack())
+            ref = replay.ref(wanted.key)._replace(depth=NO_PROGRESS, signature=wanted.fingerprint.pack())
             root = converting(root) if call is not None and call.has_external_result else root
             saving = _replacing(ref, root, wanted.replaces, call is not None and call.has_raw_result)
         else:
@@ -247,7 +249,7 @@ class Compensations:
 
     def warn_of_changes(self) -> None:
         """Call at the end of a run. Arguments may also differ because they are not deterministic."""
-        for key in list(self._stand_ins) if self._replay.has_code_changed else ():
+        for key in list(self._mismatched) if self._replay.has_code_changed else ():
             self._replay.warn(
                 "compensation_changed",
                 f"{key} was saved with another task or other arguments, and stays as it was saved; to replace"

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, NoReturn
 from tq.app.control import Suspended, mark_final
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import EndRun, ask
+from tq.app.steps.fingerprints import OPTIONAL, StepFingerprint
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
-from tq.app.steps.signatures import OPTIONAL, StepSignature
 from tq.app.steps.transfers import transfer
 from tq.app.steps.waits import Waits
 from tq.app.values.serialization import checked_result, pack_arguments
@@ -40,8 +40,8 @@ async def continue_as_new(
         raise mark_final(BadRequest(f"{op.enclosing[-1]} calls ctx.continue_as_new; call it outside steps"))
     payload = _pack(key, definition, args, kwargs)
     await op.await_quiet()
-    await waits.begin_new(op, StepSignature(OPTIONAL))
-    waits.fit.check_no_signal_dropped()
+    await waits.begin_new(op, StepFingerprint(OPTIONAL))
+    waits.checker.check_no_signal_dropped()
     ref = replay.new_ref(key)
     store = partial(
         to_stored,

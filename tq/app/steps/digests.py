@@ -43,7 +43,7 @@ def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int 
     for definition, payload in (
         calls if len(calls) <= 2 * CALLS_MAX else calls[:CALLS_MAX] + calls[-CALLS_MAX:]
     ):
-        if len(calls) > 1:  # the name of a single task is its signature's function
+        if len(calls) > 1:  # the name of a single task is its fingerprint's function
             parts.append(
                 definition.aliases[alias] if 0 <= alias < len(definition.aliases) else definition.name
             )

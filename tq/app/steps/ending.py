@@ -51,7 +51,7 @@ class Ending:
         self._failures = failures
         self._cancellations = cancellations
         self._stream = stream
-        self._fit = waits.fit
+        self._checker = waits.checker
         self._compensations = waits.compensations
         self._children = children
         self._is_watched = True
@@ -69,8 +69,8 @@ class Ending:
         """Call once the function has returned or raised `error`, and the steps in progress have ended."""
         op = cls(self._shared, SAVED_STEPS, (), current_runner())
         has_returned = self._in_progress.has_returned
-        await self._check_fit(op, error)
-        if self._fit.mismatch:  # nothing that this code has decided may be saved
+        await self._check_replay(op, error)
+        if self._checker.mismatch:  # nothing that this code has decided may be saved
             error, has_returned = None, False
         if error is not None and self.suspension is None and not self._context.cancelled:
             # If this fails, the retry replays the failure and withdraws it then.
@@ -78,7 +78,7 @@ class Ending:
                 await self._children.let_finish(op)
                 if not self._failures.is_empty or self._children.failed:
                     await op.catch_up(lambda: self._withdrawing(error, op))
-        is_waiting = self._is_waiting and not self._fit.mismatch
+        is_waiting = self._is_waiting and not self._checker.mismatch
         try:
             if has_returned and self._cancellations.unsaved:  # so that their signals count as unread
                 await op.run(self._cancellations.save(only_signals=True))
@@ -96,16 +96,16 @@ class Ending:
                 raise
         finally:
             self._stream.on_run_ended()
-        if not self._fit.mismatch:
+        if not self._checker.mismatch:
             self._report(error)
 
     @property
     def _is_waiting(self) -> bool:
         return self.suspension is not None and urgency(self.suspension) == 0
 
-    async def _check_fit(self, op: Operation, error: BaseException | None) -> None:
+    async def _check_replay(self, op: Operation, error: BaseException | None) -> None:
         """Decide whether the task is parked. If not, register the compensations that have waited for that."""
-        replay, fit = self._replay, self._fit
+        replay, checker = self._replay, self._checker
         with suppress(EndRun, Stopped, TqError):  # the run's outcome stands without it
             if not self._context.cancelled and (self.suspension is None or self._is_waiting):
                 if error is not None and self._context.delivery.restarts and not replay.saved:
@@ -113,11 +113,11 @@ class Ending:
                 if not replay.is_loaded:
                     await op.catch_up(replay.load)
                 if error is None or self._is_waiting:
-                    fit.check_end(has_returned=self.suspension is None)
+                    checker.check_end(has_returned=self.suspension is None)
                 else:
-                    fit.check_error(error)
+                    checker.check_error(error)
             is_ending = self._in_progress.has_returned or isinstance(self.suspension, ReplayFailed)
-            if not (fit.mismatch or is_ending):
+            if not (checker.mismatch or is_ending):
                 await self._compensations.flush(op)
 
     def _withdrawing(self, error: BaseException, op: Operation) -> Exchange[None]:
@@ -128,7 +128,7 @@ class Ending:
     def _report(self, error: BaseException | None) -> None:
         replay, suspension = self._replay, self.suspension
         replay.check_unreached(
-            self._fit.unreached,
+            self._checker.unreached,
             is_cut_short=error is not None if suspension is None else urgency(suspension) > 0,
         )
         self._compensations.warn_of_changes()

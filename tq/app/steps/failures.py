@@ -262,7 +262,7 @@ class Failures:
         return not (self._saved or self.unsaved)
 
     def _withdraw(self, failure: _Failure) -> Exchange[None]:
-        yield request(SaveStep(self._replay.signed_ref(failure.key), state=WAITING))
+        yield request(SaveStep(self._replay.fingerprinted_ref(failure.key), state=WAITING))
         self._saved.pop(failure.key, None)
         self.has_withdrawn = True
 

@@ -40,8 +40,8 @@ def refusal(key: Key, error: TqError) -> TqError:
     return mark_final(type(error)(f"{key}: {error.text}"))
 
 
-def marker_checksum(key: Key) -> int:
-    """Return what stands for an answer of `ctx.patched` in the signature of the step after it."""
+def patch_checksum(key: Key) -> int:
+    """Return what stands for an answer of `ctx.patched` in the fingerprint of the step after it."""
     return crc32(repr(key[1:]).encode())
 
 

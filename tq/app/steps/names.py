@@ -7,8 +7,8 @@ from hashlib import blake2b
 from itertools import count
 
 from tq.app.control import mark_final
+from tq.app.steps.fingerprints import DECLARED, StepFingerprint
 from tq.app.steps.keys import Key, refusal
-from tq.app.steps.signatures import DECLARED, StepSignature
 from tq.errors import BadRequest
 from tq.ids import ID_BYTES
 from tq.limits import STEPS_MAX
@@ -23,10 +23,10 @@ _OTHER_KIND = {STEP: CALL, CALL: STEP}
 
 
 class Names:
-    """The keys of one run. Its threads and asyncio tasks may share it.
+    """Numbers the operations of one run, and finds them in the history. Its branches may share it.
 
-    A *spelling* of a key is a key that the same operation has in other code. This code knows those that it
-    declares with `ctx.renamed`, and a saved step lists those that its own code declared.
+    An *alternative key* is a key that the same operation has in other code. This code knows the alternatives
+    that it declares with `ctx.renamed`, and a saved step lists those that its own code declared.
 
     moved_from: the scopes of the saved steps that this run need not reach, because steps have moved.
     """
@@ -38,10 +38,10 @@ class Names:
         self._reached = reached
         self._uses: dict[tuple[int, str], Iterator[int]] = {}
         self._earlier_names: dict[str, dict[str, None]] = {}
-        self._spellings: dict[Key, list[Key]] = {}
+        self._alternative_keys: dict[Key, list[Key]] = {}
         self._declared: set[Key] = set()
         self._aliases: dict[Key, Key] = {}
-        """The saved key of each spelling that a saved step lists."""
+        """The saved key of each alternative key that a saved step lists."""
         self._alias_scopes: set[str] = set()
         self._found: dict[Key, Key] = {}
         self._taken: set[Key] = set()
@@ -62,10 +62,10 @@ class Names:
             names += [old for old in self._earlier_names.get(each, ()) if old not in names and old != name]
         return names
 
-    def add_aliases(self, key: Key, signature: StepSignature) -> None:
+    def add_aliases(self, key: Key, fingerprint: StepFingerprint) -> None:
         """Call for each saved step that has any."""
-        is_convertible = signature.flags & DECLARED and self._is_convertible(key)
-        for name, occurrence in signature.aliases:
+        is_convertible = fingerprint.flags & DECLARED and self._is_convertible(key)
+        for name, occurrence in fingerprint.aliases:
             self._alias_scopes.update(scopes_of(name))
             for kind in (key.kind, _OTHER_KIND[key.kind]) if is_convertible else (key.kind,):
                 self._aliases.setdefault(Key(kind, name, occurrence), key)
@@ -85,7 +85,7 @@ class Names:
             except BadRequest as error:
                 raise refusal(key, error) from None
         if self._earlier_names or self._found:
-            self._spell(key, name, outer)
+            self._add_alternative_keys(key, name, outer)
         return key
 
     def _next_key(self, kind: int, name: str) -> Key:
@@ -99,27 +99,27 @@ class Names:
         """Note uses of names in other code for which a step that the run has passed stands."""
         self._taken.update(keys)
 
-    def _spell(self, key: Key, name: str, outer: Key | None) -> None:
+    def _add_alternative_keys(self, key: Key, name: str, outer: Key | None) -> None:
         """A renamed step counts as a use of its earlier name, which other steps may still have."""
-        scopes = [""] if outer is None else [each.scope for each in self.spellings(outer)]
+        scopes = [""] if outer is None else [each.scope for each in self.alternative_keys(outer)]
         path = "" if outer is None else f"{outer.name}/{name}"
-        spellings = [key, *(key._replace(name=scope + name) for scope in scopes[1:])]
+        alternatives = [key, *(key._replace(name=scope + name) for scope in scopes[1:])]
         for old in self.earlier(name):
             occurrence = (
                 key.occurrence if old == name else self._next_key(key.kind, scopes[0] + old).occurrence
             )
-            spellings += [Key(key.kind, scope + old, occurrence) for scope in scopes]
+            alternatives += [Key(key.kind, scope + old, occurrence) for scope in scopes]
             head, _, own = (scopes[0] + old).rpartition("/")
             if "/" in old and occurrence > 1:  # in a loop, it may have been in the nth use of its outer step
-                spellings.append(Key(key.kind, f"{head}#{occurrence}/{own}", 1))
-        spellings += [self._next_key(key.kind, old) for old in self.earlier(path) if old != key.name]
-        self._spellings[key] = list(dict.fromkeys(spellings))
+                alternatives.append(Key(key.kind, f"{head}#{occurrence}/{own}", 1))
+        alternatives += [self._next_key(key.kind, old) for old in self.earlier(path) if old != key.name]
+        self._alternative_keys[key] = list(dict.fromkeys(alternatives))
         if name in self._earlier_names or path in self._earlier_names:
             self._declared.add(key)
 
     @property
-    def has_spellings(self) -> bool:
-        return bool(self._spellings or self._aliases)
+    def has_alternative_keys(self) -> bool:
+        return bool(self._alternative_keys or self._aliases)
 
     def is_declared(self, key: Key) -> bool:
         return key in self._declared
@@ -129,16 +129,16 @@ class Names:
         own = key.name.rpartition("/")[2]
         return key in self._declared and (key.name in self.earlier(key.name) or own in self.earlier(own))
 
-    def spellings(self, key: Key) -> list[Key]:
+    def alternative_keys(self, key: Key) -> list[Key]:
         """Return the key, and any others that it has or is saved under."""
-        if not (self._spellings or self._aliases):
+        if not (self._alternative_keys or self._aliases):
             return [key]
-        own, stored = self._spellings.get(key) or [key], self.stored(key)
+        own, stored = self._alternative_keys.get(key) or [key], self.stored(key)
         return own if stored in own else [*own, stored]
 
     def stored(self, key: Key) -> Key:
         """Return the key under which a step is saved, or the key itself if it is not."""
-        if not (self._spellings or self._aliases) or key in self._saved:
+        if not (self._alternative_keys or self._aliases) or key in self._saved:
             return key
         if (found := self._found.get(key)) is None and (found := self._find(key)) is not None:
             self._found[key] = found
@@ -146,12 +146,12 @@ class Names:
         return found or key
 
     def _find(self, key: Key) -> Key | None:
-        spellings = self._spellings.get(key) or [key]
-        if found := next((each for each in spellings if each in self._saved), None):
+        alternatives = self._alternative_keys.get(key) or [key]
+        if found := next((each for each in alternatives if each in self._saved), None):
             return found
-        others = [self._aliases[each] for each in spellings if each in self._aliases]
+        others = [self._aliases[each] for each in alternatives if each in self._aliases]
         if key in self._declared and key.kind in _OTHER_KIND:
-            converted = (each._replace(kind=_OTHER_KIND[key.kind]) for each in spellings)
+            converted = (each._replace(kind=_OTHER_KIND[key.kind]) for each in alternatives)
             others += [each for each in converted if each in self._saved and self._is_convertible(each)]
         return next((each for each in others if each not in self._reached), None)
 
@@ -163,7 +163,7 @@ class Names:
         """Return the steps that this run has found inside one, although they were saved outside it."""
         if not self._found or outer.kind != STEP:
             return []
-        own = tuple(each.scope for each in self.spellings(outer))
+        own = tuple(each.scope for each in self.alternative_keys(outer))
         inside = (found for key, found in list(self._found.items()) if key.name.startswith(outer.scope))
         return [found for found in inside if not found.name.startswith(own)]
 
@@ -181,7 +181,7 @@ class Names:
 
 
 def scopes_of(name: str, slashes: int = 0) -> list[str]:
-    """Return the scopes of the steps around one. slashes: see `StepSignature`; if 0, every slash counts."""
+    """Return the scopes of the steps around one. slashes: see `StepFingerprint`; if 0, every slash counts."""
     scopes = [name[: at + 1] for at, letter in enumerate(name) if letter == "/"] if "/" in name else []
     return scopes[: max(0, len(scopes) - slashes + 1)] if slashes else scopes
 

@@ -12,9 +12,9 @@ from typing import Any
 from tq.app.control import ReplayFailed
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import BestEffort, EndRun, Exchange, request
+from tq.app.steps.fingerprints import PATCH_ANSWER, StepFingerprint
 from tq.app.steps.keys import Key
 from tq.app.steps.names import Names, scopes_of
-from tq.app.steps.signatures import MARKER, StepSignature
 from tq.app.steps.transfers import transfer
 from tq.app.values.classes import UNKNOWN_FIELDS, ValueTypes
 from tq.app.values.encryption import decrypt
@@ -38,9 +38,9 @@ WARNINGS_MAX = 20
 """Warnings of one kind per run."""
 LISTED_MAX = 5
 """Steps that a warning names."""
-FOLLOWED_MAX = 64
+CONFIRMED_PATCHES_MAX = 64
 """Answers of `ctx.patched` that one step makes final. The next steps take any others."""
-_NO_SIGNATURE = StepSignature()
+_NO_FINGERPRINT = StepFingerprint()
 
 
 class Replay:
@@ -49,9 +49,9 @@ class Replay:
     encryption, offload: the keys and the object store of the saved values. bytes_max: the limit of one.
     saved: the steps of earlier runs, oldest first, once `is_loaded`. `history` also has unread signals.
     reached: the steps that this run has come to, in order and under their saved names.
-    signatures: those of the saved steps and of the new ones, under their saved names.
+    fingerprints: those of the saved steps and of the new ones, under their saved names.
     followed, unfollowed: the true answers of `ctx.patched` after which an earlier run saved a step, and
-    those of this run after which none has been; see `StepSignature.follows`.
+    those of this run after which none has been; see `StepFingerprint.confirmed_patches`.
     has_code_changed, has_begun: see `StepPage`. count: about how many steps the task has.
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
     last_position: that of the outcome that the code got last.
@@ -68,9 +68,9 @@ class Replay:
         self.reached: dict[Key, None] = {}
         self.names = Names(self.saved, self.reached)
         self.stored = self.names.stored
-        self.signatures: dict[Key, StepSignature] = {}
-        self.followed: set[int] = set()
-        self.unfollowed: list[int] = []
+        self.fingerprints: dict[Key, StepFingerprint] = {}
+        self.confirmed_patches: set[int] = set()
+        self.unconfirmed_patches: list[int] = []
         self.has_code_changed = self.has_begun = False
         self.count = self.unread_signals = self.last_position = self.furthest_position = 0
         self._context = context
@@ -103,20 +103,20 @@ class Replay:
         The scopes around it do not count: a call or signal that was skipped may have the same name as one.
         """
         around = len(outer.scope) if outer else 0
-        scopes = self._scopes_of(key) if self.signature(key).slashes else ()
+        scopes = self._scopes_of(key) if self.fingerprint(key).slashes else ()
         return any(len(scope) > around and scope in self._skipped_scopes for scope in scopes)
 
-    def signature(self, stored: Key) -> StepSignature:
-        return self.signatures.get(stored, _NO_SIGNATURE)
+    def fingerprint(self, stored: Key) -> StepFingerprint:
+        return self.fingerprints.get(stored, _NO_FINGERPRINT)
 
     def ref(self, key: Key) -> StepRef:
         return StepRef(self._task_id, self._token, *self.stored(key)[1:])
 
-    def signed_ref(self, key: Key) -> StepRef:
-        return self.ref(key)._replace(signature=self.signature(self.stored(key)).pack())
+    def fingerprinted_ref(self, key: Key) -> StepRef:
+        return self.ref(key)._replace(signature=self.fingerprint(self.stored(key)).pack())
 
     def new_ref(self, key: Key, emitted_before: bytes = b"") -> StepRef:
-        """Like `signed_ref`, for a step that is about to be saved."""
+        """Like `fingerprinted_ref`, for a step that is about to be saved."""
         self._added += 1
         self.count += 1
         if self.count == STEPS_MAX // 2:
@@ -127,21 +127,24 @@ class Replay:
             )
         depth = self._replayed + self._added if self._replayed < len(self.saved) else 0
         stored = self.stored(key)
-        signature = self.signatures.get(stored)
-        if signature is not None and self.saved:
-            signature.absorbs = self.names.moved_into(key)
-        if signature is not None and self.unfollowed and key.kind != COMPENSATION:
-            signature.follows = (*signature.follows, *self.unfollowed[-FOLLOWED_MAX:])
-        packed = b"" if signature is None else signature.pack()
+        fingerprint = self.fingerprints.get(stored)
+        if fingerprint is not None and self.saved:
+            fingerprint.moved_steps = self.names.moved_into(key)
+        if fingerprint is not None and self.unconfirmed_patches and key.kind != COMPENSATION:
+            fingerprint.confirmed_patches = (
+                *fingerprint.confirmed_patches,
+                *self.unconfirmed_patches[-CONFIRMED_PATCHES_MAX:],
+            )
+        packed = b"" if fingerprint is None else fingerprint.pack()
         return StepRef(
             self._task_id, self._token, stored.name, stored.occurrence, depth, emitted_before, packed
         )
 
     def on_saved(self, ref: StepRef) -> None:
         self._unsaved.pop(ref.name, None)
-        if self.unfollowed and ref.signature:
-            follows = StepSignature.unpack(ref.signature).follows
-            self.unfollowed = [each for each in self.unfollowed if each not in follows]
+        if self.unconfirmed_patches and ref.signature:
+            follows = StepFingerprint.unpack(ref.signature).confirmed_patches
+            self.unconfirmed_patches = [each for each in self.unconfirmed_patches if each not in follows]
         if not ref.depth or ref.depth > self._highest_depth or ref.name in self._failed_before:
             self._context.mark_progress()
 
@@ -166,17 +169,17 @@ class Replay:
 
     def _add_saved(self, key: Key, step: Step) -> None:
         self.saved[key] = step
-        signature = _NO_SIGNATURE
+        fingerprint = _NO_FINGERPRINT
         if step.signature:
-            signature = self.signatures[key] = StepSignature.unpack(step.signature)
-            self.followed.update(signature.follows)
-            if signature.aliases:
-                self.names.add_aliases(key, signature)
+            fingerprint = self.fingerprints[key] = StepFingerprint.unpack(step.signature)
+            self.confirmed_patches.update(fingerprint.confirmed_patches)
+            if fingerprint.aliases:
+                self.names.add_aliases(key, fingerprint)
                 for scope in (key.scope, *self._scopes_of(key)):
                     self._aliases.setdefault(scope, []).extend(
-                        Key(key.kind, *each) for each in signature.aliases
+                        Key(key.kind, *each) for each in fingerprint.aliases
                     )
-        if signature.flags & MARKER:  # code without the call gets as deep
+        if fingerprint.flags & PATCH_ANSWER:  # code without the call gets as deep
             self._replayed += 1
         elif "/" in key.name:
             self._inside.update(self._scopes_of(key))
@@ -198,7 +201,7 @@ class Replay:
         key = self.stored(key)
         self.reached[key] = None
         step = self.saved.get(key)
-        self._replayed += step is not None and not self.signature(key).flags & MARKER
+        self._replayed += step is not None and not self.fingerprint(key).flags & PATCH_ANSWER
         return step
 
     def start(self, key: Key) -> None:
@@ -209,19 +212,21 @@ class Replay:
 
     def skip_inside(self, key: Key) -> None:
         """Note that this run has no reason to reach the steps inside a step."""
-        absorbed = [Key(*each) for each in self.signature(self.stored(key)).absorbs]
-        if self._inside or self._aliases or absorbed:
-            moved = {each.scope for each in absorbed}
-            scopes = moved | {each.scope for each in self.names.spellings(key)}
+        moved_steps = [Key(*each) for each in self.fingerprint(self.stored(key)).moved_steps]
+        if self._inside or self._aliases or moved_steps:
+            moved = {each.scope for each in moved_steps}
+            scopes = moved | {each.scope for each in self.names.alternative_keys(key)}
             self.names.moved_from.update(moved)
             self.names.take(
-                [*absorbed, *(alias for scope in scopes for alias in self._aliases.get(scope, ()))]
+                [*moved_steps, *(alias for scope in scopes for alias in self._aliases.get(scope, ()))]
             )
             self._skipped_scopes.update(scopes)
             self._replayed += sum(self._inside[scope] for scope in scopes)
 
     def has_steps_inside(self, key: Key) -> bool:
-        return bool(self._inside) and any(self._inside[each.scope] for each in self.names.spellings(key))
+        return bool(self._inside) and any(
+            self._inside[each.scope] for each in self.names.alternative_keys(key)
+        )
 
     def has_passed(self, key: Key) -> bool:
         """Whether the run has come to a saved step, to one around it, or to one that was inside it."""
@@ -229,7 +234,7 @@ class Replay:
 
     def inside(self, keys: Sequence[Key]) -> list[Key]:
         """Return the saved steps that are inside these."""
-        scopes = {each.scope for key in keys for each in self.names.spellings(key)}
+        scopes = {each.scope for key in keys for each in self.names.alternative_keys(key)}
         return [key for key in self.saved if not scopes.isdisjoint(self._scopes_of(key))] if scopes else []
 
     def names_in(self, scope: str) -> list[str]:
@@ -256,7 +261,7 @@ class Replay:
         return not self._skipped_scopes.isdisjoint(self._scopes_of(key))
 
     def _scopes_of(self, key: Key) -> list[str]:
-        return scopes_of(key.name, self.signature(key).slashes)
+        return scopes_of(key.name, self.fingerprint(key).slashes)
 
     @property
     def is_as_deep(self) -> bool:
@@ -308,7 +313,7 @@ class Replay:
             key
             for key, step in self.saved.items()
             if (key.kind, step.state) != (STEP, WAITING)
-            and not (self.signature(key).flags & MARKER or self.has_passed(key))
+            and not (self.fingerprint(key).flags & PATCH_ANSWER or self.has_passed(key))
         ]
 
     def pack(self, value: object, types: ValueTypes, what: str) -> tuple[bytes, bytes]:
@@ -376,9 +381,9 @@ class Replay:
         expected = set(required())
         left = [key for key in left if key in expected or key.kind == COMPENSATION]
         # A compensation stays registered, so it is repeated only if a new one has the same task.
-        undoing = {self.signature(key).function for key in new if key.kind == COMPENSATION}
+        undoing = {self.fingerprint(key).function for key in new if key.kind == COMPENSATION}
         undoing |= {""} if undoing else set()
-        left = [key for key in left if key.kind != COMPENSATION or self.signature(key).function in undoing]
+        left = [key for key in left if key.kind != COMPENSATION or self.fingerprint(key).function in undoing]
         if is_cut_short:  # it might have come to the steps after the last one that it reached
             position = {key: number for number, key in enumerate(self.saved)}
             last = max(position.get(key, -1) for key in list(self.reached))
@@ -407,7 +412,7 @@ class Replay:
     def check_retry(self) -> None:
         """Call when a run fails without having called a step. Name the saved outcomes that led there."""
         results = [key for key in list(self.reached) if key.kind in (STEP, CALL, SIGNAL)]
-        results = [key for key in results if not self.signature(key).flags & MARKER]
+        results = [key for key in results if not self.fingerprint(key).flags & PATCH_ANSWER]
         if results and self._context.delivery.attempt > 1 and not (self._added or self.has_new_steps):
             self.warn(
                 "retry_without_progress",

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from tq.app.steps.fingerprints import IN_BRANCH, IN_HANDLER, OPTIONAL, StepFingerprint
 from tq.app.steps.keys import Key
 from tq.app.steps.replay import Replay
-from tq.app.steps.signatures import IN_BRANCH, IN_HANDLER, OPTIONAL, StepSignature
 from tq.messages.workflows import COMPENSATION, SIGNAL, STEP, WAITING, Step
 
 
@@ -40,7 +40,7 @@ class Required(NamedTuple):
     @classmethod
     def of(cls, replay: Replay) -> Required:
         keys, saved = list(_required(replay)), replay.saved
-        in_function = [key for key in keys if not _is_in_branch(saved[key], replay.signature(key))]
+        in_function = [key for key in keys if not _is_in_branch(saved[key], replay.fingerprint(key))]
         placed = sorted((key for key in keys if saved[key].position), key=lambda key: saved[key].position)
         return cls(*(Unreached(each, replay) for each in (keys, in_function, placed)))
 
@@ -61,34 +61,37 @@ class _Retried(NamedTuple):
 def _required(replay: Replay) -> Iterator[Key]:
     """Leave out the steps that may have handled a withdrawn failure, since its retry may have succeeded."""
     anywhere = in_function = _Retried()
-    last_redone = last_redone_of(replay)
+    last_retry_index = last_retry_index_of(replay)
     for index, step in enumerate(replay.history):
         if not step.is_awaited or step.is_cancelled or step.kind == COMPENSATION:
             continue
-        signature = replay.signature(key := Key(step.kind, step.name, step.occurrence))
-        is_in_branch, is_withdrawn = _is_in_branch(step, signature), (key.kind, step.state) == (STEP, WAITING)
-        if key.kind == SIGNAL and (step.signature or last_redone):  # it has the index of its arrival
+        fingerprint = replay.fingerprint(key := Key(step.kind, step.name, step.occurrence))
+        is_in_branch, is_withdrawn = (
+            _is_in_branch(step, fingerprint),
+            (key.kind, step.state) == (STEP, WAITING),
+        )
+        if key.kind == SIGNAL and (step.signature or last_retry_index):  # it has the index of its arrival
             # Changed code must not drop a signal that was received after the last retry.
-            is_later = replay.has_code_changed and signature.last_redone == last_redone
-            is_covered = (last_redone > index and not is_later) or anywhere.covers(index, step)
-            has_handled = is_covered and bool(signature.flags & IN_HANDLER)
-        elif signature.flags & IN_HANDLER or (is_in_branch and not step.signature):
+            is_later = replay.has_code_changed and fingerprint.last_retry_index == last_retry_index
+            is_covered = (last_retry_index > index and not is_later) or anywhere.covers(index, step)
+            has_handled = is_covered and bool(fingerprint.flags & IN_HANDLER)
+        elif fingerprint.flags & IN_HANDLER or (is_in_branch and not step.signature):
             has_handled = anywhere.covers(index, step)
         else:
             has_handled = not is_in_branch and in_function.covers(index, step)
-        if not (has_handled or is_withdrawn or signature.flags & OPTIONAL):
+        if not (has_handled or is_withdrawn or fingerprint.flags & OPTIONAL):
             yield key
         if key.kind == STEP and not (is_withdrawn and replay.is_inside_saved(key)):
             # In the steps of an earlier release, only a later time than that of the next shows a retry.
             retried = _Retried(until_ms=step.ended_ms - (not is_withdrawn))
-            if signature.redone_at:
-                retried = _Retried(signature.redone_at, step.ended_ms if is_withdrawn else -1)
+            if fingerprint.retried_at_index:
+                retried = _Retried(fingerprint.retried_at_index, step.ended_ms if is_withdrawn else -1)
             anywhere = anywhere.including(retried)
             in_function = in_function if is_in_branch else in_function.including(retried)
 
 
-def last_redone_of(replay: Replay) -> int:
-    return max((each.redone_at for each in list(replay.signatures.values())), default=0)
+def last_retry_index_of(replay: Replay) -> int:
+    return max((each.retried_at_index for each in list(replay.fingerprints.values())), default=0)
 
 
 def count_until(replay: Replay, until_ms: int) -> int:
@@ -100,5 +103,5 @@ def _saved_ms(step: Step) -> int:
     return step.ended_ms if step.kind == STEP else step.created_ms
 
 
-def _is_in_branch(step: Step, signature: StepSignature) -> bool:
-    return bool(signature.flags & IN_BRANCH if step.signature else step.position)
+def _is_in_branch(step: Step, fingerprint: StepFingerprint) -> bool:
+    return bool(fingerprint.flags & IN_BRANCH if step.signature else step.position)

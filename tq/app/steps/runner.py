@@ -21,6 +21,7 @@ from tq.app.control import (
 from tq.app.running import RUNNING, RunningTask
 from tq.app.steps import digests
 from tq.app.steps.cancellations import Cancellations
+from tq.app.steps.checker import ReplayChecker, optional_steps
 from tq.app.steps.children import Children
 from tq.app.steps.compensations import Compensations
 from tq.app.steps.continuing import continue_as_new
@@ -29,7 +30,7 @@ from tq.app.steps.ending import Ending, urgency
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
 from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, current_runner
 from tq.app.steps.failures import Failures
-from tq.app.steps.fit import Fit, optional_steps
+from tq.app.steps.fingerprints import DESCRIBED, OPTIONAL, StepFingerprint
 from tq.app.steps.flows import Flows, check_flow
 from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import SAVED_STEPS, STREAM, Key, function_name, refusal
@@ -44,7 +45,6 @@ from tq.app.steps.operations import (
 )
 from tq.app.steps.patches import Patches
 from tq.app.steps.replay import Replay
-from tq.app.steps.signatures import DESCRIBED, OPTIONAL, StepSignature
 from tq.app.steps.stream import StreamEvents
 from tq.app.steps.task_facts import TaskCall
 from tq.app.steps.value_facts import SCALAR_TYPES, facts_of
@@ -77,7 +77,7 @@ class Steps:
         *,
         is_dry: bool = False,
     ) -> None:
-        """call: the fields of a `TaskCall`. is_dry: see `Fit`."""
+        """call: the fields of a `TaskCall`. is_dry: see `ReplayChecker`."""
         self.replay = replay = Replay(context, app)
         self._context = context
         self._types = types
@@ -88,11 +88,11 @@ class Steps:
         self._in_progress = StepsInProgress(context, replay)
         self._stream = new_stream(context, app, replay, types)
         self._call = None if call is None else TaskCall(*call)
-        self.fit = fit = Fit(context, replay, self._in_progress, self._call, is_dry=is_dry)
-        self.patches = Patches(replay, fit)
+        self.checker = checker = ReplayChecker(context, replay, self._in_progress, self._call, is_dry=is_dry)
+        self.patches = Patches(replay, checker)
         flows = Flows(context, app, replay)
-        self.compensations = Compensations(replay, fit, flows)
-        self.waits = Waits(context, app, replay, self._stream, self._in_progress, fit, self.compensations)
+        self.compensations = Compensations(replay, checker, flows)
+        self.waits = Waits(context, app, replay, self._stream, self._in_progress, checker, self.compensations)
         self.children = Children(
             context, flows, replay, self._tracker, self.waits, self._stream, self._in_progress
         )
@@ -203,11 +203,11 @@ class Steps:
                 await op.catch_up(self._catching_up)
             if not self._has_checked_task:
                 self._has_checked_task = True
-                self.fit.check_task()
+                self.checker.check_task()
             if kind != STEP:
                 op.claim_name()
             value = await body(op, *args)
-            if self.fit.is_dry and self.fit.has_seen_all(op):  # the code after this has never run
+            if self.checker.is_dry and self.checker.has_seen_all(op):  # the code after this has never run
                 raise waiting_for(key)
             return value
         except EndRun as end:
@@ -216,7 +216,7 @@ class Steps:
             self._on_cancelled(op, began_s)
             raise
         except Exception as error:
-            self.fit.note_outcome(op, unwrapped(error))
+            self.checker.note_outcome(op, unwrapped(error))
             raise
         except Stopped:
             if len(self._in_progress.runners) > len(enclosing) + 1:  # a TaskGroup would cancel the others
@@ -267,9 +267,9 @@ class Steps:
     async def _end_run(self, op: Operation, end: EndRun, began_s: float) -> BaseException:
         """Return the exception with which a wait ends the run, once the other branches have got as far."""
         if type(end.suspension) is ReplayFailed:  # the other branches must not go on without this one
-            self.fit.mismatch = self.fit.mismatch or str(end.suspension)
+            self.checker.mismatch = self.checker.mismatch or str(end.suspension)
         elif urgency(end.suspension):
-            self.fit.interruption = end.suspension
+            self.checker.interruption = end.suspension
         try:
             if urgency(end.suspension) == 0:
                 op.warn_of_timeout()
@@ -314,16 +314,16 @@ class Steps:
             op.key = replay.stored(key)
             return await self.children.resume(op, types)
         if saved is not None and saved.state != WAITING:
-            self.fit.check_saved(op, saved, (identity,), arguments)
+            self.checker.check_saved(op, saved, (identity,), arguments)
             step = await self._replay_step(op, saved, types)
             value = replay.saved_value(key, step, types)
-            self.fit.check_value(key, value)
+            self.checker.check_value(key, value)
             return value
         if saved is not None and saved.is_cancelled:
             replay.skip_inside(key)
             replay.reach(key)
             await op.await_cancel(saved)
-        await self._start(op, StepSignature(0, arguments))
+        await self._start(op, StepFingerprint(0, arguments))
         began_s = time.monotonic()
         try:
             outer = _ENCLOSING.set((*op.enclosing, key))
@@ -348,7 +348,7 @@ class Steps:
         if self.why_cut_short is not None:
             await self._check_commands(op)
         if replay.saved:
-            self.fit.check_inside(op)
+            self.checker.check_inside(op)
         return await self._save(op, value, identity, types, began_s)
 
     async def _check_commands(self, op: Operation) -> None:
@@ -399,20 +399,20 @@ class Steps:
             raise carried(self._failures.replay(key, saved, types))
         return await op.download(saved) if saved.value and OFFLOADED_PREFIX in saved.value else saved
 
-    async def _start(self, op: Operation, signature: StepSignature) -> None:
+    async def _start(self, op: Operation, fingerprint: StepFingerprint) -> None:
         """Return when the step's function is to be called."""
         replay = self.replay
         is_resumed = bool(replay.saved) and replay.has_steps_inside(op.key)
         if replay.saved and not is_resumed and replay.names.has_moved_into(op.key):
-            signature.flags = OPTIONAL  # the code that saved those steps does not have it
+            fingerprint.flags = OPTIONAL  # the code that saved those steps does not have it
             is_resumed = op.is_wrapper = True
         if not is_resumed:  # otherwise it is part of the replay
             await op.await_start()
-            if replay.saved or self.fit.is_dry:
-                await self.fit.check_new(op)
-                if not self.fit.is_inserting:
+            if replay.saved or self.checker.is_dry:
+                await self.checker.check_new(op)
+                if not self.checker.is_inserting:
                     await self.compensations.flush(op)
-        self.fit.sign(op, signature)
+        self.checker.sign(op, fingerprint)
         await self._stream.on_step_starting(op, is_resumed=is_resumed)
         self._context.check_cancelled()  # all this may have taken a while
         # Between two outermost steps, the slot can be freed without losing any work.
@@ -445,14 +445,16 @@ class Steps:
         try:
             (plain, stored), duration_ms = self._packed(key, value, types), elapsed_ms(began_s)
             if type(value) not in SCALAR_TYPES:
-                signature = self.replay.signature(self.replay.stored(key))
-                signature.flags, signature.facts = (
-                    signature.flags | DESCRIBED,
+                fingerprint = self.replay.fingerprint(self.replay.stored(key))
+                fingerprint.flags, fingerprint.facts = (
+                    fingerprint.flags | DESCRIBED,
                     facts_of(value, self.replay.encryption),
                 )
             if not (op.is_alone or op.is_wrapper):
                 await op.await_watchers()
-            position = op.place(self.replay.last_position if op.is_wrapper and self.fit.is_behind else 0)
+            position = op.place(
+                self.replay.last_position if op.is_wrapper and self.checker.has_unreplayed_steps else 0
+            )
             if key in self._outer_steps and not op.is_alone:  # it may have cancelled some as it returned
                 await op.await_cancellations()
             if self._waiting_emits:  # they may be the step's own values, passed on through a queue

@@ -13,16 +13,16 @@ from tq.app.control import mark_final
 from tq.app.handle import Handle, check_handle
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines
+from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.compensations import Compensations
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.exceptions import summary
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, ask, once, request, waiting_for
-from tq.app.steps.fit import Fit
+from tq.app.steps.fingerprints import OPTIONAL, StepFingerprint
 from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay, unreadable
-from tq.app.steps.signatures import OPTIONAL, StepSignature
 from tq.app.steps.stream import StreamEvents
 from tq.app.values.encryption import MissingKey
 from tq.app.values.serialization import is_msgpack
@@ -59,10 +59,10 @@ class Waits:
         replay: Replay,
         stream: StreamEvents,
         in_progress: StepsInProgress,
-        fit: Fit,
+        checker: ReplayChecker,
         compensations: Compensations,
     ) -> None:
-        self.fit = fit
+        self.checker = checker
         self.compensations = compensations
         self._context = context
         self._app = app
@@ -79,13 +79,13 @@ class Waits:
             await self._stream.on_replayed(op, step)
         return step
 
-    async def begin_new(self, op: Operation, signature: StepSignature) -> None:
+    async def begin_new(self, op: Operation, fingerprint: StepFingerprint) -> None:
         """Call before a wait or call that was not saved has any effect."""
-        if self._replay.has_code_changed and self.fit.is_behind and not op.is_alone:
+        if self._replay.has_code_changed and self.checker.has_unreplayed_steps and not op.is_alone:
             await op.await_start()  # the other branches replay first
-        await self.fit.check_new(op)
+        await self.checker.check_new(op)
         await self.compensations.flush(op)
-        self.fit.sign(op, signature)
+        self.checker.sign(op, fingerprint)
 
     async def new_ref(self, op: Operation) -> StepRef:
         """Return the reference with which to open a wait or call."""
@@ -95,7 +95,7 @@ class Waits:
     async def watch(self, op: Operation, step: Step) -> Step:
         """Return the outcome of an open wait if it comes while other branches keep the run going."""
         if step.state == WAITING:
-            await self.fit.check_wait(op)
+            await self.checker.check_wait(op)
         while step.state == WAITING and await op.watch(step):
             asking = BestEffort(request(AwaitStep(self._replay.ref(op.key), op.key.kind)))
             step = await op.run(once(asking), must_finish=op.key.kind == CALL) or step
@@ -153,7 +153,7 @@ class Waits:
                 try:
                     value = self._replay.decode(key, step.value or b"", self._app.value_types, unpack)
                     if (name := self._present_name(key, step, present)) not in names:
-                        self.fit.check_signal(key, name, is_name_returned=is_select)
+                        self.checker.check_signal(key, name, is_name_returned=is_select)
                     return name, value
                 except MissingKey as error:  # the signal is valid, so it must not be skipped
                     raise unreadable(key, error) from None
@@ -169,29 +169,29 @@ class Waits:
         if received in present:
             return present[received]
         # Code that declared a rename has received it under a name that this code does not know.
-        aliases = self._replay.signature(self._replay.stored(key)).aliases
-        spellings = [step.name, *(name for name, _ in aliases)]
+        aliases = self._replay.fingerprint(self._replay.stored(key)).aliases
+        alternatives = [step.name, *(name for name, _ in aliases)]
 
-        def is_spelling(name: str) -> bool:
+        def is_alternative(name: str) -> bool:
             """A wait's name is the signal's, after those of the steps around it."""
-            return any(f"/{each}".endswith(f"/{name}") for each in spellings)
+            return any(f"/{each}".endswith(f"/{name}") for each in alternatives)
 
-        others = filter(is_spelling, present) if is_spelling(received) else ()
+        others = filter(is_alternative, present) if is_alternative(received) else ()
         return next((present[each] for each in others), received)
 
     def _updating(self, key: Key, opening: AwaitStep) -> AwaitStep:
         """A wait that is renamed while it is open saves its new name, so that a rollback knows the signal."""
         replay, ref = self._replay, opening.step
         if (stored := replay.stored(key)) != key:
-            earlier = replay.signature(stored)
-            signature = replace(earlier, aliases=list(dict.fromkeys((*earlier.aliases, key[1:]))))
-            ref = ref._replace(signature=signature.pack())
+            earlier = replay.fingerprint(stored)
+            fingerprint = replace(earlier, aliases=list(dict.fromkeys((*earlier.aliases, key[1:]))))
+            ref = ref._replace(signature=fingerprint.pack())
         return opening._replace(step=ref, updates_wait=True)
 
     async def _outcome(
         self, op: Operation, deadline: Deadline, signals: tuple[str, ...] = (), *, flags: int = 0
     ) -> Step:
-        """A wait that has a deadline keeps it. flags: those of a new wait's signature."""
+        """A wait that has a deadline keeps it. flags: those of a new wait's fingerprint."""
         key, saved = op.key, await self.reach(op)
         if saved is not None and saved.is_cancelled:
             await op.await_cancel(saved)
@@ -204,11 +204,11 @@ class Waits:
         is_open_ended = saved is None or (is_updated and not saved.due_ms)
         timeout_ms = deadlines.timeout_ms(key, deadline, self._context.clock) if is_open_ended else NO_TIMEOUT
         if saved is None:
-            await self.begin_new(op, StepSignature(flags))
+            await self.begin_new(op, StepFingerprint(flags))
         ref = await self.new_ref(op) if saved is None else self._replay.ref(key)
         op.cancellation = opening = AwaitStep(ref, key.kind, timeout_ms, signals=signals)
         # Code that is about to be parked must not change the wait.
-        is_updated &= not (self.fit.is_strict and self.fit.is_behind and op.is_alone)
+        is_updated &= not (self.checker.is_strict and self.checker.has_unreplayed_steps and op.is_alone)
         step: Step = await op.run(ask(self._updating(key, opening) if is_updated else opening))
         self._replay.unread_signals = step.unread_signals
         if saved is None:
@@ -274,15 +274,15 @@ class Waits:
                 )
             )
         if self._replay.stored(op.key) not in self._replay.saved:
-            await self.begin_new(op, StepSignature())
-        elif self.fit.is_dry:
+            await self.begin_new(op, StepFingerprint())
+        elif self.checker.is_dry:
             raise waiting_for(op.key)
         self._replay.reach(op.key)
         await op.run(self._forwarding(op.key, target_id))
 
     def _forwarding(self, key: Key, target_id: bytes) -> Exchange[None]:
         replay = self._replay
-        yield request(SaveStep(replay.signed_ref(key), closes_signals=True))
+        yield request(SaveStep(replay.fingerprinted_ref(key), closes_signals=True))
         for each, step in self._unreceived((yield from replay.read())):
             replay.reach(each)
             step = yield request(AwaitStep(replay.ref(each), SIGNAL))  # marks it as read

@@ -18,23 +18,23 @@ from tq.app.control import Misconfigured, Mismatched, Suspended
 from tq.app.outcomes import decide, is_deliberate
 from tq.app.running import RunningTask
 from tq.app.steps import digests
+from tq.app.steps.branch_waiter import BranchWaiter
 from tq.app.steps.exceptions import safe_text
 from tq.app.steps.exchanges import EndRun
 from tq.app.steps.failure_tracker import contexts, origins
-from tq.app.steps.in_progress import StepsInProgress
-from tq.app.steps.keys import Key, marker_checksum
-from tq.app.steps.operations import Operation
-from tq.app.steps.replay import Replay, listed
-from tq.app.steps.required import Required, count_until, last_redone_of
-from tq.app.steps.signatures import (
+from tq.app.steps.fingerprints import (
     DECLARED,
     DESCRIBED,
     IN_BRANCH,
     IN_HANDLER,
     OPTIONAL,
-    StepSignature,
+    StepFingerprint,
 )
-from tq.app.steps.stand_by import StandBy
+from tq.app.steps.in_progress import StepsInProgress
+from tq.app.steps.keys import Key, patch_checksum
+from tq.app.steps.operations import Operation
+from tq.app.steps.replay import Replay, listed
+from tq.app.steps.required import Required, count_until, last_retry_index_of
 from tq.app.steps.task_facts import TaskCall, TaskFacts
 from tq.app.steps.value_facts import SCALAR_TYPES, describe_change
 from tq.messages.workflows import CALL, COMPENSATION, DONE, SIGNAL, STEP, Step
@@ -55,7 +55,7 @@ def optional_steps() -> Iterator[None]:
         _IS_OPTIONAL.set(outer)  # `reset` fails if the garbage collector closes the coroutine
 
 
-class Fit:
+class ReplayChecker:
     """Compares one run with the saved steps. Its threads and asyncio tasks may share it.
 
     mismatch: why the task is to be parked, once that is decided.
@@ -81,7 +81,7 @@ class Fit:
         self._call = call
         self._is_first = True
         self._has_warned = self._has_waited_in_function = self._is_cut_short = False
-        self._stand_by = StandBy(context, in_progress)
+        self._branch_waiter = BranchWaiter(context, in_progress)
         self._outcomes: dict[int, tuple[Exception, Operation]] = {}
         """The exceptions that operations have raised, by id."""
         self._other_arguments: dict[tuple[int, str], str] = {}
@@ -95,25 +95,25 @@ class Fit:
         return Required.of(self._replay)
 
     @property
-    def is_behind(self) -> bool:
+    def has_unreplayed_steps(self) -> bool:
         return bool(self._replay.saved) and self._required.everywhere.first() is not None
 
     @property
     def is_replaying(self) -> bool:
         """Without the strict rules, an earlier run may have left steps behind for good."""
-        return self.is_behind and (self.is_strict or not self._replay.is_as_deep)
+        return self.has_unreplayed_steps and (self.is_strict or not self._replay.is_as_deep)
 
     @property
     def is_inserting(self) -> bool:
         """Whether an operation that is new here is an optional one among the saved steps."""
-        return _IS_OPTIONAL.get() and self.is_behind
+        return _IS_OPTIONAL.get() and self.has_unreplayed_steps
 
     def unreached(self) -> list[Key]:
         return self._required.everywhere.all()
 
     async def has_passed(self, op: Operation) -> bool:
         """Whether an earlier run went past a `ctx.patched`. Its branch keeps its place meanwhile."""
-        if not (self.is_replaying or (self.is_behind and not self._replay.is_certainly_as_deep)):
+        if not (self.is_replaying or (self.has_unreplayed_steps and not self._replay.is_certainly_as_deep)):
             return False
         replay, required = self._replay, self._required
         if op.is_in_function and required.in_function.first():
@@ -127,7 +127,7 @@ class Fit:
                 return True
         await op.await_start()
         await self._await_others(op, self._is_decided, is_patch=True)
-        return self.is_behind
+        return self.has_unreplayed_steps
 
     async def _find_ahead(self, op: Operation) -> Key | None:
         """Return a saved step that the run ought to have reached before it came to `op`, if any."""
@@ -143,54 +143,56 @@ class Fit:
         self, op: Operation, is_decided: Callable[[], bool], *, is_patch: bool = False
     ) -> None:
         """Stand by. If another branch was interrupted, nothing follows from it, so this one stops too."""
-        await self._stand_by.wait(op, is_decided, is_patch=is_patch)
+        await self._branch_waiter.wait(op, is_decided, is_patch=is_patch)
         if (cause := self.interruption) is not None and not is_decided():
             raise EndRun(type(cause)(str(cause), cause.delay_ms))
 
     def _is_decided(self) -> bool:
-        return bool(self.mismatch) or not self.is_behind
+        return bool(self.mismatch) or not self.has_unreplayed_steps
 
     def has_seen_all(self, op: Operation) -> bool:
         """Whether a dry run may end after `op`. Only the next operation can show that a name is repeated."""
-        return not self.is_behind and not (self._other_arguments and not op.enclosing)
+        return not self.has_unreplayed_steps and not (self._other_arguments and not op.enclosing)
 
     # Operations
 
-    def sign(self, op: Operation, signature: StepSignature) -> None:
+    def sign(self, op: Operation, fingerprint: StepFingerprint) -> None:
         """Complete what a new operation is to save."""
         replay, key = self._replay, op.key
         if not op.is_in_function:
-            signature.flags |= IN_BRANCH
+            fingerprint.flags |= IN_BRANCH
         if _IS_OPTIONAL.get():
-            signature.flags |= OPTIONAL
+            fingerprint.flags |= OPTIONAL
         if (handled := sys.exception()) is not None:  # only the exception of an operation is replayed
             is_replayed = any(map(self._origin_of, contexts(handled)))
-            signature.flags |= IN_HANDLER if is_replayed else OPTIONAL
-            signature.last_redone = last_redone_of(replay) if key.kind == SIGNAL else 0
+            fingerprint.flags |= IN_HANDLER if is_replayed else OPTIONAL
+            fingerprint.last_retry_index = last_retry_index_of(replay) if key.kind == SIGNAL else 0
         if "/" in key.name:
-            signature.slashes = 1 + key.name.removeprefix(
+            fingerprint.slashes = 1 + key.name.removeprefix(
                 op.enclosing[-1].scope if op.enclosing else ""
             ).count("/")
         stored = key
-        if (names := replay.names).has_spellings:
+        if (names := replay.names).has_alternative_keys:
             stored, is_own = names.stored(key), names.is_redeclared(key)
-            signature.flags |= DECLARED if names.is_declared(key) else 0
-            signature.aliases = [
-                each[1:] for each in names.spellings(key) if each[1:] != stored[1:] or is_own
+            fingerprint.flags |= DECLARED if names.is_declared(key) else 0
+            fingerprint.aliases = [
+                each[1:] for each in names.alternative_keys(key) if each[1:] != stored[1:] or is_own
             ]
         if stored in replay.saved:
-            earlier = replay.signature(stored)
-            signature.redone_at = max(earlier.redone_at, count_until(replay, replay.saved[stored].ended_ms))
-            signature.follows, signature.task = earlier.follows, earlier.task
+            earlier = replay.fingerprint(stored)
+            fingerprint.retried_at_index = max(
+                earlier.retried_at_index, count_until(replay, replay.saved[stored].ended_ms)
+            )
+            fingerprint.confirmed_patches, fingerprint.task = earlier.confirmed_patches, earlier.task
         elif self._is_first and not replay.saved and self._call is not None and not op.enclosing:
-            self._is_first, signature.task = False, TaskFacts.of(self._call)
-        replay.signatures[stored] = signature
+            self._is_first, fingerprint.task = False, TaskFacts.of(self._call)
+        replay.fingerprints[stored] = fingerprint
 
     async def check_new(self, op: Operation) -> None:
         """Call before an operation that was not saved has any effect, once other branches have replayed."""
         if self._other_arguments and (text := self._other_arguments.pop(op.key[:2], "")):
             self._report("step_arguments_changed", text)
-        is_compared = self.is_behind and not self.is_inserting
+        is_compared = self.has_unreplayed_steps and not self.is_inserting
         if is_compared and self._replay.stored(op.key) not in self._replay.saved:
             if ahead := await self._find_ahead(op):
                 self._report_new(op.key, ahead)
@@ -199,7 +201,7 @@ class Fit:
                 "replay_mismatch", f"this code starts {op.key} again without reaching the saved {skipped}"
             )
         elif self.is_dry:
-            await self._stand_by.wait(op, self._is_decided)
+            await self._branch_waiter.wait(op, self._is_decided)
         if self.mismatch:  # another branch has found it
             raise EndRun(Mismatched(self.mismatch))
         if self.is_dry:
@@ -227,20 +229,20 @@ class Fit:
         """After a rollback, the cause is a patched branch that newer code has taken."""
         replay = self._replay
         ahead = self._required.everywhere.first()
-        follows = () if ahead is None else replay.signature(ahead).follows
+        follows = () if ahead is None else replay.fingerprint(ahead).confirmed_patches
         missing = (key for key in replay.saved if follows and key not in replay.reached)
-        marker = next((key for key in missing if marker_checksum(key) in follows), None)
+        marker = next((key for key in missing if patch_checksum(key) in follows), None)
         return "" if marker is None else f", which follows {marker.name!r} of newer code"
 
     def check_saved(self, op: Operation, saved: Step, functions: tuple[str, ...], arguments: bytes) -> None:
         """Call before a step or call gets what was saved. functions: its own, and any earlier names."""
         replay, key = self._replay, op.key
         stored = replay.stored(key)
-        signature = replay.signature(stored)
+        fingerprint = replay.fingerprint(stored)
         if self._other_arguments and (text := self._other_arguments.pop(key[:2], "")):
             self._report("step_arguments_changed", text)
-        is_declared = replay.names.is_declared(key) or bool(signature.flags & DECLARED)
-        function = saved.function or signature.function
+        is_declared = replay.names.is_declared(key) or bool(fingerprint.flags & DECLARED)
+        function = saved.function or fingerprint.function
         if function and functions[0] and function not in functions and stored.kind == key.kind:
             text = f"{key} was saved by {function}, so {functions[0]} is not called"
             if not is_declared:
@@ -251,7 +253,7 @@ class Fit:
                 replay.warn(
                     "step_function_changed", f"{text}; if this is a new step, give it a name of its own"
                 )
-        elif not is_declared and digests.differ(signature.arguments, arguments):
+        elif not is_declared and digests.differ(fingerprint.arguments, arguments):
             text = f"{key} was saved for other arguments, so it would get the result of other work"
             if key.kind == CALL or key.occurrence > 1 or stored._replace(occurrence=2) in replay.saved:
                 self._report("step_arguments_changed", text)
@@ -263,10 +265,10 @@ class Fit:
         if type(value) in SCALAR_TYPES or not self._replay.has_code_changed:
             return
         stored = self._replay.stored(key)
-        signature = self._replay.signature(stored)
-        if change := describe_change(value, signature.facts, self._replay.encryption):
+        fingerprint = self._replay.fingerprint(stored)
+        if change := describe_change(value, fingerprint.facts, self._replay.encryption):
             text = f"the saved value of {key} does not fit its class: {change}"
-            if signature.flags & DESCRIBED:
+            if fingerprint.flags & DESCRIBED:
                 self._report("step_value_changed", text, "keep the earlier class until its tasks have ended")
             else:  # it may not have fitted when it was saved either
                 self._replay.warn("step_value_changed", text)
@@ -298,7 +300,7 @@ class Fit:
     def check_task(self) -> None:
         """Call once the saved steps are loaded."""
         replay, call = self._replay, self._call
-        saved = next((each.task for each in list(replay.signatures.values()) if each.task), None)
+        saved = next((each.task for each in list(replay.fingerprints.values()) if each.task), None)
         if not (saved and replay.has_code_changed) or call is None or call.problem:
             return
         facts = TaskFacts(*saved[: len(TaskFacts._fields)])  # type: ignore[arg-type]
@@ -316,7 +318,7 @@ class Fit:
     async def check_wait(self, op: Operation) -> None:
         """Call before an open wait ends the run."""
         self._has_waited_in_function |= op.is_in_function
-        if self.is_strict and self.is_behind and not self.mismatch:
+        if self.is_strict and self.has_unreplayed_steps and not self.mismatch:
             await self._find_ahead(op)
 
     def note_outcome(self, op: Operation, error: Exception) -> None:
@@ -343,7 +345,7 @@ class Fit:
 
     def check_end(self, *, has_returned: bool) -> None:
         """Call when the function has returned, or a wait has ended the run."""
-        if self.mismatch or self._is_cut_short or not self.is_behind:
+        if self.mismatch or self._is_cut_short or not self.has_unreplayed_steps:
             return
         everywhere, in_function, _ = self._required
         is_ordered = has_returned or self._has_waited_in_function
@@ -388,7 +390,7 @@ class Fit:
         """With `max_retries=0` it does not count, because parking would repeat a failed call."""
         keys = [*self._replay.saved, *self._replay.reached]
         has_compensation = any(key.kind == COMPENSATION for key in keys) or any(
-            each.compensation for each in list(self._replay.signatures.values())
+            each.compensation for each in list(self._replay.fingerprints.values())
         )
         return has_compensation and self._context.delivery.max_retries != 0
 

@@ -19,28 +19,31 @@ OPTIONAL = 4
 """A later run need not reach it."""
 DECLARED = 8
 """`ctx.renamed` named it, so it may have another kind, function or arguments in other code."""
-MARKER = 16
+PATCH_ANSWER = 16
 """It holds an answer of `ctx.patched`."""
 DESCRIBED = 32
 """Its result was searched for facts, so a fact that is missing did not hold."""
 
 
 @dataclass(slots=True)
-class StepSignature:
-    """Fields are only appended, and a release ignores those that it does not know.
+class StepFingerprint:
+    """Holds the facts that a step saves beside its outcome. It is stored as `Step.signature`.
 
-    arguments: a digest of its plain arguments, or of a compensation's whole call; empty matches anything.
+    Fields are only appended, and a release ignores those that it does not know.
+
+    arguments: a digest of its plain arguments, or of a compensation's whole call. Empty matches anything.
     slashes: 1 more than the slashes in its own name, if its full name has any. The others end outer steps.
     function: the task type of a call or compensation.
     aliases: its other full names and occurrences, under which code without the declaration looks for it.
-    follows: checksums of the true answers of `ctx.patched` that it was the first to be saved after.
-    redone_at: if it replaces an earlier outcome, the length of the history when that was withdrawn.
-    absorbs: the keys of the steps inside it that were saved outside it, by other code.
+    confirmed_patches: checksums of the true answers of `ctx.patched` after which it was the first step saved.
+    retried_at_index: if it replaces an earlier outcome, the length of the history when that was withdrawn.
+    moved_steps: the keys of the steps inside it that other code saved outside it.
     compensation: the `function` and `arguments` of a call's compensation.
     after: for a compensation, the name and occurrence of its branch's previous step or call.
     facts: about its result; see `value_facts`.
     task: about the task's own call, in the first step only; see `TaskFacts`.
-    last_redone: for a signal that is awaited in a handler, the highest `redone_at` of any step by then.
+    last_retry_index: for a signal that is awaited in an exception handler, the highest `retried_at_index` of
+    any step by then.
     """
 
     flags: int = 0
@@ -48,14 +51,14 @@ class StepSignature:
     slashes: int = 0
     function: str = ""
     aliases: Sequence[tuple[str, int]] = ()
-    follows: Sequence[int] = ()
-    redone_at: int = 0
-    absorbs: Sequence[tuple[int, str, int]] = ()
+    confirmed_patches: Sequence[int] = ()
+    retried_at_index: int = 0
+    moved_steps: Sequence[tuple[int, str, int]] = ()
     compensation: tuple[str, bytes] | tuple[()] = ()
     after: tuple[str, int] | tuple[()] = ()
     facts: Sequence[str] = ()
     task: Sequence[object] = ()
-    last_redone: int = 0
+    last_retry_index: int = 0
 
     def pack(self) -> bytes:
         """Return nothing if no field is set. The last fields are left out if all do not fit."""
@@ -68,12 +71,12 @@ class StepSignature:
         return b""
 
     @classmethod
-    def unpack(cls, packed: bytes) -> StepSignature:
+    def unpack(cls, packed: bytes) -> StepFingerprint:
         """A step of another SDK or of an earlier release has an empty one."""
         return cls(*msgpack.unpackb(packed, use_list=False)[: len(_FIELDS)]) if packed else cls()
 
 
 _USUAL_FIELDS = 2
 """Most steps set no other."""
-_FIELDS = [each.name for each in fields(StepSignature)]
+_FIELDS = [each.name for each in fields(StepFingerprint)]
 _values_of = attrgetter(*_FIELDS)

@@ -14,7 +14,7 @@ STALLS_MIN = 2
 """An outcome may be on its way from one branch to another, so one look at them is not enough."""
 
 
-class StandBy:
+class BranchWaiter:
     """The waits of one run. `ctx.patched` gives up first, because its answer lets its own branch catch up."""
 
     def __init__(self, context: RunningTask, in_progress: StepsInProgress) -> None:
