@@ -20,6 +20,8 @@ PRIVATE_NAMES = {
     "tq.app.serialization:unpack_result": "tq.app.values.serialization:unpack_result",
     "tq.app.serialization:unpack_arguments": "tq.app.values.serialization:unpack_arguments",
     "tq.app.value_types:ValueTypes": "tq.app.values.classes:ValueTypes",
+    "tq.app.steps:stand_by": "tq.app.steps.branch_waiter",
+    "tq.app.steps.fit:Fit": "tq.app.steps.checker:ReplayChecker",
     "tq.app.steps.emit_buffer:BUFFER_VALUES_MAX": "tq.app.streams.buffer:BUFFER_VALUES_MAX",
     "tq.broker.access:Access": None,
     "tq.broker.access:OpenAccess": None,

@@ -93,13 +93,16 @@ class Children:
         step = await self._completed(
             op, await self._outcome(op, saved, is_saved=True, is_streamed=False), None
         )
-        return self._replay.saved_value(op.key, step, types)
+        return self._replay.values.read(op.key, step, types)
 
     async def check_saved(
         self, op: Operation, saved: Step, workflow: Workflow[Any], undo: Workflow[Any] | None
     ) -> None:
         """Compare a call with the call or step that was saved for it."""
-        keys, fingerprint = self._replay.encryption, self._replay.fingerprint(self._replay.stored(op.key))
+        keys, fingerprint = (
+            self._replay.values.encryption,
+            self._replay.fingerprint(self._replay.stored(op.key)),
+        )
         arguments = digests.of_workflow(workflow, keys) if fingerprint.arguments else b""
         if digests.differ(fingerprint.arguments, arguments):  # some of its tasks may have been renamed
             aliases = max((len(definition.aliases) for definition, _ in calls_of(workflow)), default=0)
@@ -110,8 +113,8 @@ class Children:
 
     def result(self, key: Key, step: Step, workflow: Workflow[Any]) -> Any:
         if workflow.has_raw_result:
-            return self._replay.saved_value(key, step, workflow.result_types(), lambda data, _: data) or b""
-        value = self._replay.saved_value(key, step, workflow.result_types(), workflow.unpacker())
+            return self._replay.values.read(key, step, workflow.result_types(), lambda data, _: data) or b""
+        value = self._replay.values.read(key, step, workflow.result_types(), workflow.unpacker())
         self._checker.check_value(key, value)
         return value
 
@@ -160,7 +163,7 @@ class Children:
         """Submit the child, which also opens the wait for it."""
         key = op.key
         options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
-        arguments = digests.of_workflow(workflow, self._replay.encryption)
+        arguments = digests.of_workflow(workflow, self._replay.values.encryption)
         fingerprint = StepFingerprint(arguments=arguments, function=types_of(workflow)[0])
         if undo is not None:
             check_flow(key, undo, "compensate")

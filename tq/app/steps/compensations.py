@@ -17,6 +17,7 @@ from tq.app.steps import digests
 from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.exchanges import REQUEST_SECONDS, Exchange, request
 from tq.app.steps.failure_tracker import BranchRunner
+from tq.app.steps.fingerprinting import Fingerprinter
 from tq.app.steps.fingerprints import StepFingerprint
 from tq.app.steps.flows import Flows, check_flow, types_of
 from tq.app.steps.keys import Key
@@ -55,11 +56,14 @@ class Compensations:
     previous: each branch's last operation, other than a compensation.
     """
 
-    def __init__(self, replay: Replay, checker: ReplayChecker, flows: Flows) -> None:
+    def __init__(
+        self, replay: Replay, checker: ReplayChecker, fingerprinter: Fingerprinter, flows: Flows
+    ) -> None:
         self.deferred: list[_Wanted] = []
         self.previous: dict[BranchRunner, Key] = {}
         self._replay = replay
         self._checker = checker
+        self._fingerprinter = fingerprinter
         self._flows = flows
         self._lock = threading.Lock()
         self._mismatched: dict[Key, _Wanted] = {}
@@ -69,7 +73,7 @@ class Compensations:
         """The calls that no longer have their saved `compensate=`, each with the task type of that."""
 
     def identity(self, flow: Workflow[Any]) -> tuple[str, bytes]:
-        return types_of(flow)[0], digests.of_compensation(flow, self._replay.encryption)
+        return types_of(flow)[0], digests.of_compensation(flow, self._replay.values.encryption)
 
     @cached_property
     def _unclaimed(self) -> dict[str, dict[Key, None]]:
@@ -104,7 +108,7 @@ class Compensations:
             missing = self._claim(op, wanted) if self._replay.saved else wanted
             if missing is not None and not missing.replaces:
                 missing.key = op.key = self._free_key(missing.key)
-                self._checker.sign(op, missing.fingerprint)
+                self._fingerprinter.complete(op, missing.fingerprint)
         if missing is not None:
             await self._register_soon(op, missing)
 
@@ -122,7 +126,7 @@ class Compensations:
         if not unclaimed or (op.follows_new_step and not op.is_in_function):  # those are of other branches
             return wanted
         self._take(key := stored if stored in unclaimed else unclaimed[0])
-        if replay.names.is_redeclared(wanted.key) and replay.has_code_changed:
+        if replay.names.is_redeclared(wanted.key) and replay.history.has_code_changed:
             fingerprint = replace(
                 replay.fingerprint(key), function=wanted.identity[0], arguments=wanted.identity[1]
             )
@@ -176,7 +180,7 @@ class Compensations:
             if not replay.names.is_redeclared(op.key):
                 self._mismatched[key] = wanted
                 return
-        elif not (saved.signature or replay.has_code_changed):  # the broker is too old to say
+        elif not (saved.signature or replay.history.has_code_changed):  # the broker is too old to say
             return
         await self._register_soon(op, wanted)
 
@@ -184,7 +188,7 @@ class Compensations:
 
     async def _register_soon(self, op: Operation, wanted: _Wanted) -> None:
         is_doubtful = wanted.call is not None or (
-            self._replay.has_code_changed and self._checker.has_unreplayed_steps
+            self._replay.history.has_code_changed and self._checker.has_unreplayed_steps
         )
         if (is_doubtful or self._find_same(wanted)) and not op.follows_new_step:
             self.deferred.append(wanted)
@@ -249,7 +253,7 @@ class Compensations:
 
     def warn_of_changes(self) -> None:
         """Call at the end of a run. Arguments may also differ because they are not deterministic."""
-        for key in list(self._mismatched) if self._replay.has_code_changed else ():
+        for key in list(self._mismatched) if self._replay.history.has_code_changed else ():
             self._replay.warn(
                 "compensation_changed",
                 f"{key} was saved with another task or other arguments, and stays as it was saved; to replace"

@@ -22,6 +22,7 @@ from tq.app.steps.failure_tracker import FailureTracker, current_runner
 from tq.app.steps.failures import Failures
 from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import SAVED_STEPS, STREAM
+from tq.app.steps.mistakes import Mistakes
 from tq.app.steps.operations import Operation, Shared
 from tq.app.steps.stream import StreamEvents
 from tq.app.steps.waits import Waits
@@ -29,7 +30,10 @@ from tq.errors import TqError
 
 
 class Ending:
-    """suspension: set once the run is over, even if the handler swallowed the exception."""
+    """Finishes one run: decides whether to park the task, and saves what is left.
+
+    suspension: set once the run is over, even if the handler swallowed the exception.
+    """
 
     def __init__(
         self,
@@ -54,6 +58,7 @@ class Ending:
         self._checker = waits.checker
         self._compensations = waits.compensations
         self._children = children
+        self._mistakes = Mistakes(shared.context, shared.replay)
         self._is_watched = True
         """Every operation that has ended the run is in a branch that `asyncio.wait` only watches."""
 
@@ -85,7 +90,7 @@ class Ending:
             op.key = STREAM
             await op.run(self._stream.on_run_ending(has_returned=has_returned, is_waiting=is_waiting))
             if has_returned and self._replay.unread_signals:
-                await op.run(self._replay.warn_of_unread_signals())
+                await op.run(self._mistakes.warn_of_unread_signals())
         # A task completes only once all that is stored. Any other outcome stands without it.
         except EndRun as end:
             if has_returned:
@@ -109,7 +114,7 @@ class Ending:
         with suppress(EndRun, Stopped, TqError):  # the run's outcome stands without it
             if not self._context.cancelled and (self.suspension is None or self._is_waiting):
                 if error is not None and self._context.delivery.restarts and not replay.saved:
-                    await op.run(replay.read())
+                    await op.run(replay.history.read())
                 if not replay.is_loaded:
                     await op.catch_up(replay.load)
                 if error is None or self._is_waiting:
@@ -127,8 +132,8 @@ class Ending:
 
     def _report(self, error: BaseException | None) -> None:
         replay, suspension = self._replay, self.suspension
-        replay.check_unreached(
-            self._checker.unreached,
+        self._mistakes.warn_of_rename(
+            lambda: self._checker.required.everywhere.all(),
             is_cut_short=error is not None if suspension is None else urgency(suspension) > 0,
         )
         self._compensations.warn_of_changes()
@@ -142,12 +147,12 @@ class Ending:
         if suspension is not None or error is None:
             self._failures.check_caught()
         elif not is_snooze(error):
-            replay.check_depth()
+            self._mistakes.warn_of_changing_names()
             has_changed_steps = self._shared.has_called_step or self._failures.has_withdrawn
             if not (has_changed_steps or self._children.failed or self._context.cancelled):
-                replay.check_retry()
+                self._mistakes.warn_of_futile_retry()
         elif not self._failures.has_withdrawn:
-            replay.check_progress(has_called_step=self._shared.has_called_step)
+            self._mistakes.warn_of_futile_snooze(has_called_step=self._shared.has_called_step)
 
 
 def urgency(suspension: Suspended) -> int:

@@ -14,8 +14,8 @@ from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, Raised, contexts, members, origins
-from tq.app.steps.keys import Key
-from tq.app.steps.replay import Replay, listed
+from tq.app.steps.keys import Key, listed
+from tq.app.steps.replay import Replay
 from tq.app.values.classes import ValueTypes
 from tq.app.values.encryption import encrypt
 from tq.errors import TqError, Unsupported
@@ -81,7 +81,7 @@ class Failures:
         """
         failure = _Failure(key, self._tracker.raised(error), function=function, began_s=began_s)
         failure.position, failure.emitted_count = position, emitted_count
-        encryption = self._replay.encryption
+        encryption = self._replay.values.encryption
         message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
         failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
         try:
@@ -152,7 +152,7 @@ class Failures:
 
     def replay(self, key: Key, step: Step, types: ValueTypes) -> Exception:
         """Return the exception that an earlier run saved."""
-        error: Exception = self._replay.saved_value(key, step, types, unpack_exception)
+        error: Exception = self._replay.values.read(key, step, types, unpack_exception)
         self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._tracker.raised(error))
         return error
 

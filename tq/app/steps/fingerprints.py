@@ -80,3 +80,5 @@ _USUAL_FIELDS = 2
 """Most steps set no other."""
 _FIELDS = [each.name for each in fields(StepFingerprint)]
 _values_of = attrgetter(*_FIELDS)
+NO_FINGERPRINT = StepFingerprint()
+"""Stands for a missing one. Never change it."""

@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 from tq.app.control import Stopped
 from tq.app.running import RunningTask
 from tq.app.steps.failure_tracker import BranchRunner, current_runner
-from tq.app.steps.keys import Key
-from tq.app.steps.replay import Replay, listed
+from tq.app.steps.keys import Key, listed
+from tq.app.steps.replay import Replay
 from tq.app.steps.sequencer import QUIET_ITERATIONS
 from tq.messages.workflows import CALL, STEP
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import NamedTuple
 from zlib import crc32
@@ -12,6 +13,7 @@ from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, SLEEP, STEP
 from tq.task import NAME_CHARS_MAX
 
 FUNCTION_NAMES_MAX = 1_024
+LISTED_MAX = 5
 KIND_NAMES = {STEP: "step", SLEEP: "sleep", CALL: "call", SIGNAL: "signal", COMPENSATION: "compensation"}
 
 
@@ -33,6 +35,12 @@ class Key(NamedTuple):
 
 SAVED_STEPS, STREAM = Key(STEP, "the saved steps", 0), Key(STEP, "ctx.emit", 0)
 """They stand for the requests that concern no single step."""
+
+
+def listed(keys: Sequence[Key]) -> str:
+    """Name the first LISTED_MAX, for a message."""
+    more = f" and {len(keys) - LISTED_MAX:,} more" if len(keys) > LISTED_MAX else ""
+    return ", ".join(map(str, keys[:LISTED_MAX])) + more
 
 
 def refusal(key: Key, error: TqError) -> TqError:

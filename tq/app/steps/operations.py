@@ -96,7 +96,7 @@ class Operation:
 
     async def download(self, step: Step) -> Step:
         """Return a step with its offloaded values. Call during its turn, so outcomes keep their order."""
-        reading = self._shared.replay.download(self.key, step.value or b"")
+        reading = self._shared.replay.values.download(self.key, step.value or b"")
         return step._replace(value=await self.run(reading, must_finish=True))
 
     async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = SAVED_STEPS) -> None:

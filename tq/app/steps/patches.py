@@ -7,10 +7,12 @@ been saved after it. Until then, older code may still take the task past the poi
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 from tq.app.control import mark_final
 from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.exchanges import ask
+from tq.app.steps.fingerprinting import Fingerprinter
 from tq.app.steps.fingerprints import OPTIONAL, PATCH_ANSWER, StepFingerprint
 from tq.app.steps.keys import patch_checksum
 from tq.app.steps.operations import Operation
@@ -24,7 +26,8 @@ _TRUE = pack_result(True)
 
 
 class Patches:
-    def __init__(self, replay: Replay, checker: ReplayChecker) -> None:
+    def __init__(self, replay: Replay, checker: ReplayChecker, fingerprinter: Fingerprinter) -> None:
+        self._fingerprinter = fingerprinter
         self._replay = replay
         self._checker = checker
 
@@ -39,11 +42,11 @@ class Patches:
         stored = replay.stored(op.key)
         saved, checksum = replay.saved.get(stored), patch_checksum(stored)
         if saved is not None and (
-            saved.value != _TRUE or checksum in replay.confirmed_patches or not saved.signature
+            saved.value != _TRUE or checksum in replay.history.confirmed_patches or not saved.signature
         ):
             replay.reach(op.key)
             return bool(saved.value == _TRUE)
-        is_new = not await self._checker.has_passed(op)
+        is_new = not await self._has_task_passed(op)
         if saved is not None:
             replay.reach(op.key)
         elif is_new:
@@ -55,8 +58,30 @@ class Patches:
             replay.unconfirmed_patches.append(checksum)
         return is_new
 
+    async def _has_task_passed(self, op: Operation) -> bool:
+        """Whether an earlier run went past this point. The branch keeps its place meanwhile."""
+        replay, checker = self._replay, self._checker
+        if not checker.has_unreplayed_steps:
+            return False
+        # Without the strict rules, an earlier run may have left steps behind for good.
+        if not checker.is_strict and replay.is_as_deep and replay.is_certainly_as_deep:
+            return False
+        if op.is_in_function and checker.required.in_function.first():
+            return True
+        if not replay.history.has_code_changed:
+            return False
+        # If no other branch comes to the next saved outcome, it is this branch's.
+        while key := checker.required.placed.first():
+            await op.await_position(replay.saved[key].position)
+            await checker.await_branches(op, partial(replay.has_passed, key), is_patch=True)
+            if not replay.has_passed(key):
+                return True
+        await op.await_start()
+        await checker.await_branches(op, checker.is_decided, is_patch=True)
+        return checker.has_unreplayed_steps
+
     async def _save(self, op: Operation, is_new: bool) -> None:
-        self._checker.sign(op, StepFingerprint(PATCH_ANSWER | OPTIONAL))
+        self._fingerprinter.complete(op, StepFingerprint(PATCH_ANSWER | OPTIONAL))
         ref = self._replay.fingerprinted_ref(op.key)._replace(depth=NO_PROGRESS)
         await op.run(ask(SaveStep(ref, pack_result(is_new))), is_save=True)
         self._replay.count += 1

@@ -1,4 +1,31 @@
-"""Finds the saved steps that the code which saved them would reach again, and which of them a run has not."""
+"""Finds the saved steps that a replay must reach, and which of them a run has not reached yet.
+
+A saved step is *required* if the code that saved it would reach it again. These are not required:
+
+1. Compensations, cancelled steps, and optional steps such as the answers of `ctx.patched`.
+2. A step whose failure was withdrawn. It has no outcome, and the retry calls it again.
+3. A step that may have handled such a failure, because the retry may succeed and skip the handler.
+
+For example, take this code, in which `sync` fails once:
+
+    ctx.step("open", ...)
+    try:
+        ctx.step("sync", ...)
+    except Exception:
+        ctx.step("alert", ...)
+        raise
+    ctx.step("close", ...)
+
+The first run saves `open`, the failure of `sync`, and `alert`, and then withdraws the failure. The second
+run saves `sync` again, with a `retried_at_index` of 3, and then `close`. So `alert` lies in the *retry
+window* of `sync`: after it, and among the first 3 rows. A third run must reach `open`, `sync` and `close`.
+
+Which windows count for a step depends on where it began:
+
+- In an `except` or `finally` block: the windows of all branches.
+- Elsewhere in the task's own function: only the windows of that function, whose steps are in order.
+- Elsewhere in a branch: none, since it may only have been slower than the step that failed.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +33,14 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tq.app.steps.fingerprints import IN_BRANCH, IN_HANDLER, OPTIONAL, StepFingerprint
+from tq.app.steps.history import SavedHistory, is_withdrawn
 from tq.app.steps.keys import Key
 from tq.app.steps.replay import Replay
-from tq.messages.workflows import COMPENSATION, SIGNAL, STEP, WAITING, Step
+from tq.messages.workflows import COMPENSATION, SIGNAL, STEP, Step
 
 
 class Unreached:
-    """Those of some saved steps that the run has not passed. Each is passed once, so `first` is O(1)."""
+    """Tells which of some saved steps the run has not passed. Each is passed once, so `first` is O(1)."""
 
     def __init__(self, keys: list[Key], replay: Replay) -> None:
         self._keys = keys
@@ -31,7 +59,12 @@ class Unreached:
 
 
 class Required(NamedTuple):
-    """in_function: those of the task's own function. placed: those that have a position, in that order."""
+    """Three views of the required steps.
+
+    everywhere: all of them, oldest first.
+    in_function: those of the task's own function, as opposed to its branches.
+    placed: those whose outcomes have a position, in that order.
+    """
 
     everywhere: Unreached
     in_function: Unreached
@@ -39,14 +72,14 @@ class Required(NamedTuple):
 
     @classmethod
     def of(cls, replay: Replay) -> Required:
-        keys, saved = list(_required(replay)), replay.saved
+        keys, saved = list(_required_keys(replay)), replay.saved
         in_function = [key for key in keys if not _is_in_branch(saved[key], replay.fingerprint(key))]
         placed = sorted((key for key in keys if saved[key].position), key=lambda key: saved[key].position)
         return cls(*(Unreached(each, replay) for each in (keys, in_function, placed)))
 
 
-class _Retried(NamedTuple):
-    """The steps after a failure that was withdrawn, up to this index or this time, may have handled it."""
+class _RetryWindow(NamedTuple):
+    """The rows that were saved before a failed step was called again: up to an index, or up to a time."""
 
     rows: int = 0
     until_ms: int = -1
@@ -54,49 +87,60 @@ class _Retried(NamedTuple):
     def covers(self, index: int, step: Step) -> bool:
         return index < self.rows or _saved_ms(step) <= self.until_ms
 
-    def including(self, other: _Retried) -> _Retried:
-        return _Retried(max(self.rows, other.rows), max(self.until_ms, other.until_ms))
+    def including(self, other: _RetryWindow) -> _RetryWindow:
+        return _RetryWindow(max(self.rows, other.rows), max(self.until_ms, other.until_ms))
 
 
-def _required(replay: Replay) -> Iterator[Key]:
-    """Leave out the steps that may have handled a withdrawn failure, since its retry may have succeeded."""
-    anywhere = in_function = _Retried()
-    last_retry_index = last_retry_index_of(replay)
-    for index, step in enumerate(replay.history):
+def _required_keys(replay: Replay) -> Iterator[Key]:
+    history = replay.history
+    anywhere = in_function = _RetryWindow()
+    last_retry_index = find_last_retry_index(replay)
+    for index, step in enumerate(history.rows):
         if not step.is_awaited or step.is_cancelled or step.kind == COMPENSATION:
             continue
-        fingerprint = replay.fingerprint(key := Key(step.kind, step.name, step.occurrence))
-        is_in_branch, is_withdrawn = (
-            _is_in_branch(step, fingerprint),
-            (key.kind, step.state) == (STEP, WAITING),
-        )
-        if key.kind == SIGNAL and (step.signature or last_retry_index):  # it has the index of its arrival
-            # Changed code must not drop a signal that was received after the last retry.
-            is_later = replay.has_code_changed and fingerprint.last_retry_index == last_retry_index
-            is_covered = (last_retry_index > index and not is_later) or anywhere.covers(index, step)
-            has_handled = is_covered and bool(fingerprint.flags & IN_HANDLER)
-        elif fingerprint.flags & IN_HANDLER or (is_in_branch and not step.signature):
-            has_handled = anywhere.covers(index, step)
+        key = Key(step.kind, step.name, step.occurrence)
+        fingerprint = replay.fingerprint(key)
+        is_in_branch = _is_in_branch(step, fingerprint)
+        is_in_handler = bool(fingerprint.flags & IN_HANDLER)
+
+        if key.kind == SIGNAL and (step.signature or last_retry_index):
+            # A signal's row has the index of its arrival, so it may lie before the step that failed. But
+            # changed code must not drop a signal that was received after the last retry.
+            is_after_retries = history.has_code_changed and fingerprint.last_retry_index == last_retry_index
+            is_before_retry = index < last_retry_index and not is_after_retries
+            may_have_handled = is_in_handler and (is_before_retry or anywhere.covers(index, step))
+        elif is_in_handler or _is_branch_step_of_0_4_0(step):
+            may_have_handled = anywhere.covers(index, step)
         else:
-            has_handled = not is_in_branch and in_function.covers(index, step)
-        if not (has_handled or is_withdrawn or fingerprint.flags & OPTIONAL):
+            may_have_handled = not is_in_branch and in_function.covers(index, step)
+
+        if not (may_have_handled or is_withdrawn(step) or fingerprint.flags & OPTIONAL):
             yield key
-        if key.kind == STEP and not (is_withdrawn and replay.is_inside_saved(key)):
-            # In the steps of an earlier release, only a later time than that of the next shows a retry.
-            retried = _Retried(until_ms=step.ended_ms - (not is_withdrawn))
-            if fingerprint.retried_at_index:
-                retried = _Retried(fingerprint.retried_at_index, step.ended_ms if is_withdrawn else -1)
-            anywhere = anywhere.including(retried)
-            in_function = in_function if is_in_branch else in_function.including(retried)
+
+        is_never_called_again = is_withdrawn(step) and history.is_inside_finished_step(key)
+        if key.kind == STEP and not is_never_called_again:
+            window = _window_of(step, fingerprint)
+            anywhere = anywhere.including(window)
+            if not is_in_branch:
+                in_function = in_function.including(window)
 
 
-def last_retry_index_of(replay: Replay) -> int:
+def _window_of(step: Step, fingerprint: StepFingerprint) -> _RetryWindow:
+    """Return the retry window of a step. That of a step which never failed covers no later row."""
+    if is_withdrawn(step):
+        return _RetryWindow(fingerprint.retried_at_index, step.ended_ms)
+    if fingerprint.retried_at_index:
+        return _RetryWindow(fingerprint.retried_at_index)
+    return _window_of_0_4_0(step)
+
+
+def find_last_retry_index(replay: Replay) -> int:
     return max((each.retried_at_index for each in list(replay.fingerprints.values())), default=0)
 
 
-def count_until(replay: Replay, until_ms: int) -> int:
+def rows_saved_by(history: SavedHistory, until_ms: int) -> int:
     """Return the length of the history up to the last step that was saved by then."""
-    return max((at for at, step in enumerate(replay.history, 1) if _saved_ms(step) <= until_ms), default=0)
+    return max((at for at, step in enumerate(history.rows, 1) if _saved_ms(step) <= until_ms), default=0)
 
 
 def _saved_ms(step: Step) -> int:
@@ -104,4 +148,17 @@ def _saved_ms(step: Step) -> int:
 
 
 def _is_in_branch(step: Step, fingerprint: StepFingerprint) -> bool:
-    return bool(fingerprint.flags & IN_BRANCH if step.signature else step.position)
+    return bool(fingerprint.flags & IN_BRANCH) or _is_branch_step_of_0_4_0(step)
+
+
+# Release 0.4.0 saved no fingerprints, so these two go by positions and times.
+
+
+def _is_branch_step_of_0_4_0(step: Step) -> bool:
+    """Only the outcomes of branches have positions. Any such step may have been in a handler."""
+    return not step.signature and step.position > 0
+
+
+def _window_of_0_4_0(step: Step) -> _RetryWindow:
+    """A step was retried if a row after it was saved earlier than it was."""
+    return _RetryWindow(until_ms=step.ended_ms - 1)

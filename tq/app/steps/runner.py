@@ -21,7 +21,7 @@ from tq.app.control import (
 from tq.app.running import RUNNING, RunningTask
 from tq.app.steps import digests
 from tq.app.steps.cancellations import Cancellations
-from tq.app.steps.checker import ReplayChecker, optional_steps
+from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.children import Children
 from tq.app.steps.compensations import Compensations
 from tq.app.steps.continuing import continue_as_new
@@ -30,6 +30,7 @@ from tq.app.steps.ending import Ending, urgency
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
 from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, current_runner
 from tq.app.steps.failures import Failures
+from tq.app.steps.fingerprinting import Fingerprinter, optional_steps
 from tq.app.steps.fingerprints import DESCRIBED, OPTIONAL, StepFingerprint
 from tq.app.steps.flows import Flows, check_flow
 from tq.app.steps.in_progress import StepsInProgress
@@ -43,6 +44,7 @@ from tq.app.steps.operations import (
     complete,
     unwrapped,
 )
+from tq.app.steps.origins import ErrorOrigins
 from tq.app.steps.patches import Patches
 from tq.app.steps.replay import Replay
 from tq.app.steps.stream import StreamEvents
@@ -88,11 +90,17 @@ class Steps:
         self._in_progress = StepsInProgress(context, replay)
         self._stream = new_stream(context, app, replay, types)
         self._call = None if call is None else TaskCall(*call)
-        self.checker = checker = ReplayChecker(context, replay, self._in_progress, self._call, is_dry=is_dry)
-        self.patches = Patches(replay, checker)
+        self._origins = origins = ErrorOrigins()
+        self._fingerprinter = fingerprinter = Fingerprinter(replay, origins, self._call)
+        self.checker = checker = ReplayChecker(
+            context, replay, self._in_progress, origins, self._call, is_dry=is_dry
+        )
+        self.patches = Patches(replay, checker, fingerprinter)
         flows = Flows(context, app, replay)
-        self.compensations = Compensations(replay, checker, flows)
-        self.waits = Waits(context, app, replay, self._stream, self._in_progress, checker, self.compensations)
+        self.compensations = Compensations(replay, checker, fingerprinter, flows)
+        self.waits = Waits(
+            context, app, replay, self._stream, self._in_progress, checker, fingerprinter, self.compensations
+        )
         self.children = Children(
             context, flows, replay, self._tracker, self.waits, self._stream, self._in_progress
         )
@@ -147,7 +155,7 @@ class Steps:
                 raise self._ending.suspend(op, end) from None
             finally:
                 op.leave()
-        return self.replay.names_in(self.prefix)
+        return self.replay.history.names_in(self.prefix)
 
     def find_unsaved_result(self, error: BaseException) -> BaseException | None:
         return self._failures.find_unsaved_result(error)
@@ -216,7 +224,7 @@ class Steps:
             self._on_cancelled(op, began_s)
             raise
         except Exception as error:
-            self.checker.note_outcome(op, unwrapped(error))
+            self._origins.note(op, unwrapped(error))
             raise
         except Stopped:
             if len(self._in_progress.runners) > len(enclosing) + 1:  # a TaskGroup would cancel the others
@@ -308,7 +316,7 @@ class Steps:
             problem = f"step {key.name!r} needs a function and its arguments, not a {type(function).__name__}"
             raise mark_final(BadRequest(f"{problem}; write ctx.step(name, f, x) instead of f(x)"))
         types, identity = self._types.extended(function), function_name(function)
-        arguments = digests.of_arguments(args, kwargs, replay.encryption)
+        arguments = digests.of_arguments(args, kwargs, replay.values.encryption)
         saved = replay.saved.get(replay.stored(key)) if replay.saved else None
         if saved is not None and saved.kind == CALL:
             op.key = replay.stored(key)
@@ -316,7 +324,7 @@ class Steps:
         if saved is not None and saved.state != WAITING:
             self.checker.check_saved(op, saved, (identity,), arguments)
             step = await self._replay_step(op, saved, types)
-            value = replay.saved_value(key, step, types)
+            value = replay.values.read(key, step, types)
             self.checker.check_value(key, value)
             return value
         if saved is not None and saved.is_cancelled:
@@ -375,7 +383,7 @@ class Steps:
             return await self.children.call(op, workflow, timeout, undo, is_streamed)
         op.key = self.replay.stored(op.key)
         step = await self._replay_step(op, saved, self._types)
-        return self.replay.saved_value(op.key, step, ValueTypes.union([self._types, workflow.result_types()]))
+        return self.replay.values.read(op.key, step, ValueTypes.union([self._types, workflow.result_types()]))
 
     async def continue_as_new(
         self, op: Operation, args: Sequence[object], kwargs: Mapping[str, object]
@@ -412,7 +420,7 @@ class Steps:
                 await self.checker.check_new(op)
                 if not self.checker.is_inserting:
                     await self.compensations.flush(op)
-        self.checker.sign(op, fingerprint)
+        self._fingerprinter.complete(op, fingerprint)
         await self._stream.on_step_starting(op, is_resumed=is_resumed)
         self._context.check_cancelled()  # all this may have taken a while
         # Between two outermost steps, the slot can be freed without losing any work.
@@ -448,7 +456,7 @@ class Steps:
                 fingerprint = self.replay.fingerprint(self.replay.stored(key))
                 fingerprint.flags, fingerprint.facts = (
                     fingerprint.flags | DESCRIBED,
-                    facts_of(value, self.replay.encryption),
+                    facts_of(value, self.replay.values.encryption),
                 )
             if not (op.is_alone or op.is_wrapper):
                 await op.await_watchers()
@@ -463,7 +471,7 @@ class Steps:
                 self._failures.note_returned(key)
                 if self._stream.outside_count and not op.enclosing:  # the step will refer to those values
                     await op.catch_up(lambda: self._failures.save_before_values(self._stream.outside_count))
-            stored = stored or await op.run(self.replay.upload(key, plain), is_save=True)
+            stored = stored or await op.run(self.replay.values.upload(key, plain), is_save=True)
             step = await op.run(self._saving(op, stored, function, duration_ms, position), is_save=True)
         except TqError as error:
             self._failures.mark_unsaved_result(key, error)
@@ -473,11 +481,11 @@ class Steps:
             await op.await_place()
         if step.value and OFFLOADED_PREFIX in step.value:
             step = step._replace(value=plain) if step.value == stored else await op.download(step)
-        return self.replay.saved_value(key, step, types)  # the first run sees what a replay will
+        return self.replay.values.read(key, step, types)  # the first run sees what a replay will
 
     def _packed(self, key: Key, value: object, types: ValueTypes) -> tuple[bytes, bytes]:
         try:
-            return self.replay.pack(value, types, "the result")
+            return self.replay.values.pack(value, types, "the result")
         except TqError as error:
             raise refusal(key, error) from error
 

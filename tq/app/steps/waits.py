@@ -18,11 +18,13 @@ from tq.app.steps.compensations import Compensations
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.exceptions import summary
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, ask, once, request, waiting_for
+from tq.app.steps.fingerprinting import Fingerprinter
 from tq.app.steps.fingerprints import OPTIONAL, StepFingerprint
 from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
-from tq.app.steps.replay import Replay, unreadable
+from tq.app.steps.replay import Replay
+from tq.app.steps.saved_values import unreadable
 from tq.app.steps.stream import StreamEvents
 from tq.app.values.encryption import MissingKey
 from tq.app.values.serialization import is_msgpack
@@ -60,10 +62,12 @@ class Waits:
         stream: StreamEvents,
         in_progress: StepsInProgress,
         checker: ReplayChecker,
+        fingerprinter: Fingerprinter,
         compensations: Compensations,
     ) -> None:
         self.checker = checker
         self.compensations = compensations
+        self._fingerprinter = fingerprinter
         self._context = context
         self._app = app
         self._replay = replay
@@ -81,11 +85,11 @@ class Waits:
 
     async def begin_new(self, op: Operation, fingerprint: StepFingerprint) -> None:
         """Call before a wait or call that was not saved has any effect."""
-        if self._replay.has_code_changed and self.checker.has_unreplayed_steps and not op.is_alone:
+        if self._replay.history.has_code_changed and self.checker.has_unreplayed_steps and not op.is_alone:
             await op.await_start()  # the other branches replay first
         await self.checker.check_new(op)
         await self.compensations.flush(op)
-        self.checker.sign(op, fingerprint)
+        self._fingerprinter.complete(op, fingerprint)
 
     async def new_ref(self, op: Operation) -> StepRef:
         """Return the reference with which to open a wait or call."""
@@ -95,7 +99,7 @@ class Waits:
     async def watch(self, op: Operation, step: Step) -> Step:
         """Return the outcome of an open wait if it comes while other branches keep the run going."""
         if step.state == WAITING:
-            await self.checker.check_wait(op)
+            await self.checker.before_wait(op)
         while step.state == WAITING and await op.watch(step):
             asking = BestEffort(request(AwaitStep(self._replay.ref(op.key), op.key.kind)))
             step = await op.run(once(asking), must_finish=op.key.kind == CALL) or step
@@ -151,9 +155,9 @@ class Waits:
                 if step.value and OFFLOADED_PREFIX in step.value:
                     step = await op.download(step)
                 try:
-                    value = self._replay.decode(key, step.value or b"", self._app.value_types, unpack)
+                    value = self._replay.values.decode(key, step.value or b"", self._app.value_types, unpack)
                     if (name := self._present_name(key, step, present)) not in names:
-                        self.checker.check_signal(key, name, is_name_returned=is_select)
+                        self.checker.check_signal(key, name, is_select=is_select)
                     return name, value
                 except MissingKey as error:  # the signal is valid, so it must not be skipped
                     raise unreadable(key, error) from None
@@ -283,7 +287,7 @@ class Waits:
     def _forwarding(self, key: Key, target_id: bytes) -> Exchange[None]:
         replay = self._replay
         yield request(SaveStep(replay.fingerprinted_ref(key), closes_signals=True))
-        for each, step in self._unreceived((yield from replay.read())):
+        for each, step in self._unreceived((yield from replay.history.read())):
             replay.reach(each)
             step = yield request(AwaitStep(replay.ref(each), SIGNAL))  # marks it as read
             origin = self._context.delivery.task_id + repr((*each, step.ended_ms)).encode()

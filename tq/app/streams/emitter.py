@@ -10,7 +10,8 @@ from tq.app.running import RunningTask
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
 from tq.app.steps.keys import STREAM, Key, refusal
 from tq.app.steps.operations import Operation
-from tq.app.steps.replay import Replay, unreadable
+from tq.app.steps.replay import Replay
+from tq.app.steps.saved_values import unreadable
 from tq.app.streams.late import Grace
 from tq.app.streams.references import Checkpoint
 from tq.app.streams.replay import Phase, StreamReplay
@@ -54,7 +55,7 @@ class Emitter:
         if self._is_closed:
             raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
         try:
-            plain, stored = self._steps.pack(value, self._types, "the value")
+            plain, stored = self._steps.values.pack(value, self._types, "the value")
         except TqError as error:
             raise refusal(STREAM, error) from error
         if stored and self._try_add(plain, stored, enclosing):
@@ -83,7 +84,7 @@ class Emitter:
         return True
 
     def _add(self, plain: bytes, stored: bytes, enclosing: Sequence[Key]) -> Exchange[None]:
-        stored = stored or (yield from self._steps.upload(STREAM, plain))
+        stored = stored or (yield from self._steps.values.upload(STREAM, plain))
         while not self._try_add(plain, stored, enclosing):
             yield from self._write()
             yield from self._load_referenced_values()
@@ -283,10 +284,10 @@ class Emitter:
         values = []
         for stored in (yield from self._writer.reader.read(numbers)):
             if OFFLOADED_PREFIX in stored:
-                values.append((yield from self._steps.download(STREAM, stored)))
+                values.append((yield from self._steps.values.download(STREAM, stored)))
                 continue
             try:
-                values.append(decrypt(stored, self._steps.encryption))
+                values.append(decrypt(stored, self._steps.values.encryption))
             except BadRequest as error:
                 raise unreadable(STREAM, error) from None
         return values

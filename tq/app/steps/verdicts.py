@@ -1,0 +1,141 @@
+"""The ways in which a run can differ from its saved history, and the table that says what follows from each.
+
+This module is pure. `differences` finds the differences, and `checker` acts on the verdicts. Users read the
+same table under "What parks a task" in docs/deploying-changes.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Kind(Enum):
+    """What differs."""
+
+    NEW_STEP = auto()
+    """The code starts a step, wait or call that was not saved, before it has reached a saved one."""
+    SKIPPED_BEFORE_RETRY = auto()
+    """It calls a failed step again, and has skipped a step that was saved before that failure."""
+    UNREACHED_IN_STEP = auto()
+    """A step returns without reaching a saved step inside it."""
+    UNREACHED_AT_END = auto()
+    """The task returns or waits without reaching a saved step."""
+    OTHER_FUNCTION = auto()
+    """A step or call was saved by another function."""
+    OTHER_FUNCTION_RENAMED = auto()
+    """The same, but `ctx.renamed` declares that the two are one step."""
+    OTHER_ARGUMENTS = auto()
+    """A call, or a step whose name is repeated, was saved for other arguments."""
+    OTHER_ARGUMENTS_OWN_NAME = auto()
+    """The same for a step whose name is not repeated so far. Its argument may be a timestamp."""
+    OTHER_VALUE = auto()
+    """A saved result means something else under its present class."""
+    UNCERTAIN_VALUE = auto()
+    """A saved result does not suit its class, but may not have suited it when it was saved either."""
+    OTHER_SIGNAL_SELECTED = auto()
+    """A `select` has received a signal that this code does not name. The code can see that name."""
+    OTHER_SIGNAL_AWAITED = auto()
+    """The same for any other wait, which would return the value as that of the wrong signal."""
+    DROPPED_SIGNAL = auto()
+    """The code continues as new without reading a signal that an earlier run received."""
+    OTHER_TASK_ARGUMENTS = auto()
+    """The code would misread the task's own arguments."""
+    OTHER_TASK_OPTIONS = auto()
+    """The code declares another queue or timeout than the task has."""
+    UNREADABLE_ARGUMENTS = auto()
+    """The code cannot be called with the task's arguments."""
+    MISCONFIGURED = auto()
+    """A library blames the worker's configuration, and the task has compensations."""
+    ERROR = auto()
+    """The code raises an exception that is not deliberate, before it has reached a saved step."""
+    ERROR_AFTER_NEW_WORK = auto()
+    """The same, in a run that got as far as any before, or in a step that `max_retries=0` must not repeat."""
+
+
+class Difference(NamedTuple):
+    """One way in which a run differs from its saved history.
+
+    text: describes it, in a warning or as the reason for parking.
+    is_ordered: the run is in the task's own function, and so is the saved step that it has not reached. The
+    program orders those two, whereas a branch may only be slower than it was before.
+    """
+
+    kind: Kind
+    text: str
+    is_ordered: bool = True
+
+
+class Code(Enum):
+    """How the worker's code compares with the code of the run that got furthest."""
+
+    SAME = auto()
+    CHANGED = auto()
+    UNKNOWN = auto()
+    """That run recorded no code, as on a worker of 0.4.0."""
+
+
+class Verdict(Enum):
+    CONTINUE = auto()
+    WARN = auto()
+    PARK = auto()
+
+
+def _always(code: Code, is_ordered: bool) -> bool:
+    return True
+
+
+def _if_changed(code: Code, is_ordered: bool) -> bool:
+    return code is not Code.SAME
+
+
+def _if_known_changed(code: Code, is_ordered: bool) -> bool:
+    """Upgrading tq alone must not turn a failure into parking."""
+    return code is Code.CHANGED
+
+
+def _if_certain(code: Code, is_ordered: bool) -> bool:
+    """With the same code, a branch that has not reached its steps is only slow."""
+    return code is not Code.SAME or is_ordered
+
+
+class _Rule(NamedTuple):
+    """Gives a verdict if its condition holds. Otherwise the run continues."""
+
+    verdict: Verdict
+    condition: Callable[[Code, bool], bool] = _always
+
+
+_CONTINUE, _WARN, _PARK = Verdict.CONTINUE, Verdict.WARN, Verdict.PARK
+
+# fmt: off
+_RULES = {
+    # The difference                With replay="lenient"            With replay="strict"
+    Kind.NEW_STEP:                 (_Rule(_WARN, _if_certain),       _Rule(_PARK, _if_certain)),
+    Kind.SKIPPED_BEFORE_RETRY:     (_Rule(_WARN, _if_changed),       _Rule(_PARK)),
+    Kind.UNREACHED_IN_STEP:        (_Rule(_CONTINUE),                _Rule(_PARK, _if_certain)),
+    Kind.UNREACHED_AT_END:         (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_certain)),
+    Kind.OTHER_FUNCTION:           (_Rule(_WARN),                    _Rule(_PARK)),
+    Kind.OTHER_FUNCTION_RENAMED:   (_Rule(_WARN),                    _Rule(_WARN)),
+    Kind.OTHER_ARGUMENTS:          (_Rule(_WARN),                    _Rule(_PARK)),
+    Kind.OTHER_ARGUMENTS_OWN_NAME: (_Rule(_CONTINUE),                _Rule(_CONTINUE)),
+    Kind.OTHER_VALUE:              (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
+    Kind.UNCERTAIN_VALUE:          (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),
+    Kind.OTHER_SIGNAL_SELECTED:    (_Rule(_WARN),                    _Rule(_PARK)),
+    Kind.OTHER_SIGNAL_AWAITED:     (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.DROPPED_SIGNAL:           (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.OTHER_TASK_ARGUMENTS:     (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
+    Kind.OTHER_TASK_OPTIONS:       (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),
+    Kind.UNREADABLE_ARGUMENTS:     (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.MISCONFIGURED:            (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.ERROR:                    (_Rule(_PARK, _if_known_changed), _Rule(_PARK, _if_certain)),
+    Kind.ERROR_AFTER_NEW_WORK:     (_Rule(_CONTINUE),                _Rule(_PARK, _if_certain)),
+}
+# fmt: on
+
+
+def judge(difference: Difference, code: Code, *, is_strict: bool) -> Verdict:
+    lenient, strict = _RULES[difference.kind]
+    rule = strict if is_strict else lenient
+    return rule.verdict if rule.condition(code, difference.is_ordered) else Verdict.CONTINUE
