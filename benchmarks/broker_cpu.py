@@ -1,6 +1,7 @@
 """The leader's CPU time per task, each submitted, leased and settled, and the rate estimated from it.
 
 `python -m benchmarks.broker_cpu` prints the figures of "The ceiling of one leader" in docs/performance.md.
+Its rates for bulk submits are not published, because `benchmarks.performance` measures that figure.
 """
 
 from __future__ import annotations
