@@ -4,5 +4,8 @@
 
 `programs` generates them. `runner` starts a version's broker, workers and clients. Those import
 `application`, which turns each program into a task and may use only the public API of every version compared.
-`comparison` lists the differences, and `accepted` names those that are intended.
+`scenarios` has further programs, on which an operator acts while they run. `corpus` runs both kinds.
+
+`comparison` lists the differences, and `accepted` names those that are intended. `restorations` and `breaks`
+name what 0.4.0 and 0.5.0 changed, which shows that the corpus can find a break.
 """

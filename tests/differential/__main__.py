@@ -1,4 +1,7 @@
-"""Prints the differences between two versions. Exits with 1 if any is not accepted."""
+"""Prints the differences between two versions, and which known changes are among them.
+
+Exits with 1 if a difference is not accepted.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,17 @@ from pathlib import Path
 
 from lab.processes import stop_on_signals
 from tests.differential.accepted import ACCEPTED
-from tests.differential.comparison import compare
-from tests.differential.programs import PROGRAMS, SEED, generate
-from tests.differential.runner import TREE, run_programs
+from tests.differential.breaks import BREAKS
+from tests.differential.comparison import Difference, compare
+from tests.differential.corpus import observe_corpus
+from tests.differential.programs import PROGRAMS, SEED
+from tests.differential.restorations import RESTORATIONS
+from tests.differential.versions import TREE
 from tests.support.release import LAST_RELEASE, releases_since
 
 FIRST_RELEASE = "0.3.0"
 """Earlier ones lack batches and `--concurrency auto`."""
+KNOWN_CHANGES = {("0.3.0", "0.4.0"): RESTORATIONS, ("0.4.0", "0.5.0"): BREAKS, (LAST_RELEASE, TREE): ACCEPTED}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -25,26 +32,36 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("before", nargs="?", choices=versions, default=LAST_RELEASE)
     parser.add_argument("after", nargs="?", choices=versions, default=TREE)
     parser.add_argument("--seed", type=int, default=SEED)
-    parser.add_argument("--programs", type=int, default=PROGRAMS, help="how many to generate")
+    parser.add_argument("--programs", type=int, default=PROGRAMS, help="how many, besides the scenarios")
     parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="a new one, for the logs and journals")
     return parser.parse_args()
 
 
+def print_known_changes(pair: tuple[str, str], differences: list[Difference]) -> None:
+    """Print which of the changes that are known between two versions were found."""
+    changes = KNOWN_CHANGES.get(pair, ())
+    if pair == ("0.3.0", "0.4.0"):  # the restorations are stated backwards
+        differences = [Difference(each.program, each.after, each.before) for each in differences]
+    counts = [sum(each.shows(change) for each in differences) for change in changes]
+    for change, count in zip(changes, counts, strict=True):
+        print(f"found in {count:3}: {change.name}" if count else f"not found:    {change.name}")
+    print(f"{sum(map(bool, counts))} of {len(changes)} known changes found")
+
+
 def main() -> int:
     arguments = parse_arguments()
-    programs = generate(arguments.seed, arguments.programs)
+    pair = (arguments.before, arguments.after)
     place = nullcontext(arguments.keep) if arguments.keep else tempfile.TemporaryDirectory()
     with stop_on_signals(), place as directory:
-        before = run_programs(arguments.before, programs, Path(directory, "before").resolve())
-        after = run_programs(arguments.after, programs, Path(directory, "after").resolve())
+        before, after = observe_corpus(pair, Path(directory).resolve(), arguments.seed, arguments.programs)
     differences = compare(before, after)
-    accepted = ACCEPTED if (arguments.before, arguments.after) == (LAST_RELEASE, TREE) else ()
+    accepted = ACCEPTED if pair == (LAST_RELEASE, TREE) else ()
     unexplained = [each for each in differences if not each.is_explained_by(accepted)]
     for difference in unexplained:
         print(difference, end="\n\n")
-    for change in accepted:
-        print(f"accepted in {sum(each.shows(change) for each in differences)} programs: {change.name}")
-    print(f"{len(programs)} programs, {len(differences)} differ, {len(unexplained)} of them not accepted")
+    print_known_changes(pair, differences)
+    compared = len(before.keys() & after.keys())
+    print(f"{compared} programs, {len(differences)} differ, {len(unexplained)} of them not accepted")
     return 1 if unexplained else 0
 
 

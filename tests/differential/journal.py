@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
-from tests.differential.programs import Program
+
+class Named(Protocol):
+    """A program or a scenario."""
+
+    @property
+    def name(self) -> str: ...
 
 
 class Journal:
     """directory: holds the journal, and the program's other files."""
 
-    def __init__(self, root: Path, program: Program) -> None:
+    def __init__(self, root: Path, program: Named) -> None:
         self.directory = root / program.name
         self._path = self.directory / "journal"
 

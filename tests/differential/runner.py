@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -16,24 +14,21 @@ from tests.differential.deployments import DIRECTORY_VARIABLE, Deployment, divid
 from tests.differential.journal import Journal
 from tests.differential.observations import Observation, observe
 from tests.differential.programs import Program, dumps
+from tests.differential.versions import python_of
 from tests.support.brokers import SHORT_GRACE_S, start_broker
-from tests.support.paths import ROOT
-from tests.support.release import extract_release
 from tests.support.waiting import DEADLINE_S, wait_until
 
-TREE = "tree"
-"""Names the working tree where a release's version would stand."""
 OPEN_FILES_MAX = 1024
 """The usual soft limit of a service."""
 CLIENT_S_MAX = 5 * DEADLINE_S
 POLL_S = 0.05
 
 
-def run_programs(version: str, programs: list[Program], directory: Path) -> dict[Program, Observation]:
-    """`directory` must be new. It keeps the logs and the journals."""
-    source = ROOT if version == TREE else extract_release(directory / "source", version).path
-    slowing = ("-u", "COVERAGE_PROCESS_START", "-u", "PYTHONDONTWRITEBYTECODE")
-    python = ("env", *slowing, f"PYTHONPATH={source}{os.pathsep}{ROOT}", "PYTHONSAFEPATH=1", sys.executable)
+def run_programs(
+    version: str, programs: list[Program], directory: Path, sources: Path
+) -> dict[Program, Observation]:
+    """`directory` must be new. It keeps the logs and the journals, and `sources` keeps the releases."""
+    python = python_of(version, sources)
     deployments = divide(programs)
     command = (*python, "-m", "tq.broker")
     with start_broker(directory, *TCP_ONLY, command=command, grace_s=SHORT_GRACE_S) as broker:
