@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 """Highest version this side speaks. Raise it in each release that adds a request or a request field."""
 
 HELLO_ROLES = ("client", "worker")

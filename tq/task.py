@@ -369,6 +369,10 @@ NO_COUNTERS = Counters()
 
 PARKED_PREFIX, PARKED_SEPARATOR = "parked:", "; next try: "
 """The state reason of a parked task is the prefix, its cause, the separator and what it waits for."""
+PARKED_UNTIL_RETRY = "only after a retry"
+"""What a task waits for begins with this if `on_exhausted` has parked it."""
+OTHER_TYPES = "*"
+"""In `Register.parking_types`, the task types that the worker serves without listing them."""
 
 
 class Attempt(NamedTuple):

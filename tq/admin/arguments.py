@@ -28,6 +28,7 @@ SWITCHES = frozenset(
         "--restart",
         "--top-level",
         "--parked",
+        "--no-compensate",
         "--replay",
         "--earlier",
     }

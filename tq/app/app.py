@@ -52,7 +52,16 @@ from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.limit_checks import LimitChecks
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
-from tq.app.options import ReplayMode, SubmitOptions, TaskDefaults, TaskOptions, check_options, is_strict
+from tq.app.options import (
+    OnExhausted,
+    ReplayMode,
+    SubmitOptions,
+    TaskDefaults,
+    TaskOptions,
+    check_options,
+    is_strict,
+    parks_when_exhausted,
+)
 from tq.app.send_hooks import SendHook
 from tq.app.submitter import Prepared, check_calls, prepared_calls, upload_calls
 from tq.app.task_function import TaskFunction
@@ -113,6 +122,7 @@ class App(AppConnection):
         encryption: Encryption | None = None,
         offload: Offload | None = None,
         replay: ReplayMode = "lenient",
+        on_exhausted: OnExhausted = "dead_letter",
         clock: Clock | None = None,
         new_id: Callable[[], bytes] = ids.new_id,
     ) -> None:
@@ -127,6 +137,8 @@ class App(AppConnection):
         offload: the object store for large values, which then do not pass through the broker.
         replay: what happens if, after a deploy, a durable task adds or skips steps that it should replay.
         `strict` parks the task until a compatible release runs. `lenient` logs a warning and continues.
+        on_exhausted: what happens to a durable task that fails although its code did not ask to end, as when
+        it runs out of retries. `park` keeps it uncompensated until someone retries or cancels it.
         clock, new_id: for tests.
         """
         super().__init__(broker_addr, api_key=api_key, tls=tls, send_timeout=send_timeout)
@@ -141,6 +153,7 @@ class App(AppConnection):
         if offload is not None:
             self._offloader = Offloader(offload._store, offload._earlier, lambda: self.client)
         self._is_strict = is_strict(replay)
+        self._parks = parks_when_exhausted(on_exhausted)
         self.clock: Clock = clock or SystemClock()
         self.async_middleware: list[AsyncMiddleware] = []
         self.sync_middleware: list[SyncMiddleware] = []
@@ -195,6 +208,7 @@ class App(AppConnection):
         retry_on, no_retry_on: exception classes. An exception that is not in `retry_on`, or is in
         `no_retry_on`, dead-letters the task immediately.
         replay: overrides the App's `replay` for this task.
+        on_exhausted: overrides the App's `on_exhausted` for this task.
 
         Raises BadRequest at decoration time if an option is invalid.
         """
@@ -357,6 +371,9 @@ class App(AppConnection):
         defaults: dict[str, Any] = dict(options)
         retry_on, no_retry_on = defaults.pop("retry_on", None), defaults.pop("no_retry_on", None)
         has_strict_replay = is_strict(defaults.pop("replay")) if "replay" in defaults else self._is_strict
+        parks = (
+            parks_when_exhausted(defaults.pop("on_exhausted")) if "on_exhausted" in defaults else self._parks
+        )
         check_options(defaults)
 
         def decorate(function: Callable[..., object]) -> TaskFunction[..., Any, Any]:
@@ -381,6 +398,7 @@ class App(AppConnection):
                 offload=self._offload,
                 _offloader=self._offloader,
                 is_strict=has_strict_replay,
+                parks=parks,
             )
             if batch is not None:
                 check_handler(definition.name, function)
@@ -428,6 +446,7 @@ class App(AppConnection):
                     is_fallback=True,
                     fallback_queues=names,
                     is_strict=self._is_strict,
+                    parks=self._parks,
                     encryption=self._encryption,
                     offload=self._offload,
                     _offloader=self._offloader,

@@ -17,7 +17,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Never, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tq import ids
-from tq.app.control import Fatal, Stopped, Suspended
+from tq.app.control import Fatal, Stopped, Suspended, mark_final
 from tq.app.hints import warn_once
 from tq.app.progress_reports import EXPECTED_FORM, read_progress, with_doubled_arguments
 from tq.app.running import RUNNING
@@ -510,20 +510,22 @@ class TaskContext:
 
     def _streaming(self) -> Steps:
         if self.is_batch:
-            raise Fatal(
+            problem = (
                 f"{self.task_type} is a batch handler, so it has no single stream to emit to; return a value"
                 " for each item, or use an @app.task"
             )
+            raise mark_final(Fatal(problem))
         return self._durable()
 
     def _durable(self) -> Steps:
         if self.steps is not None:
             return self.steps
         if self.is_batch:
-            raise Fatal(
+            problem = (
                 f"{self.task_type} is a batch handler, so it cannot save steps, sleep, call a child or wait"
                 " for a signal; do that in an @app.task, which can pass an item to the batch with ctx.call"
             )
+            raise mark_final(Fatal(problem))
         if self._origin is None:
             raise RuntimeError(
                 f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"

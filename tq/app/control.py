@@ -20,6 +20,7 @@ _DURATION_CHARS_MAX = 20
 HANDLED_ATTRIBUTE = "_tq_handled"
 UNSERIALIZABLE_ATTRIBUTE = "_tq_is_unserializable"
 _OUTCOME_ATTRIBUTE = "_tq_outcome"
+INTENDED_ATTRIBUTE = "_tq_is_intended"
 
 
 class Snooze(Exception):
@@ -158,6 +159,12 @@ def marked_outcome(error: BaseException) -> Fatal | RetryLater | None:
 def mark_final(error: E) -> E:
     """Mark an error that a replay would raise again. If the handler does not catch it, it is not retried."""
     error.__dict__["_tq_is_final"] = True
+    return error
+
+
+def mark_intended(error: E) -> E:
+    """Mark the failure of a child that must also end its caller, whatever `on_exhausted` says."""
+    vars(error)[INTENDED_ATTRIBUTE] = True
     return error
 
 

@@ -26,7 +26,7 @@ from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.limits import PAYLOAD_BYTES_MAX
 from tq.parameters import UNKNOWN, Parameters
-from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX, Limit
+from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX, OTHER_TYPES, Limit
 from tq.task_metadata import CONVERT, JSON_ARGUMENTS
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ Kind = ExecutorKind
 """Its name until 0.2.0."""
 _MSGPACK_PREFIXES = (b"\x92", b"\xdc", b"\xdd")
 """First byte of a two-element msgpack array. JSON starts with none of these."""
-FALLBACK_NAME = "*"
+FALLBACK_NAME = OTHER_TYPES
 CALL_SHAPES_MAX = 256
 """Valid combinations of arguments remembered per task. Further ones are checked on every send."""
 TRIAL_ID = "00000000-0000-7000-8000-000000000000"
@@ -59,6 +59,7 @@ class Definition:
     batch: set if the function takes a list, with one item from each task.
     is_external: a program in another language runs it, and the function only declares its types.
     is_strict: it was declared with `replay="strict"`, itself or through its App.
+    parks: it was declared with `on_exhausted="park"`, itself or through its App.
     is_fallback: it receives the task types that have no definition, from `fallback_queues` by default.
     """
 
@@ -84,6 +85,7 @@ class Definition:
     is_external: bool = False
     is_strict: bool = False
     _offloader: Offloader | None = None
+    parks: bool = False
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -256,6 +258,11 @@ class Registry(dict[str, Definition]):
     def ordinary_types(self) -> tuple[str, ...]:
         """The task types and aliases of all other handlers."""
         return tuple(sorted(name for name, each in self.items() if each.batch is None))
+
+    @property
+    def parking_types(self) -> tuple[str, ...]:
+        """The `Register.parking_types`. A batch handler saves no steps, so it is never parked."""
+        return tuple(name for name in self.ordinary_types if self[name].parks)
 
     def find(self, task_type: str) -> Definition | None:
         """Return the definition that runs this task type, which may be the fallback."""

@@ -143,16 +143,18 @@ class Handle(Generic[R]):
         """`status` for async code."""
         return (await self.ainfo()).status
 
-    def cancel(self, *, force: bool = False) -> None:
+    def cancel(self, *, force: bool = False, compensate: bool = True) -> None:
         """Cancel the task, with its unfinished members or children.
 
+        compensate: if false, neither its compensations nor those of its unfinished children run. That needs
+        cluster version 6, and raises Unsupported below it.
         Raises InvalidStatus if it has finished, or if a worker is running it and `force` is false.
         """
-        self._app.client.cancel_task(self._id, force=force)
+        self._app.client.cancel_task(self._id, force=force, compensate=compensate)
 
-    async def acancel(self, *, force: bool = False) -> None:
+    async def acancel(self, *, force: bool = False, compensate: bool = True) -> None:
         """`cancel` for async code."""
-        await self._app.async_client.cancel_task(self._id, force=force)
+        await self._app.async_client.cancel_task(self._id, force=force, compensate=compensate)
 
     def reschedule(self, when: Timestamp | Duration) -> None:
         """Change when a delayed, snoozed or retrying task runs. It keeps its id and keys.
@@ -168,6 +170,8 @@ class Handle(Generic[R]):
 
     def retry(self, *, restart: bool = False, from_step: str = "") -> None:
         """Resume a dead-lettered or cancelled task or workflow. Completed members and steps are not repeated.
+
+        This also resumes a task that `on_exhausted="park"` has parked.
 
         restart: discard the saved steps and start over. Required if the task's compensations have run.
         from_step: discard this step and the later ones, so that they run again. This also works on a parked

@@ -94,6 +94,7 @@ class OptionChanges(_SharedOptions, total=False):
 
 
 ReplayMode: TypeAlias = Literal["lenient", "strict"]
+OnExhausted: TypeAlias = Literal["dead_letter", "park"]
 ExceptionTypes: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
 
 
@@ -109,6 +110,7 @@ class TaskOptions(TaskDefaults, total=False):
     retry_on: ExceptionTypes | None
     no_retry_on: ExceptionTypes | None
     replay: ReplayMode
+    on_exhausted: OnExhausted
 
 
 @dataclass(frozen=True)
@@ -207,6 +209,13 @@ def is_strict(replay: object) -> bool:
     if replay not in get_args(ReplayMode):
         raise BadRequest(f'replay is {replay!r:.80}; it must be "strict" or "lenient"')
     return replay == "strict"
+
+
+def parks_when_exhausted(on_exhausted: object) -> bool:
+    """Raises BadRequest unless it is an `OnExhausted`."""
+    if on_exhausted not in get_args(OnExhausted):
+        raise BadRequest(f'on_exhausted is {on_exhausted!r:.80}; it must be "dead_letter" or "park"')
+    return on_exhausted == "park"
 
 
 def check_options(options: Mapping[str, object]) -> None:

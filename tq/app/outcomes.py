@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final, marked_outcome
+from tq.app.control import INTENDED_ATTRIBUTE, Fatal, RetryLater, Snooze, Stopped, is_final, marked_outcome
 from tq.task import PAUSE_ALL
 
 if TYPE_CHECKING:
@@ -77,6 +77,20 @@ def is_deliberate(error: BaseException, definition: Definition | None) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return error.subgroup(lambda each: isinstance(each, declared)) is not None
     return isinstance(error, declared)
+
+
+def is_intended(error: BaseException, definition: Definition | None) -> bool:
+    """Whether the task's code asked to end with this final error. If not, `on_exhausted` can park the task.
+
+    One such member decides for a group. Unlike `is_deliberate`, this accepts any class in `no_retry_on`.
+    """
+    if definition is not None and isinstance(error, definition.no_retry_on):
+        return True
+    if isinstance(error, BaseExceptionGroup):
+        return any(is_intended(each, definition) for each in error.exceptions)
+    if is_final(error):  # tq raised it, and its only final TimeoutError is that of a wait or call
+        return isinstance(error, TimeoutError) or INTENDED_ATTRIBUTE in vars(error)
+    return isinstance(error, Fatal)
 
 
 def _contains(error: BaseException, member: BaseException) -> bool:

@@ -464,16 +464,22 @@ class AsyncClient:
     # ------------------------------------------------------------ changing tasks and queues
 
     async def cancel_task(
-        self, task_id: str | UUID, *, force: bool = False, call_timeout: Duration | None = None
+        self,
+        task_id: str | UUID,
+        *,
+        force: bool = False,
+        compensate: bool = True,
+        call_timeout: Duration | None = None,
     ) -> str:
         """Cancel a waiting task and return its status. With `force`, also abort a running task.
 
-        Raises TaskNotFound, or InvalidStatus if the task is running or finished.
+        compensate: if false, neither its compensations nor those of its unfinished children run.
+        Raises TaskNotFound, InvalidStatus if the task is running or finished, or Unsupported.
         """
         wanted, timeout_s, now_s = ids.from_text(task_id), self._timeout_for(call_timeout), clock()
         deadline = now_s() + timeout_s
         try:
-            ref = await self._call(messages.Cancel(wanted, force), messages.TaskRef, timeout_s)
+            ref = await self._call(messages.Cancel(wanted, force, compensate), messages.TaskRef, timeout_s)
         except OutcomeUnknown:
             # An earlier try of this call may have succeeded.
             if not await self._is_cancelled(wanted, deadline - now_s()):
@@ -500,6 +506,8 @@ class AsyncClient:
         call_timeout: Duration | None = None,
     ) -> str:
         """Requeue a dead-lettered or cancelled task, reset its counters and return its status.
+
+        This also resumes a task that `on_exhausted="park"` has parked.
 
         max_retries: None keeps the current value.
         restart: discard its saved steps, signals and children first. A compensated task needs this.

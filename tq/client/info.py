@@ -50,7 +50,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def is_parked(self) -> bool:
-        """Whether the task waits for a compatible release or a repair, such as of its object store.
+        """Whether the task waits for a compatible release, a repair of its object store, or a manual retry.
 
         `state_reason` says why, and `error` has the details.
         """

@@ -461,16 +461,22 @@ class Client:
     # ------------------------------------------------------------ changing tasks and queues
 
     def cancel_task(
-        self, task_id: str | UUID, *, force: bool = False, call_timeout: Duration | None = None
+        self,
+        task_id: str | UUID,
+        *,
+        force: bool = False,
+        compensate: bool = True,
+        call_timeout: Duration | None = None,
     ) -> str:
         """Cancel a waiting task and return its status. With `force`, also abort a running task.
 
-        Raises TaskNotFound, or InvalidStatus if the task is running or finished.
+        compensate: if false, neither its compensations nor those of its unfinished children run.
+        Raises TaskNotFound, InvalidStatus if the task is running or finished, or Unsupported.
         """
         wanted, timeout_s, now_s = ids.from_text(task_id), self._timeout_for(call_timeout), clock()
         deadline = now_s() + timeout_s
         try:
-            ref = self._call(messages.Cancel(wanted, force), messages.TaskRef, timeout_s)
+            ref = self._call(messages.Cancel(wanted, force, compensate), messages.TaskRef, timeout_s)
         except OutcomeUnknown:
             # An earlier try of this call may have succeeded.
             if not self._is_cancelled(wanted, deadline - now_s()):
@@ -497,6 +503,8 @@ class Client:
         call_timeout: Duration | None = None,
     ) -> str:
         """Requeue a dead-lettered or cancelled task, reset its counters and return its status.
+
+        This also resumes a task that `on_exhausted="park"` has parked.
 
         max_retries: None keeps the current value.
         restart: discard its saved steps, signals and children first. A compensated task needs this.

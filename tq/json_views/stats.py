@@ -120,6 +120,7 @@ STATS = View[Stats](
     Field("broken_keys", INTEGER, description="Keys whose breaker has tripped.", default=0),
     Field("closed_limits", array(TEXT), description="The first few limits with such a key.", default=[]),
     Field("parked_count", INTEGER, description="Tasks that wait for code that can replay them.", default=0),
+    Field("exhausted_count", INTEGER, description="Tasks that are parked until a retry.", default=0),
 )
 QUEUE_DEPTH = View[QueueStats](
     "QueueDepth", Field("queue", TEXT), Field("pending", INTEGER), Field("paused", BOOLEAN)

@@ -69,6 +69,7 @@ class CancelMany(NamedTuple):
     force: include running tasks.
     unstarted: skip running tasks, durable tasks that have started and all their descendants. Chains and
     groups are skipped too, and end when their members have.
+    compensate: see `Cancel`.
     """
 
     task_ids: _BulkIds = ()
@@ -79,6 +80,7 @@ class CancelMany(NamedTuple):
     cursor: int = 0
     force: bool = False
     unstarted: Annotated[bool, Since(5, cluster_version=5)] = False
+    compensate: Annotated[bool, Since(6, cluster_version=6)] = True
 
 
 class ReplayMany(NamedTuple):
@@ -104,6 +106,7 @@ class RetryMany(NamedTuple):
     fingerprint: only dead letters of this group.
     max_retries: -1 keeps each task's value.
     restart: see `Retry`.
+    parked: retry only tasks that are parked until a retry. It takes neither `state` nor `fingerprint`.
     root_causes: the filter matches only root causes. A fingerprint implies it.
     """
 
@@ -117,6 +120,7 @@ class RetryMany(NamedTuple):
     max_retries: RetriesOrKeep = -1
     restart: Annotated[bool, Since(3, cluster_version=3)] = False
     root_causes: Annotated[bool, Since(3, is_hint=True)] = False
+    parked: Annotated[bool, Since(6, cluster_version=6)] = False
 
 
 class ForgetMany(NamedTuple):

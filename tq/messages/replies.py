@@ -106,7 +106,8 @@ class Stats(NamedTuple):
     workers_needing_slots: how many workers have `WorkerView.needs_slots`.
     paused_keys, broken_keys: the keys of limits that a task has paused, and whose breaker has tripped.
     closed_limits: the names of the first few such limits.
-    parked_count: the unfinished tasks that are parked. They also count under their status.
+    parked_count: the tasks that are parked until other code runs them. They also count under their status.
+    exhausted_count: the tasks that are parked until a retry. They also count as blocked.
     """
 
     pending_count: int
@@ -136,6 +137,7 @@ class Stats(NamedTuple):
     broken_keys: Annotated[int, Since(3)] = 0
     closed_limits: Annotated[tuple[str, ...], Since(3)] = ()
     parked_count: Annotated[int, Since(5)] = 0
+    exhausted_count: Annotated[int, Since(6)] = 0
 
 
 class WorkerView(NamedTuple):
@@ -270,19 +272,25 @@ class Registered(NamedTuple):
 
     lost: entries of `holds` whose lease was lost; stop those tasks and discard their results.
     grace_ms: how long a disconnected worker keeps its leases.
+    parks: the request had `parking_types`, and the broker follows them. That needs cluster version 6.
     """
 
     lost: tuple[LeaseRef, ...]
     grace_ms: int
+    parks: Annotated[bool, Since(6)] = False
 
 
 class Settled(NamedTuple):
     """codes: one byte per item, in order: SETTLED_OK, SETTLED_LEASE_LOST or SETTLED_UNKNOWN_LIMIT.
 
     The last is a success, but the task has no limit with the name in `pause`, so PAUSE_ALL was applied.
+
+    compensated_types: the types of the tasks that are compensated now, and that `Register.parking_types`
+    would have parked instead.
     """
 
     codes: Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]
+    compensated_types: Annotated[tuple[str, ...], Since(6)] = ()
 
 
 SETTLED_OK, SETTLED_LEASE_LOST, SETTLED_UNKNOWN_LIMIT = 0, 1, 2

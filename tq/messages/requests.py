@@ -76,14 +76,18 @@ class Watch(NamedTuple):
 
 
 class Cancel(NamedTuple):
-    """Cancel a waiting task or, with `force`, a running one."""
+    """Cancel a waiting task or, with `force`, a running one.
+
+    compensate: if false, neither its compensations nor those of the tasks that are cancelled with it run.
+    """
 
     task_id: Uuid
     force: bool = False
+    compensate: Annotated[bool, Since(6, cluster_version=6)] = True
 
 
 class Retry(NamedTuple):
-    """Requeue a dead-lettered or cancelled task and reset its counters.
+    """Requeue a task that is dead-lettered, cancelled or parked until a retry, and reset its counters.
 
     max_retries: -1 keeps its value.
     restart: first discard its steps, signals and children. For a chain or group, those of its failed members.
@@ -125,7 +129,8 @@ class ListTasks(NamedTuple):
     awaited_signal: only tasks that are suspended until a signal of this name arrives. Like `top_level`, it
     examines a bounded number of tasks, so even an empty page need not be the last. Neither can be combined
     with `offset` or `fingerprint`.
-    parked: only parked tasks. Of the other filters, it takes `task_type` and `queue`, and no `offset`.
+    parked: only parked tasks, whether they wait for other code or for a retry. Of the other filters, it takes
+    `task_type` and `queue`, and no `offset`.
     """
 
     state: StateFilter = 0
@@ -250,6 +255,9 @@ class Register(NamedTuple):
     batch_size: how many of its tasks share a slot, if it runs batches.
     code: identifies the code that it runs: its release, or else a digest of its source files.
     is_draining: see `SetCapacity`.
+    parking_types: the task types with `on_exhausted="park"`. If an attempt in this session would dead-letter
+    such a task after it has begun its steps, the task is parked until a retry. `tq.task.OTHER_TYPES` stands
+    for the types outside `task_types`. `Registered.parks` says whether the broker follows this.
     """
 
     session_id: Uuid
@@ -273,6 +281,9 @@ class Register(NamedTuple):
     batch_size: Annotated[_Slots, Since(3, is_hint=True)] = 0
     code: Annotated[ReleaseLabel, Since(5, is_hint=True)] = ""
     is_draining: Annotated[bool, Since(5, cluster_version=5, is_hint=True)] = False
+    parking_types: Annotated[
+        tuple[Name, ...], Bounds(0, limits.NAMES_MAX), Since(6, cluster_version=6, is_hint=True)
+    ] = ()
 
 
 class Heartbeat(NamedTuple):
@@ -339,6 +350,8 @@ class SettleItem(NamedTuple):
     Saving one of them resets the task's count of failures, whatever its `StepRef.depth`.
     park_reason: why this worker's code cannot replay the task. The task is parked: it waits for other code,
     and uses no retry. `cause` must not be DONE, and says what a broker does that cannot park.
+    is_unintended: for FATAL, the task's code did not ask to end. So `Register.parking_types` applies to the
+    task, and to a caller that does not catch its failure.
     """
 
     task_id: Uuid
@@ -352,6 +365,7 @@ class SettleItem(NamedTuple):
     progress: Annotated[_Report | None, Since(4, cluster_version=4, is_hint=True)] = None
     failed_steps: Annotated[_StepNames, Since(5, cluster_version=5, is_hint=True)] = ()
     park_reason: Annotated[_ParkReason, Since(5, cluster_version=5, is_hint=True)] = ""
+    is_unintended: Annotated[bool, Since(6, cluster_version=6, is_hint=True)] = False
 
 
 class Settle(NamedTuple):

@@ -217,6 +217,8 @@ class Step(NamedTuple):
     arrival: counts the task's signals from 1, in the order they arrived; 0 before cluster version 4.
     signals: in reply to `ListSteps`, that list of names, while it waits.
     has_compensation: in reply to `LoadSteps`, this call has one that the broker has yet to register.
+    is_intended: in reply to `AwaitStep`, the child of this FAILED call was cancelled or compensated, or its
+    code asked to end. A caller that ends with this failure does not set `SettleItem.is_unintended`.
     """
 
     kind: int
@@ -243,6 +245,7 @@ class Step(NamedTuple):
     signals: Annotated[tuple[str, ...], Since(4)] = ()
     signature: Annotated[bytes, Since(5)] = b""
     has_compensation: Annotated[bool, Since(5)] = False
+    is_intended: Annotated[bool, Since(6)] = False
 
 
 class LoadSteps(NamedTuple):

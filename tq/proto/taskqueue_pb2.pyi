@@ -417,12 +417,14 @@ class TaskStack(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., worker_id: _Optional[str] = ..., attempt: _Optional[int] = ..., stack: _Optional[str] = ...) -> None: ...
 
 class CancelTaskRequest(_message.Message):
-    __slots__ = ("task_id", "force")
+    __slots__ = ("task_id", "force", "compensate")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    COMPENSATE_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     force: bool
-    def __init__(self, task_id: _Optional[str] = ..., force: _Optional[bool] = ...) -> None: ...
+    compensate: bool
+    def __init__(self, task_id: _Optional[str] = ..., force: _Optional[bool] = ..., compensate: _Optional[bool] = ...) -> None: ...
 
 class CancelTaskResponse(_message.Message):
     __slots__ = ("task_id", "status")
@@ -521,7 +523,7 @@ class GetStatsRequest(_message.Message):
     def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
 class Stats(_message.Message):
-    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots", "longest_running", "paused_keys", "broken_keys", "closed_limits", "parked_count")
+    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots", "longest_running", "paused_keys", "broken_keys", "closed_limits", "parked_count", "exhausted_count")
     PENDING_COUNT_FIELD_NUMBER: _ClassVar[int]
     IN_PROGRESS_COUNT_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -547,6 +549,7 @@ class Stats(_message.Message):
     BROKEN_KEYS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_LIMITS_FIELD_NUMBER: _ClassVar[int]
     PARKED_COUNT_FIELD_NUMBER: _ClassVar[int]
+    EXHAUSTED_COUNT_FIELD_NUMBER: _ClassVar[int]
     pending_count: int
     in_progress_count: int
     scheduled_count: int
@@ -572,7 +575,8 @@ class Stats(_message.Message):
     broken_keys: int
     closed_limits: _containers.RepeatedScalarFieldContainer[str]
     parked_count: int
-    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ..., longest_running: _Optional[_Union[RunningTask, _Mapping]] = ..., paused_keys: _Optional[int] = ..., broken_keys: _Optional[int] = ..., closed_limits: _Optional[_Iterable[str]] = ..., parked_count: _Optional[int] = ...) -> None: ...
+    exhausted_count: int
+    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ..., longest_running: _Optional[_Union[RunningTask, _Mapping]] = ..., paused_keys: _Optional[int] = ..., broken_keys: _Optional[int] = ..., closed_limits: _Optional[_Iterable[str]] = ..., parked_count: _Optional[int] = ..., exhausted_count: _Optional[int] = ...) -> None: ...
 
 class RunningTask(_message.Message):
     __slots__ = ("task_id", "task_type", "worker_id", "running_ms")
@@ -689,7 +693,7 @@ class Lease(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ...) -> None: ...
 
 class Settlement(_message.Message):
-    __slots__ = ("task_id", "token", "cause", "result", "error", "delay_seconds", "pause", "logs", "abandoned")
+    __slots__ = ("task_id", "token", "cause", "result", "error", "delay_seconds", "pause", "logs", "abandoned", "unintended")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Settlement.Cause]
@@ -719,6 +723,7 @@ class Settlement(_message.Message):
     PAUSE_FIELD_NUMBER: _ClassVar[int]
     LOGS_FIELD_NUMBER: _ClassVar[int]
     ABANDONED_FIELD_NUMBER: _ClassVar[int]
+    UNINTENDED_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     token: int
     cause: Settlement.Cause
@@ -728,7 +733,8 @@ class Settlement(_message.Message):
     pause: str
     logs: str
     abandoned: bool
-    def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ..., cause: _Optional[_Union[Settlement.Cause, str]] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., delay_seconds: _Optional[float] = ..., pause: _Optional[str] = ..., logs: _Optional[str] = ..., abandoned: _Optional[bool] = ...) -> None: ...
+    unintended: bool
+    def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ..., cause: _Optional[_Union[Settlement.Cause, str]] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., delay_seconds: _Optional[float] = ..., pause: _Optional[str] = ..., logs: _Optional[str] = ..., abandoned: _Optional[bool] = ..., unintended: _Optional[bool] = ...) -> None: ...
 
 class Extension(_message.Message):
     __slots__ = ("task_id", "token", "seconds")

@@ -53,6 +53,7 @@ from tq.worker.attempt import FAILURES, AttemptResult, as_stored, failed_steps_o
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.diagnostics.command_output import note_own_streams
+from tq.worker.diagnostics.compensated_failures import CompensatedFailures
 from tq.worker.diagnostics.missing_limits import MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
 from tq.worker.invoke import invoke_async, invoke_sync
@@ -82,6 +83,8 @@ class AppUnderTest:
         self._served: dict[str, Callable[..., object]] = {}
         self._deploys = 0
         self._parked: set[str] = set()
+        """Those that wait for other code."""
+        self._compensated_failures = CompensatedFailures()
         self._declared: set[tuple[int, str]] = set()
         self._missing_limits: dict[Definition, MissingLimits] = {}
         self._finished = FinishedTasks(lambda: self.client, self._find)
@@ -252,8 +255,8 @@ class AppUnderTest:
         raise RuntimeError(f"{TIMERS_MAX} timers have fired and the task has not ended: does it loop?")
 
     def _check_not_parked(self, task_id: str) -> None:
-        """A parked task would be tried in vain every hour."""
-        for node in self._tree(task_id) if self._parked else ():
+        """A parked task would be tried in vain every hour, or not at all."""
+        for node in self._tree(task_id) if self._failures else ():
             if node.state_reason.startswith("parked:"):
                 info = self.client.get_task(ids.to_text(node.task_id))
                 text = f"{info.task_type} is {info.state_reason}"
@@ -305,7 +308,7 @@ class AppUnderTest:
             return raise_on_failure and len(self._failures) > earlier
 
         async with AsyncExitStack() as hooks:
-            claimer = Claimer()
+            claimer = Claimer(self._compensated_failures)
             await claimer.open(self.address)
             try:
                 ran = await self._run_all(claimer, call_sync, hooks, must_raise)

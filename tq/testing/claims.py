@@ -31,6 +31,7 @@ from tq.messages import (
 from tq.version import VERSION
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.batches.backlog import Backlog
+from tq.worker.diagnostics.compensated_failures import CompensatedFailures
 from tq.worker.link.result_sender import LeaseKey, describe_unknown_limit
 
 NAME = "tq.testing"
@@ -41,7 +42,8 @@ class Claimer:
 
     _connection: ClientConnection
 
-    def __init__(self) -> None:
+    def __init__(self, compensated_failures: CompensatedFailures) -> None:
+        self._compensated_failures = compensated_failures
         self._received: list[Delivery] = []
         self._recalled: set[LeaseKey] = set()
 
@@ -73,6 +75,7 @@ class Claimer:
                     version=VERSION,
                     any_type=any_type,
                     code=code,
+                    parking_types=served.parking_types if batch is None else (),
                 )
             )
             if deliveries := await (self._claim(1) if batch is None else self._claim_batch(batch)):
@@ -91,12 +94,15 @@ class Claimer:
             item = SettleItem(
                 delivery.task_id,
                 delivery.token,
-                *result[:-1],
+                *result[:-2],
                 None if result.cause == DONE else progress,
                 failed_steps,
                 result.park_reason,
+                result.is_unintended,
             )
-            if await self._connection.request(Settle((item,))) == Settled(bytes([SETTLED_UNKNOWN_LIMIT])):
+            reply = cast("Settled", await self._connection.request(Settle((item,))))
+            self._compensated_failures.warn(reply.compensated_types)
+            if reply.codes[0] == SETTLED_UNKNOWN_LIMIT:
                 warnings.warn(f"{delivery.task_type}: {describe_unknown_limit(item.pause)}", stacklevel=1)
 
     async def recalled(self) -> set[LeaseKey]:

@@ -279,7 +279,7 @@ class Assembly:
         )
 
     def _make_collectors(self, context: SessionContext) -> list[BatchCollector]:
-        identity = self.identity._replace(any_type=False, runs_batches=True)
+        identity = self.identity._replace(any_type=False, runs_batches=True, parking_types=())
         return [
             BatchCollector(
                 definition,
@@ -340,6 +340,7 @@ def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:
         pid=pid,
         version=VERSION,
         any_type=registry.fallback is not None,
+        parking_types=registry.parking_types,
         queue_weights=options.queue_weights,
         release=options.release,
         code=options.release or source_digest(registry.values(), options.app_path),

@@ -13,7 +13,7 @@ from tq.app.context import TaskContext
 from tq.app.control import Snooze
 from tq.app.definition import Definition
 from tq.app.hints import cure_of
-from tq.app.outcomes import Meaning, decide
+from tq.app.outcomes import Meaning, decide, is_intended
 from tq.app.values.encrypted_text import encrypt_error
 from tq.app.values.object_store import ObjectLost, OffloadFailed
 from tq.app.values.offload import ERROR_PREFIX
@@ -37,6 +37,9 @@ FAILURES = frozenset({ERROR, TIMEOUT, CRASH, LEASE_LOST, CANCELLED, FATAL})
 """The causes whose attempts keep their logs."""
 STORE_DELAY_MS = 10_000
 """Below cluster version 5, a task whose object store fails snoozes for this long instead of being parked."""
+UNPARKED_DELAY_MS = 60_000
+"""Below cluster version 5, a task that must not fail snoozes for this long instead of being parked."""
+_OLD_CLUSTER_REASON = 'it has failed, and is tried again because on_exhausted="park" needs cluster version 6'
 _CANCELLED_ERROR = "asyncio.exceptions.CancelledError"
 _STEP_RUNTIME = tuple(
     os.path.join(tq.app.__path__[0], *parts) for parts in (("steps", ""), ("streams", ""), ("context.py",))
@@ -48,7 +51,7 @@ class AttemptResult(NamedTuple):
     """Tells the broker how an attempt ended.
 
     `cause` is a `tq.Cause`, and a `delay_ms` of -1 uses the retry policy. The fields are those of a
-    `SettleItem` between the token and the progress, and then `park_reason`.
+    `SettleItem` between the token and the progress, and then its last two.
     """
 
     cause: int
@@ -58,6 +61,7 @@ class AttemptResult(NamedTuple):
     pause: str = ""
     logs: str = ""
     park_reason: str = ""
+    is_unintended: bool = False
 
 
 class LargeResult(AttemptResult):
@@ -71,6 +75,17 @@ class OffloadError(Exception):
 def failed_steps_of(context: TaskContext) -> tuple[str, ...]:
     """Return the `SettleItem.failed_steps` of an attempt that runs in this process."""
     return () if context.steps is None else context.steps.replay.failed_steps()
+
+
+def would_park(result: AttemptResult, definition: Definition, context: TaskContext) -> bool:
+    """Predict whether `on_exhausted` parks the task. The broker makes an exception for compensations."""
+    delivery = context.delivery
+    has_begun = context.has_progressed or delivery.saved_steps or delivery.restarts
+    if not (definition.parks and has_begun) or result.park_reason:
+        return False
+    if result.cause == FATAL:
+        return result.is_unintended
+    return result.cause in (ERROR, TIMEOUT) and context.is_out_of_retries
 
 
 def as_stored(result: AttemptResult, definition: Definition) -> AttemptResult:
@@ -101,9 +116,8 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
         return AttemptResult(DONE, to_stored(result, definition, "the result"))
     except TqError as error:
         sentry.report_exception(error)
-        return AttemptResult(
-            FATAL, error=truncate_error(f"{type(error).__name__}: {definition.name}: {error.text}")
-        )
+        text = truncate_error(f"{type(error).__name__}: {definition.name}: {error.text}")
+        return AttemptResult(FATAL, error=text, is_unintended=True)
 
 
 def upload_result(definition: Definition, result: AttemptResult, context: TaskContext) -> AttemptResult:
@@ -118,7 +132,7 @@ def result_of_transfer(text: str, reason: str, *, is_lost: bool) -> AttemptResul
     """Return the result of a failed transfer. A fault of the store, which has a `reason`, parks the task."""
     error = truncate_error(ERROR_PREFIX + text)
     if not reason:
-        return AttemptResult(FATAL if is_lost else ERROR, error=error)
+        return AttemptResult(FATAL if is_lost else ERROR, error=error, is_unintended=is_lost)
     reason = truncate_error(reason[:PARK_REASON_CHARS_MAX])
     return AttemptResult(SNOOZED, error=error, delay_ms=STORE_DELAY_MS, park_reason=reason)
 
@@ -144,7 +158,8 @@ def result_from_exception(error: BaseException, definition: Definition | None = 
         sentry.report_exception(error)
     if meaning is Meaning.RETRY:
         return AttemptResult(ERROR, error=text, delay_ms=delay_ms, pause=pause)
-    return AttemptResult(FATAL, error=text)  # the broker refuses a pause with this cause
+    # The broker refuses a pause with this cause.
+    return AttemptResult(FATAL, error=text, is_unintended=not is_intended(error, definition))
 
 
 def error_text(error: BaseException, member: BaseException | None = None) -> str:
@@ -298,6 +313,8 @@ class RunningAttempt:
         """Report the attempt's end, and send its result."""
         failed_steps: tuple[str, ...] = ()
         if result.cause != DONE:
+            if self.definition.parks and not self.session.connection.parks:
+                result = self._for_old_cluster(result)
             logs = (
                 reporter.logs_to_keep(self, result) if result.cause in FAILURES or result.park_reason else ""
             )
@@ -308,6 +325,18 @@ class RunningAttempt:
         self.session.prefetch.record_task(took_ms)
         stored = as_stored(result, self.definition) if result.error else result
         self.session.settle(self.key, stored, self.is_confirmed, failed_steps)
+
+    def _for_old_cluster(self, result: AttemptResult) -> AttemptResult:
+        """Park the task as if for other code, because a compensation could not be taken back.
+
+        The worker does not know the count of crashes, so any of them may be the last.
+        """
+        failure = result._replace(cause=FATAL, is_unintended=True) if result.cause == CRASH else result
+        if not would_park(failure, self.definition, self.context):
+            return result
+        return result._replace(
+            cause=SNOOZED, delay_ms=UNPARKED_DELAY_MS, pause="", park_reason=_OLD_CLUSTER_REASON
+        )
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Record a stop request. The first cause wins, except that a lost lease overrides any other."""

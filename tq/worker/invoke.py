@@ -20,6 +20,7 @@ from tq.app.control import (
     ReplayFailed,
     RetryLater,
     Snooze,
+    mark_final,
 )
 from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
 from tq.app.resources.users import begin_use
@@ -36,6 +37,7 @@ from tq.worker.attempt import (
     FATAL,
     RELEASED,
     SNOOZED,
+    UNPARKED_DELAY_MS,
     AttemptResult,
     LargeResult,
     OffloadError,
@@ -44,6 +46,7 @@ from tq.worker.attempt import (
     result_of_transfer,
     truncate_error,
     upload_result,
+    would_park,
 )
 from tq.worker.batches.call import BatchCall
 from tq.worker.batches.envelope import unpack_batch
@@ -59,9 +62,6 @@ if TYPE_CHECKING:
     from tq.app.steps.runner import Steps
 
 T = TypeVar("T")
-
-UNPARKED_DELAY_MS = 60_000
-"""Below cluster version 5, a strict task whose code does not fit snoozes for this long instead."""
 
 
 async def invoke_async(
@@ -120,7 +120,8 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
         result = await aexcuse(context, result)
         if (steps := _steps_of(context, has_raised=True)) is None:
             return result
-        await steps.afinish(error, is_final=_is_final(_unless_repeating(steps, error, result), context))
+        is_final = _is_final(_unless_repeating(steps, error, result), definition, context)
+        await steps.afinish(error, is_final=is_final)
         return _parked(steps, _unless_repeating(steps, error, result))
 
 
@@ -179,7 +180,7 @@ def _run_sync(
         result = excuse(context, _suspended(context) or result_from_exception(error, definition))
         if _has_not_begun(error, result) or (steps := _steps_of(context, has_raised=True)) is None:
             return result
-        steps.finish(error, is_final=_is_final(_unless_repeating(steps, error, result), context))
+        steps.finish(error, is_final=_is_final(_unless_repeating(steps, error, result), definition, context))
         return _parked(steps, _unless_repeating(steps, error, result))
 
 
@@ -265,9 +266,10 @@ def _park_reason(text: str) -> str:
     return truncate_error(text[:PARK_REASON_CHARS_MAX])
 
 
-def _is_final(result: AttemptResult, context: TaskContext) -> bool:
+def _is_final(result: AttemptResult, definition: Definition, context: TaskContext) -> bool:
     expected = context.expects_dead_letter
     is_final = result.cause == FATAL or (result.cause == ERROR and context.is_out_of_retries)
+    is_final = is_final and not would_park(result, definition, context)  # its children then run on
     context.expects_dead_letter = expected  # the handler has not been told
     return is_final
 
@@ -337,7 +339,8 @@ def _undecodable(definition: Definition, error: BadRequest | OffloadFailed) -> E
     if isinstance(error, OffloadFailed):
         return OffloadError(error)
     is_temporary = isinstance(error, MissingKey) or is_unknown_class(error)  # another worker may have it
-    return (RetryLater if is_temporary else Fatal)(f"{definition.name}: {error.text}")
+    text = f"{definition.name}: {error.text}"
+    return RetryLater(text) if is_temporary else mark_final(Fatal(text))
 
 
 def run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:

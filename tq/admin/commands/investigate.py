@@ -17,7 +17,7 @@ from tq.admin.output.humanize import number
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.output.progress import progress
-from tq.admin.session import call, connected_for_write, options_of, print_message
+from tq.admin.session import Options, call, connected_for_write, options_of, print_message
 from tq.clock import SystemClock
 from tq.errors import BadRequest, TqError
 from tq.json_views.stats import DEAD_LETTERS, RELEASES, SERIES, TIMINGS
@@ -203,6 +203,20 @@ def retry_all(
         print_message(f"tq-admin: for example, {humanize.escape_line(reason)}")
     if has_dependents:
         print_message("tq-admin: tasks whose dependencies had failed stay dead-lettered; see `dead-letters`")
+
+
+def retry_parked(options: Options, task_type: str, max_retries: int | None) -> None:
+    """Serve `tq-admin retry --parked`."""
+    retries = -1 if max_retries is None else max_retries
+    request = messages.RetryMany(task_type=task_type, max_retries=retries, parked=True)
+    with connected_for_write(options) as client:
+        check_names(client, "", task_type)
+        counted = messages.ListTasks(task_type=task_type, limit=1, with_result=False, parked=True)
+        done, skipped, _, reason = _retry(client, request, call(client, counted, messages.TaskPage).total)
+    facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
+    show(Result({"done": done, "skipped": skipped}, [facts]), options)
+    if reason:
+        print_message(f"tq-admin: for example, {humanize.escape_line(reason)}")
 
 
 def _has_dead_dependents(client: Client) -> bool:

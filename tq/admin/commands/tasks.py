@@ -12,6 +12,7 @@ import typer
 from tq import ids, messages
 from tq.admin import values
 from tq.admin.commands import Command
+from tq.admin.commands.investigate import retry_parked
 from tq.admin.commands.timeline import with_timeline
 from tq.admin.commands.workflows import with_workflow
 from tq.admin.json_lookalikes import check_payload
@@ -175,17 +176,27 @@ def cancel(
     force: Annotated[
         bool, typer.Option("--force", help="Also cancel a running task, by telling its worker to stop it.")
     ] = False,
+    no_compensate: Annotated[
+        bool,
+        typer.Option("--no-compensate", help="Run none of its compensations, nor those of its children."),
+    ] = False,
 ) -> None:
     """Cancel a task.
 
     A running task is cancelled only with --force.
     """
-    _change(context, task_id, lambda client, name: client.cancel_task(name, force=force))
+    _change(
+        context,
+        task_id,
+        lambda client, name: client.cancel_task(name, force=force, compensate=not no_compensate),
+    )
 
 
 def retry(
     context: typer.Context,
-    task_id: TaskId,
+    task_id: Annotated[
+        bytes | None, typer.Argument(metavar="[ID]", parser=values.task_id, help="A task's id, a UUID.")
+    ] = None,
     max_retries: Annotated[
         int | None,
         typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="New retry limit. Default: unchanged."),
@@ -197,11 +208,28 @@ def retry(
             metavar="NAME", help="Discard this step and the later ones. Also works on a parked task."
         ),
     ] = "",
+    parked: Annotated[
+        bool, typer.Option("--parked", help="Retry all tasks that are parked until a retry, in place of ID.")
+    ] = False,
+    task_type: Annotated[
+        str, typer.Option("--task-type", "--type", metavar="TYPE", help="With --parked, only this type.")
+    ] = "",
 ) -> None:
-    """Requeue a dead-lettered or cancelled task.
+    """Requeue a dead-lettered, cancelled or parked task.
 
     The task's retry counters are reset. If it is part of a workflow, the workflow resumes too.
+
+    After you roll back a bad deploy, use --parked to resume the tasks that on_exhausted="park" has kept.
     """
+    if (task_id is None) != parked:
+        raise typer.BadParameter("give either an ID or --parked")
+    if task_id is None:
+        if restart or from_step:
+            raise typer.BadParameter("--restart and --from-step need an ID")
+        retry_parked(options_of(context), task_type, max_retries)
+        return
+    if task_type:
+        raise typer.BadParameter("--type needs --parked")
     _change(
         context,
         task_id,
@@ -597,8 +625,12 @@ COMMANDS = (
         list_tasks,
         ["--status dead_letter --limit 20", "--top-level", "--awaited-signal approved", "--parked"],
     ),
-    Command("cancel", cancel, ["ID --force"]),
-    Command("retry", retry, ["ID --max-retries 5", "ID --restart", "ID --from-step charge"]),
+    Command("cancel", cancel, ["ID --force", "ID --no-compensate"]),
+    Command(
+        "retry",
+        retry,
+        ["ID --max-retries 5", "ID --restart", "ID --from-step charge", "--parked --type checkout"],
+    ),
     Command("set-priority", set_priority, ["ID high", "ID 220"]),
     Command("run-now", run_now, ["ID", "ID --replay", "--type checkout"]),
     Command("reschedule", reschedule, ["ID 2030-01-31T09:00Z", "ID 2h", "ID 10m --earlier"]),

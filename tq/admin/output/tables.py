@@ -270,6 +270,10 @@ def of_stats(stats: Stats) -> View:
             ("oldest pending", duration(stats.oldest_pending_age_ms) if stats.pending_count else "-"),
             ("longest running", _longest_running(stats)),
             ("parked", Styled(number(stats.parked_count), "yellow") if stats.parked_count else ""),
+            (
+                "parked until retry",
+                Styled(number(stats.exhausted_count), "yellow") if stats.exhausted_count else "",
+            ),
             ("closed keys", _closed_keys(stats)),
             ("mean run time", duration(stats.avg_processing_time_ms)),
             ("workers", number(stats.worker_count)),

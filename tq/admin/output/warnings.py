@@ -21,6 +21,9 @@ def warnings_of(stats: Stats) -> Iterator[str]:
     if stats.parked_count:
         parked = _count(stats.parked_count, "parked task")
         yield f"{parked}, because of the workers' code or object store; see `tq-admin list --parked`"
+    if stats.exhausted_count:
+        exhausted = _count(stats.exhausted_count, "failed task")
+        yield f"{exhausted} parked until `tq-admin retry --parked`; see `tq-admin list --parked`"
     if stats.workers_needing_slots:
         yield slots_advice(stats.workers_needing_slots)
     paused = [

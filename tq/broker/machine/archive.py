@@ -51,7 +51,7 @@ def revive(
     task.indexed_class = earlier.indexed_class if earlier is not None else 0
     note_revival(state, task, record, is_restart=is_restart)
     if is_restart and state.version >= RESTART_COUNT_VERSION:
-        _start_over(state, task)
+        start_over(state, task)
     if extras is not None:
         extras.drain_kills = 0
         if extras.unique_key:
@@ -59,6 +59,7 @@ def revive(
         _hold_again(state, extras)
         extras.is_held |= is_held
         extras.cause_id = b""
+        extras.is_unintended = False
         link_dependencies(state, task, extras)
         # A manual retry ignores the original schedule and expiry.
         extras.expires_at_ms, extras.schedule_at_ms = 0, 0
@@ -75,7 +76,7 @@ def revive(
     return TaskRef(task_id, task.state)
 
 
-def _start_over(state: MachineState, task: LiveTask) -> None:
+def start_over(state: MachineState, task: LiveTask) -> None:
     """Count a restart and clear the progress. Resuming a restart that was interrupted does not count."""
     extras = task.extras
     assert extras is not None, "a revived task has timeline records"

@@ -17,6 +17,7 @@ from tq.task import EndedTask, TaskSpec
 
 _SINCE_3, _SINCE_4 = Since(3, cluster_version=3), Since(4, cluster_version=4)
 _SINCE_5, _HINT_5 = Since(5, cluster_version=5), Since(5, cluster_version=5, is_hint=True)
+_SINCE_6, _HINT_6 = Since(6, cluster_version=6), Since(6, cluster_version=6, is_hint=True)
 
 
 class SubmitTasks(NamedTuple):
@@ -29,6 +30,8 @@ class OpenSession(NamedTuple):
     """Register or re-register a worker. Reply: Registered, with grace_ms left at 0.
 
     task_types: from version 2, empty means every type.
+    parking_types: see the Register request.
+    dead_letter_types: if those include OTHER_TYPES, the types that the worker lists without the option.
     """
 
     session_id: bytes
@@ -44,6 +47,8 @@ class OpenSession(NamedTuple):
     release: Annotated[str, Since(3, cluster_version=3, is_hint=True)] = ""
     code: Annotated[str, _HINT_5] = ""
     is_draining: Annotated[bool, _HINT_5] = False
+    parking_types: Annotated[tuple[str, ...], _HINT_6] = ()
+    dead_letter_types: Annotated[tuple[str, ...], _HINT_6] = ()
 
 
 class CloseSession(NamedTuple):
@@ -114,11 +119,12 @@ class ExtendLeases(NamedTuple):
 
 
 class CancelTask(NamedTuple):
-    """Reply: TaskRef, TaskNotFound or InvalidStatus. unstarted: see the CancelMany request."""
+    """Reply: TaskRef, TaskNotFound or InvalidStatus. For the options, see the CancelMany request."""
 
     task_id: bytes
     force: bool
     unstarted: Annotated[bool, _SINCE_5] = False
+    compensate: Annotated[bool, _SINCE_6] = True
 
 
 class RewindPlan(NamedTuple):
@@ -144,6 +150,7 @@ class RetryTask(NamedTuple):
     """Reply: TaskRef, TaskNotFound or InvalidStatus.
 
     plan: for `from_step`, the leader makes it if the task has too many steps to read in one entry.
+    parked: refuse unless the task is parked until a retry. It may have been cancelled since it was selected.
     """
 
     task_id: bytes
@@ -151,6 +158,7 @@ class RetryTask(NamedTuple):
     restart: Annotated[bool, _SINCE_3] = False
     from_step: Annotated[str, _SINCE_5] = ""
     plan: Annotated[RewindPlan | None, _SINCE_5] = None
+    parked: Annotated[bool, _SINCE_6] = False
 
 
 class DeleteTasks(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from operator import attrgetter
 
-from tq.broker.machine import parking
+from tq.broker.machine import exhaustion, parking
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import (
     DEPENDENTS_MAX,
@@ -117,6 +117,8 @@ def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, leas
     if task.extras is not None:
         if task.extras.parking is not None:
             parking.clear(state, task)
+        if task.extras.exhaustion is not None:
+            exhaustion.clear(state, task)
         if task.extras.flow is not None:
             if task.extras.is_owner:
                 retain_ordered_key(state, task)

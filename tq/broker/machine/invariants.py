@@ -43,6 +43,7 @@ def check_invariants(state: MachineState) -> None:
     _check_isolation(state)
     _check_abandoned(state)
     _check_parked(state)
+    _check_exhausted(state)
     _check_dependents(state)
     _check_timers(state)
     _check_unique(state)
@@ -191,6 +192,20 @@ def _check_parked(state: MachineState) -> None:
     assert all(parking.count_room(state, key) is None for key in backlogs.keys() - parked.resumable), (
         "a backlog that has a worker of other code is resumable"
     )
+
+
+def _check_exhausted(state: MachineState) -> None:
+    listed: dict[int, list[Entry]] = {}
+    for task in sorted(state.live_tasks.values(), key=lambda each: each.seq):
+        assert task.extras is None or not task.extras.is_unintended, "only a dead letter has that mark"
+        if task.extras is None or task.extras.exhaustion is None:
+            continue
+        assert task.state == BLOCKED and task.extras.is_held, "nothing but a retry makes it run"
+        assert task.extras.is_owner and task.extras.parking is None, "it has steps, and awaits no other code"
+        listed.setdefault(task.policy.queue_type.number, []).append((task.seq, task.task_id))
+    index = state.exhausted
+    assert {number: list(each) for number, each in index.listed.items()} == listed, "they are listed"
+    assert index.counts == {number: len(each) for number, each in listed.items()}, "they are counted"
 
 
 def _check_group(state: MachineState, group: ConsumerGroup) -> None:

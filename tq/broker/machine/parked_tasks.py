@@ -1,4 +1,4 @@
-"""Indexes the parked tasks. Everything here derives from their rows; `parking` has the rules."""
+"""Indexes the parked tasks. It all derives from their rows; `parking` and `exhaustion` have the rules."""
 
 from __future__ import annotations
 
@@ -13,20 +13,14 @@ BacklogKey: TypeAlias = tuple[int, tuple[str, ...]]
 """(queue type number, the codes that cannot replay the tasks, sorted)"""
 
 
-class ParkedTasks:
-    """listed, counts: by queue type number, the tasks that operators see as parked.
+class ListedTasks:
+    """Lists and counts some live tasks for operators, by queue type number."""
 
-    backlogs: the scheduled tasks that a worker of other code would get at once.
-    resumable: the keys of all backlogs that have such a worker. It may hold others, which changes no choice.
-    """
-
-    __slots__ = ("backlogs", "counts", "listed", "resumable")
+    __slots__ = ("counts", "listed")
 
     def __init__(self) -> None:
         self.listed: dict[int, SortedSet[Entry]] = {}
         self.counts: dict[int, int] = {}
-        self.backlogs: dict[BacklogKey, SortedSet[Entry]] = {}
-        self.resumable: dict[BacklogKey, None] = {}
 
     def add(self, task: LiveTask) -> None:
         """List a task that is not listed."""
@@ -42,6 +36,21 @@ class ParkedTasks:
         self.counts[number] -= 1
         if not self.counts[number]:
             del self.listed[number], self.counts[number]
+
+
+class ParkedTasks(ListedTasks):
+    """Lists the tasks that operators see as waiting for other code, and finds those that can resume.
+
+    backlogs: the scheduled tasks that a worker of other code would get at once.
+    resumable: the keys of all backlogs that have such a worker. It may hold others, which changes no choice.
+    """
+
+    __slots__ = ("backlogs", "resumable")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.backlogs: dict[BacklogKey, SortedSet[Entry]] = {}
+        self.resumable: dict[BacklogKey, None] = {}
 
     def join_backlog(self, task: LiveTask, codes: tuple[str, ...]) -> None:
         key = backlog_key(task, codes)

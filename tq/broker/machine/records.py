@@ -96,6 +96,19 @@ class Parking(NamedTuple):
     is_resumed: bool = False
 
 
+class Exhaustion(NamedTuple):
+    """Why a task is parked until a retry; see "Exhausted tasks" in `DESIGN.md`.
+
+    reason: the one that it would have had as a dead letter.
+    release, code: those of the worker that held its last attempt.
+    """
+
+    reason: str
+    release: str
+    code: str
+    parked_ms: int
+
+
 _MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS, _DRAIN_KILLS = 8, 9, 11, 12, 14, 17
 """Positions in an ExtrasRecord."""
 _FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
@@ -126,6 +139,8 @@ class TaskExtras:
     restarts: how often a retry has made it start over.
     parking: set from the run that parks it until one that does not, or until it ends.
     drain_kills: how many of its workers were lost while they drained; see `drain_kills`.
+    exhaustion: set while it is parked until a retry.
+    is_unintended: it is a member that has ended with a `SettleItem.is_unintended`.
     """
 
     __slots__ = (
@@ -133,6 +148,7 @@ class TaskExtras:
         "costs",
         "dependencies",
         "drain_kills",
+        "exhaustion",
         "expires_at_ms",
         "flow",
         "has_metadata",
@@ -141,6 +157,7 @@ class TaskExtras:
         "is_owner",
         "awaits_turn",
         "is_suspect",
+        "is_unintended",
         "timeline_records",
         "keys",
         "member",
@@ -172,6 +189,8 @@ class TaskExtras:
         restarts: int = 0,
         parking: Sequence[Any] | None = None,
         drain_kills: int = 0,
+        exhaustion: Sequence[Any] | None = None,
+        is_unintended: bool = False,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -191,6 +210,8 @@ class TaskExtras:
         self.restarts = restarts
         self.parking = None if parking is None else _decode_parking(parking)
         self.drain_kills = drain_kills
+        self.exhaustion = None if exhaustion is None else Exhaustion(intern(exhaustion[0]), *exhaustion[1:])
+        self.is_unintended = is_unintended
         self.keys: tuple[Key, ...] = ()
         self.costs: tuple[int, ...] = ()
         self.missing = 0
@@ -220,10 +241,13 @@ class TaskExtras:
                     self.has_progress,
                     self.restarts,
                 )
-            if self.parking is not None or self.drain_kills:
+            has_version_6_fields = self.exhaustion is not None or self.is_unintended
+            if self.parking is not None or self.drain_kills or has_version_6_fields:
                 marks = (self.cause_id, self.timeline_records, self.awaits_turn, self.has_progress)
                 workflow = (*workflow, *marks, self.restarts)
                 later = (self.parking, self.drain_kills) if self.drain_kills else (self.parking,)
+            if has_version_6_fields:
+                later = (self.parking, self.drain_kills, self.exhaustion, self.is_unintended)
             return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *later)
         if flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, flow)  # noqa: RUF005  unpacking is slower

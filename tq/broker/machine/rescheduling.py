@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.broker.machine import isolation
+from tq.broker.machine import exhaustion, isolation
 from tq.broker.machine.commands import ChangeTask
 from tq.broker.machine.records import LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
@@ -22,6 +22,8 @@ def is_repeat(state: MachineState, extras: TaskExtras | None, command: ChangeTas
 def plan_move(state: MachineState, task: LiveTask, command: ChangeTask) -> int | TqError:
     """Return the task's new due time, or why it cannot have it."""
     name, extras = f"task {to_text(task.task_id)}", task.extras or TaskExtras()
+    if extras.exhaustion is not None:
+        return exhaustion.only_retry_error(task)
     if extras.parking is not None or isolation.awaits_turn(task):
         return InvalidStatus(f"{name} waits for a worker that can run it, not for a time; see its status")
     if find_suspended(state, task) is not None:

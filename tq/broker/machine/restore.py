@@ -143,6 +143,8 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     session.release = record[17] if len(record) > 17 else ""
     session.code = record[19] if len(record) > 19 else ""
     session.is_exiting = len(record) > 20 and record[20]
+    if len(record) > 22:
+        session.parking_types, session.dead_letter_types = map(dict.fromkeys, record[22:24])
     for task_id, token, until_ms, keys in record[21] if len(record) > 21 else ():
         abandoned.add(state, session, (task_id, token), until_ms, tuple(map(tuple, keys)))
     for task_id, seq, *fields in record[18] if len(record) > 18 else ():
@@ -171,6 +173,8 @@ def rebuild_indexes(state: MachineState) -> None:
             blocked.append(task)
         if extras.parking is not None:
             parking.restore(state, task, extras, extras.parking)
+        if extras.exhaustion is not None:
+            state.exhausted.add(task)
     for task in sorted(blocked, key=_order):
         _relink(state, task)
     # Rows arrive in seq order, which is nearly ready order, so this sort is almost linear.

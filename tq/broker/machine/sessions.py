@@ -15,7 +15,7 @@ from tq.broker.machine.candidates import Candidates
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ISOLATED, Lease
-from tq.task import Attempt
+from tq.task import OTHER_TYPES, Attempt
 
 NO_SESSION = "this session is closed; register again"
 
@@ -138,6 +138,7 @@ class Session:
     unreported: (task id, token) -> seq and row of revoked attempts; see `late_reports`.
     is_draining: it gets no more leases, even after registering again.
     is_exiting: its worker has said that it drains; see `drain_kills`.
+    parking_types, dead_letter_types: see `OpenSession`.
     """
 
     __slots__ = (
@@ -148,6 +149,7 @@ class Session:
         "capacity",
         "code",
         "credit",
+        "dead_letter_types",
         "group",
         "held",
         "host",
@@ -156,6 +158,7 @@ class Session:
         "is_isolating",
         "is_reserved",
         "unreported",
+        "parking_types",
         "pid",
         "position",
         "prefetch",
@@ -193,6 +196,8 @@ class Session:
         self.is_draining = self.is_exiting = False
         self.runs_batches = False
         self.release = self.code = ""
+        self.parking_types: dict[str, None] = {}
+        self.dead_letter_types: dict[str, None] = {}
 
     @property
     def slots(self) -> int:
@@ -203,6 +208,12 @@ class Session:
     def process(self) -> ProcessKey:
         """Equal for the sessions of one worker process, which has one more for each batch handler."""
         return process_key(self.session_id, self.worker_id, self.host, self.pid)
+
+    def parks(self, task_type: str) -> bool:
+        """Whether its worker has declared `on_exhausted="park"` for this task type."""
+        if OTHER_TYPES in self.parking_types:
+            return task_type not in self.dead_letter_types
+        return task_type in self.parking_types
 
     def has_free_slot(self) -> bool:
         """Whether it is below capacity, ignoring credit."""
@@ -274,16 +285,19 @@ class Session:
             or self.unreported
             or self.is_exiting
             or self.abandoned
+            or self.parking_types
             or any(self.revoked.values())
         ):
             weights, balances = sorted(self.weights.items()), sorted(self.balances.items())
             longer = (*row, self.prefetch, tuple(self.revoked.values()), weights, balances, self.shared_turn)
-            if self.unreported or self.code or self.is_exiting or self.abandoned:
+            if self.unreported or self.code or self.is_exiting or self.abandoned or self.parking_types:
                 rows = [(lease[0], seq, *attempt) for lease, (seq, attempt) in self.unreported.items()]
                 reported = (*longer, self.runs_batches, self.release, rows)
-                if self.is_exiting or self.abandoned:
+                if self.is_exiting or self.abandoned or self.parking_types:
                     abandoned = [(*lease, *hold) for lease, hold in self.abandoned.items()]
-                    return (*reported, self.code, self.is_exiting, abandoned)
+                    whole = (*reported, self.code, self.is_exiting, abandoned)
+                    declared = (tuple(self.parking_types), tuple(self.dead_letter_types))
+                    return (*whole, *declared) if self.parking_types else whole
                 return (*reported, self.code) if self.code else reported
             if self.release:
                 return (*longer, self.runs_batches, self.release)

@@ -19,7 +19,7 @@ from tq.broker.machine.effects import Effect, RevokeLease, RowValue
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.kv_rows import KvRows
-from tq.broker.machine.parked_tasks import ParkedTasks
+from tq.broker.machine.parked_tasks import ListedTasks, ParkedTasks
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, ProcessKey, Session
@@ -176,6 +176,7 @@ class MachineState:
         self.flow = FlowControl(self)
         self.workflows = WorkflowTable(archive.kv_row)
         self.parked = ParkedTasks()
+        self.exhausted = ListedTasks()
         # (until_ms, session id, task id, token) of the sessions' abandoned attempts.
         self.abandoned: SortedSet[tuple[int, bytes, bytes, int]] = SortedSet()
         self.timers = Timers()
@@ -222,6 +223,8 @@ class MachineState:
         self.opened_or_closed: list[Session] = []
         self.suspended: list[tuple[ReadyQueue, int]] = []
         self.revived = 0
+        # For `Settled.compensated_types`: one item for each such task.
+        self.compensated_types: list[str] = []
         self.ended_records: dict[bytes, EndedRecord] = {}
         # Many tasks in one entry may depend on the same finished tasks.
         self.archive_cache: dict[bytes, EndedRecord | None] = {}

@@ -17,6 +17,7 @@ from tq.broker.machine.versions import TIMELINE_VERSION
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.broker.tables import KV_TABLE
 from tq.limits import TIMELINE_ERROR_CHARS_MAX, TIMELINE_RECORDS_MAX
+from tq.task import BLOCKED
 
 _KEY = Struct(">2sQH")
 _PREFIX = b"\xffj"
@@ -30,7 +31,7 @@ class TimelineRecord(NamedTuple):
     """started_ms, ended_ms: for RETRY and RESTART, from the task's end to its revival.
 
     details: (attempt, worker id, token) of a run, (state, schedule_at_ms) of a task that had ended, or the
-    fields of a StepRecord.
+    fields of a StepRecord. The state is BLOCKED if the task was parked instead of ending.
     """
 
     kind: int
@@ -54,6 +55,11 @@ def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is
     details = (record.state, 0 if task.extras is None else task.extras.schedule_at_ms)
     kind = RESTART if is_restart else RETRY
     _append(state, task, TimelineRecord(kind, record.ended_ms, state.clock_ms, details))
+
+
+def note_retry_of_parked(state: MachineState, task: LiveTask, parked_ms: int, *, is_restart: bool) -> None:
+    kind = RESTART if is_restart else RETRY
+    _append(state, task, TimelineRecord(kind, parked_ms, state.clock_ms, (BLOCKED, 0)))
 
 
 def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -> None:

@@ -10,7 +10,7 @@ from tq.errors import Unsupported
 
 BASE_VERSION = 1
 """The version of tq 0.1.0, and of any log that has not raised it."""
-SUPPORTED_VERSION = 5
+SUPPORTED_VERSION = 6
 """The highest version that this release can apply."""
 
 # ---------------------------------------------------------------- version 2 (tq 0.2.0)
@@ -134,6 +134,13 @@ UNSTARTED_VERSION = 5
 """A cancel could not be limited to tasks that have not started."""
 KNOWN_QUEUE_TYPES_VERSION = 5
 """Once all namespaces together exceeded the limit on queue types, even tasks of a known one were refused."""
+
+# ---------------------------------------------------------------- version 6 (unreleased)
+
+EXHAUSTION_VERSION = 6
+"""`OpenSession.parking_types` and `SettleItem.is_unintended` were ignored, so no task awaited a retry."""
+UNCOMPENSATED_CANCEL_VERSION = 6
+"""A cancel could not leave out the compensations."""
 
 
 def require_supported(version: int) -> None:

@@ -13,6 +13,7 @@ from tq.broker.machine.records import (
     BESIDE,
     PREFETCHED,
     RESERVED,
+    Exhaustion,
     Lease,
     LiveTask,
     Parking,
@@ -31,6 +32,7 @@ from tq.task import (
     IN_PROGRESS,
     PARKED_PREFIX,
     PARKED_SEPARATOR,
+    PARKED_UNTIL_RETRY,
     PENDING,
     RETRYING,
     SCHEDULED,
@@ -52,16 +54,23 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     """Return the explanation. Pending tasks of a queue type share it, unless they are keyed or have run."""
     if task.extras is not None and task.extras.parking is not None and parking.is_parked(task):
         return _why_parked(state, task, task.extras.parking)
+    if task.extras is not None and task.extras.exhaustion is not None:
+        following = f"{PARKED_UNTIL_RETRY}; run `tq-admin retry {to_text(task.task_id)}`"
+        return _describe_parked(task.extras.exhaustion, following)
     return _why_waiting(state, task)
 
 
 def _why_parked(state: MachineState, task: LiveTask, mark: Parking) -> str:
-    """The text before the last PARKED_SEPARATOR is the same for all tasks with one cause."""
-    code = f"release {mark.release}" if mark.release else f"code {mark.code or 'unknown'}"
     if task.state == SCHEDULED:
         following = f"when a worker of other code is free, or at {_format_time(task.due_ms)}"
     else:
         following = _why_waiting(state, task)
+    return _describe_parked(mark, following)
+
+
+def _describe_parked(mark: Parking | Exhaustion, following: str) -> str:
+    """The text before the last PARKED_SEPARATOR is the same for all tasks with one cause."""
+    code = f"release {mark.release}" if mark.release else f"code {mark.code or 'unknown'}"
     return f"{PARKED_PREFIX} {mark.reason} ({code}){PARKED_SEPARATOR}{following}"
 
 

@@ -65,6 +65,10 @@ def _of_namespace(measures: BackendSamples) -> Iterator[Metric]:
         yield _gauges(
             "tq_parked_tasks", "Tasks that wait for other code or a store.", "task_type", measures.parked
         )
+    if measures.exhausted is not None:
+        yield _gauges(
+            "tq_exhausted_tasks", "Tasks that are parked until a retry.", "task_type", measures.exhausted
+        )
     yield _gauge("tq_workers_connected", "Workers with a connection.", measures.workers)
     yield _gauges(
         "tq_broker_queue_depth",

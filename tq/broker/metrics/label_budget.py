@@ -92,6 +92,7 @@ class SharedLabels:
             transitions=_merged(samples.transitions, lambda key: (key[0], task_type(key[1])), add),
             runs=_merged(samples.runs, task_type, Histogram.plus),
             parked=samples.parked and _merged(samples.parked, task_type, add),
+            exhausted=samples.exhausted and _merged(samples.exhausted, task_type, add),
             pending=_merged(samples.pending, queue, add),
             oldest_pending_ms=_merged(samples.oldest_pending_ms, queue, max),
             oldest_startable_ms=_merged(samples.oldest_startable_ms, queue, max),

@@ -116,7 +116,7 @@ class BackendSamples(NamedTuple):
     pending, oldest_pending_ms, oldest_startable_ms: by queue.
     runs: attempt durations by task type (ms). waits: queue waits by queue (ms). commits: latency (ns).
     connections: those that count towards `max_connections` on this node.
-    parked: by task type. submitted: new tasks, without manual retries.
+    parked, exhausted: by task type. submitted: new tasks, without manual retries.
     """
 
     transitions: Mapping[tuple[str, str], int]
@@ -138,6 +138,7 @@ class BackendSamples(NamedTuple):
     connections: int = 0
     parked: Mapping[str, int] | None = None
     submitted: int = 0
+    exhausted: Mapping[str, int] | None = None
 
 
 class LogSamples(NamedTuple):

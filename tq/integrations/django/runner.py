@@ -32,7 +32,8 @@ def run_task(payload: bytes) -> bytes:
         args, kwargs = results.decode_call(payload)
         task = results.find_task(context.task_type)
     except BadRequest as error:
-        raise Fatal(f"this worker has no handler for {context.task_type!r}, and {error.text}") from error
+        problem = f"this worker has no handler for {context.task_type!r}, and {error.text}"
+        raise mark_final(Fatal(problem)) from error
     task = results.as_enqueued(task, context.queue, context.delivery.priority, context.metadata)
     enqueued_at = results.enqueued_at(context.metadata, results.to_datetime(context.created_ms))
     result = results.new_result(task, context.task_id, args, kwargs, enqueued_at)

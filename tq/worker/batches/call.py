@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from tq.app.context import TaskContext
-from tq.app.control import Fatal
+from tq.app.control import Fatal, mark_final
 from tq.app.definition import Definition
 from tq.app.hints import warn_once
 from tq.app.outcomes import decide
@@ -110,8 +110,8 @@ class BatchCall:
 
     def _sole_argument(self, args: list[object], kwargs: dict[str, object]) -> object:
         if (count := len(args) + len(kwargs)) != 1:
-            raise Fatal(
-                f"{self._definition.name} is a batch handler, so a task has one argument, not {count}"
+            raise mark_final(
+                Fatal(f"{self._definition.name} is a batch handler, so a task has one argument, not {count}")
             )
         return args[0] if args else next(iter(kwargs.values()))
 
@@ -119,9 +119,11 @@ class BatchCall:
         """Neither retried nor split, like a result that cannot be serialized: the work may have been done."""
         items = f"{self._count} item{'' if self._count == 1 else 's'}"
         result = result_from_exception(
-            Fatal(
-                f"{self._definition.name} returned {returned} for {items}; a batch handler must return"
-                " a list with one value or exception per item, in order, or None"
+            mark_final(
+                Fatal(
+                    f"{self._definition.name} returned {returned} for {items}; a batch handler must return"
+                    " a list with one value or exception per item, in order, or None"
+                )
             )
         )
         return self._combine(result, [result] * self._count)

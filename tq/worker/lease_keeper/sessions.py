@@ -29,6 +29,7 @@ class KeptSession:
             session_id=bytes.fromhex(identity["session_id"]),
             queues=tuple(identity["queues"]),
             task_types=tuple(identity["task_types"]),
+            parking_types=tuple(identity["parking_types"]),
             queue_weights=(),  # the session keeps its weights
             # Without them, a new leader would conclude that the worker's handlers declare no names.
             parameters=tuple((name, Parameters(*fields)) for name, fields in identity["parameters"]),

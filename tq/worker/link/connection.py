@@ -76,6 +76,7 @@ class WorkerIdentity(NamedTuple):
     parameters: tuple[tuple[str, Parameters], ...] = ()
     batch_size: int = 0
     code: str = ""
+    parking_types: tuple[str, ...] = ()
 
 
 class ConnectOptions(NamedTuple):
@@ -131,6 +132,8 @@ class BrokerConnection:
         """read_stack: passes a lease's stack to its callback. None if the worker cannot find its handlers."""
         self._read_stack = read_stack
         self._identity = identity
+        self.parks = True
+        """False while the broker is known to ignore the identity's `parking_types`."""
         self._connect_options = connect
         self.capacity = capacity
         self._ceiling = CAPACITY_MAX
@@ -313,6 +316,7 @@ class BrokerConnection:
                         parameters=identity.parameters,
                         batch_size=identity.batch_size,
                         is_draining=self.is_draining,
+                        parking_types=identity.parking_types,
                     )
                 )
         except TimeoutError as error:
@@ -344,6 +348,14 @@ class BrokerConnection:
             task_types=self._identity.task_types,
             capacity=self.capacity,
         )
+        self.parks = reply.parks
+        if self._identity.parking_types and not reply.parks:
+            log.warning(
+                "parking_unsupported",
+                'on_exhausted="park" needs cluster version 6; until the brokers are upgraded, a failed task'
+                " is tried again with a backoff, and one that loses three workers is compensated",
+                worker_id=self._identity.worker_id,
+            )
         self._listener.on_registered(connection, list(reply.lost))
 
     async def _serve(self, connection: ClientConnection) -> TqError:

@@ -22,6 +22,7 @@ from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import SETTLED_OK, SETTLED_UNKNOWN_LIMIT, Extend, Reply, Request, Settle, Settled, SettleItem
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST, RELEASED, TIMEOUT
+from tq.worker.diagnostics.compensated_failures import CompensatedFailures
 
 log = get_logger("worker")
 
@@ -67,6 +68,7 @@ class ResultSender:
         self._rng = rng
         self._on_empty = on_empty
         self._on_commit = on_commit
+        self._compensated_failures = CompensatedFailures()
         self._sent_s = 0.0
         self._connection: Requester | None = None
         self._waiting: deque[SettleItem] = deque()
@@ -209,6 +211,7 @@ class ResultSender:
             reply = future.result()
             assert isinstance(reply, Settled)
             self._count(batch, reply.codes)
+            self._compensated_failures.warn(reply.compensated_types)
             self._on_commit(time.perf_counter() - self._sent_s)
         elif not isinstance(error, TqError) or error.outcome is not Outcome.REJECTED:
             self._failures += 1

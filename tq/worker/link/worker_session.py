@@ -147,7 +147,7 @@ class WorkerSession:
     ) -> None:
         """is_confirmed: the broker counts the task as started, so losing its result would use an attempt."""
         progress = None if result.cause == DONE else self.heartbeats.last_progress(key[0])
-        fields = (*key, *result[:-1], progress, failed_steps, result.park_reason)
+        fields = (*key, *result[:-2], progress, failed_steps, result.park_reason, result.is_unintended)
         item = tuple.__new__(SettleItem, fields)  # skips a Python call
         if self.prefetch.hold_back_count and result.cause == DONE and not is_confirmed:
             self.results.hold_back(item, self.prefetch.hold_back_count)

@@ -23,6 +23,7 @@ from tq.worker.attempt import (
     AttemptResult,
     RunningAttempt,
     traceback_frames,
+    would_park,
 )
 from tq.worker.diagnostics import completion_log, sentry
 from tq.worker.diagnostics.task_logs import logs_of
@@ -86,7 +87,8 @@ class AttemptReporter:
         if cause == DONE:
             self._completions.add(attempt.delivery, took_ms)
         elif cause in FAILURE_VERBS:
-            self.report_failure(attempt.name, attempt.context, result, took_ms)
+            is_parked = would_park(result, attempt.definition, attempt.context)
+            self.report_failure(attempt.name, attempt.context, result, took_ms, is_parked=is_parked)
             return
         elif result.park_reason:
             self._report_parked(attempt, result, took_ms)
@@ -110,13 +112,15 @@ class AttemptReporter:
         if cause == DONE:
             self._completions.add(item, took_ms)
 
-    def report_failure(self, name: str, context: TaskContext, result: AttemptResult, took_ms: int) -> None:
+    def report_failure(
+        self, name: str, context: TaskContext, result: AttemptResult, took_ms: int, *, is_parked: bool = False
+    ) -> None:
         """The last attempt logs an error, and earlier ones a warning.
 
         By default the exception's message is omitted, because it may quote the payload.
         """
         is_last = result.cause == FATAL or context.is_out_of_retries
-        self.dead_lettered += is_last
+        self.dead_lettered += is_last and not is_parked
         self.retried += not is_last
         if not self._throttle.allows("error" if is_last else "warning", "task_failed", name):
             return
@@ -125,6 +129,8 @@ class AttemptReporter:
             sentry.report_failure(context, text)
         elif found := _ERROR_TYPE.match(result.error):
             text = f"{text}: {found[0]}"
+        if is_parked:
+            text = f"{text}; it is parked until `tq-admin retry`"
         if details := result.error if self._options.log_error_text else traceback_frames(result.error):
             fields["exception"] = details
         (self._log.error if is_last else self._log.warning)("task_failed", text, **fields)

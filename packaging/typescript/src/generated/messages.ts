@@ -158,6 +158,7 @@ export interface Watch {
 export interface Cancel {
   taskId: Uint8Array;
   force?: boolean;
+  compensate?: boolean;
 }
 
 export interface Retry {
@@ -201,6 +202,7 @@ export interface Register {
   batchSize?: number;
   code?: string;
   isDraining?: boolean;
+  parkingTypes?: Array<string>;
 }
 
 export interface Parameters {
@@ -242,6 +244,7 @@ export interface SettleItem {
   progress?: [number, string] | null;
   failedSteps?: Array<string>;
   parkReason?: string;
+  isUnintended?: boolean;
 }
 
 export interface Deregister {
@@ -507,10 +510,12 @@ export interface StreamPage {
 export interface Registered {
   lost: Array<[Uint8Array, number]>;
   graceMs: number;
+  parks: boolean;
 }
 
 export interface Settled {
   codes: Uint8Array;
+  compensatedTypes: Array<string>;
 }
 
 export interface StepPage {
@@ -548,6 +553,7 @@ export interface Step {
   signals: Array<string>;
   signature: Uint8Array;
   hasCompensation: boolean;
+  isIntended: boolean;
 }
 
 export interface Emitted {
@@ -789,6 +795,7 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
   Cancel: [
     { name: "taskId" },
     { name: "force", fallback: false },
+    { name: "compensate", fallback: true, since: 6 },
   ],
   Retry: [
     { name: "taskId" },
@@ -828,6 +835,7 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "batchSize", fallback: 0 },
     { name: "code", fallback: "" },
     { name: "isDraining", fallback: false },
+    { name: "parkingTypes", fallback: [] },
   ],
   Parameters: [
     { name: "names", fallback: [] },
@@ -864,6 +872,7 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "progress", fallback: null },
     { name: "failedSteps", fallback: [] },
     { name: "parkReason", fallback: "" },
+    { name: "isUnintended", fallback: false },
   ],
   Deregister: [
   ],
@@ -1100,9 +1109,11 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
   Registered: [
     { name: "lost" },
     { name: "graceMs" },
+    { name: "parks", fallback: false, since: 6 },
   ],
   Settled: [
     { name: "codes" },
+    { name: "compensatedTypes", fallback: [], since: 6 },
   ],
   StepPage: [
     { name: "steps", rows: "Step" },
@@ -1138,6 +1149,7 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "signals", fallback: [], since: 4 },
     { name: "signature", fallback: new Uint8Array(), since: 5 },
     { name: "hasCompensation", fallback: false, since: 5 },
+    { name: "isIntended", fallback: false, since: 6 },
   ],
   Emitted: [
     { name: "start" },

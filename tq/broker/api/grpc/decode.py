@@ -457,11 +457,8 @@ def settle_of(request: pb.WorkRequest) -> Settle:
         task_id = problems.id(each.task_id, f"settlements[{place}].task_id")
         if each.abandoned:
             abandoned[task_id, each.token] = None
-        items.append(
-            SettleItem(
-                task_id, each.token, each.cause, each.result, each.error, delay_ms, each.pause, each.logs
-            )
-        )
+        outcome = (each.cause, each.result, each.error, delay_ms, each.pause, each.logs)
+        items.append(SettleItem(task_id, each.token, *outcome, is_unintended=each.unintended))
     problems.raise_if_any()
     return problems.check(
         Settle(tuple(items), tuple(abandoned)), lambda path: path.replace("items", "settlements", 1)

@@ -175,7 +175,8 @@ def _submitted_many(request: Submit, reply: Submitted) -> pb.SubmitTasksResponse
 
 
 def _cancel_of(message: pb.CancelTaskRequest, _headers: Mapping[str, str]) -> Cancel:
-    return Cancel(read_id(message.task_id, "task_id"), message.force)
+    compensate = message.compensate or not message.HasField("compensate")
+    return Cancel(read_id(message.task_id, "task_id"), message.force, compensate)
 
 
 def _cancelled(_request: Cancel, reply: TaskRef) -> pb.CancelTaskResponse:

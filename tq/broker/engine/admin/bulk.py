@@ -22,9 +22,19 @@ from tq.broker.engine.limits.revivals import revivals
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.pagination import IndexPage, PageSearch
+from tq.broker.engine.queries.parked import page_of_parked
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, ReplayTask, RetryTask
+from tq.broker.machine.exhaustion import exhaustion_of
+from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import RESTART_VERSION, RUN_SUSPENDED_VERSION, UNSTARTED_VERSION
+from tq.broker.machine.versions import (
+    EXHAUSTION_VERSION,
+    RESTART_VERSION,
+    RUN_SUSPENDED_VERSION,
+    UNCOMPENSATED_CANCEL_VERSION,
+    UNSTARTED_VERSION,
+)
+from tq.broker.machine.workflows.exhausted_retries import RESTART_CHILDREN_MAX
 from tq.broker.storage.store import Store
 from tq.errors import BadRequest, Outcome, TqError
 from tq.messages import (
@@ -85,16 +95,22 @@ class BulkOperations:
                 on_reply(Changed(len(task_ids) - len(refusals), len(refusals), next_cursor))
 
             commands = {
-                task_id: CancelTask(task_id, request.force, request.unstarted) for task_id in task_ids
+                task_id: CancelTask(task_id, request.force, request.unstarted, request.compensate)
+                for task_id in task_ids
             }
             self._propose(commands, count, on_reply)
 
-        if request.unstarted and (
-            error := self._proposer.check_version(UNSTARTED_VERSION, "emptying a queue")
-        ):
+        if error := self._check_cancel(request):
             on_reply(error)
         else:
             self._select(peer, request, LIVE_STATES, change, on_reply)
+
+    def _check_cancel(self, request: CancelMany) -> TqError | None:
+        if not request.compensate:
+            return self._proposer.check_version(UNCOMPENSATED_CANCEL_VERSION, "compensate")
+        if request.unstarted:
+            return self._proposer.check_version(UNSTARTED_VERSION, "emptying a queue")
+        return None
 
     def replay(self, peer: Peer, request: ReplayMany, on_reply: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
@@ -114,7 +130,7 @@ class BulkOperations:
     def _may_be_replayed(self, task_id: bytes) -> bool:
         """Ordinary delayed tasks, chains and groups cost no command, and do not count as skipped."""
         task = self._state.live_tasks.get(task_id)
-        if task is None or (extras := task.extras) is None:
+        if task is None or (extras := task.extras) is None or extras.exhaustion is not None:
             return False
         is_composite = extras.member is not None and extras.member.role != TASK
         return extras.parking is not None or (extras.is_owner and not is_composite)
@@ -130,8 +146,38 @@ class BulkOperations:
 
         if request.restart and (error := self._proposer.check_version(RESTART_VERSION, "restart")):
             on_reply(error)
+        elif request.parked:
+            self._retry_parked(request, on_reply)
         else:
             self._select_ended(peer, request, RETRIABLE_STATES, change, on_reply)
+
+    def _retry_parked(self, request: RetryMany, on_reply: ReplyCallback) -> None:
+        """These tasks already count as waiting, so they need no room in their queues."""
+        if error := self._proposer.check_version(EXHAUSTION_VERSION, "retrying parked tasks"):
+            on_reply(error)
+            return
+        task_ids, next_cursor = list(request.task_ids), 0
+        if not task_ids:
+            wanted = ListTasks(request.state, request.task_type, request.queue, request.limit)
+            wanted = wanted._replace(
+                cursor=request.cursor, fingerprint=request.fingerprint, oldest_first=True
+            )
+            page = page_of_parked(self._state, wanted, (self._state.exhausted,))
+            if isinstance(page, TqError):
+                on_reply(page)
+                return
+            found = [Selected(seq, task_id, BLOCKED, task_id, BLOCKED) for seq, task_id in page[0]]
+            tasks, next_cursor = self._up_to_end(request, found, page[1])
+            task_ids = [task.task_id for task in tasks]
+
+        def count(refusals: Refusals) -> None:
+            on_reply(_changed(len(task_ids), list(refusals.values()), next_cursor))
+
+        commands = {
+            task_id: RetryTask(task_id, request.max_retries, request.restart, parked=True)
+            for task_id in task_ids
+        }
+        self._propose(commands, count, on_reply)
 
     def _retry_selected(
         self, request: RetryMany, tasks: list[Selected], next_cursor: int, on_reply: ReplyCallback
@@ -352,7 +398,16 @@ class BulkOperations:
         if not commands:
             done(refusals)
         for task_id, command in commands.items():
-            self._proposer.add(command, partial(changed, task_id))
+            self._proposer.add(command, partial(changed, task_id), tasks=self._weight_of(command))
+
+    def _weight_of(self, command: Command) -> int:
+        """Return how many tasks the command counts as, towards the bound of its entry."""
+        if not isinstance(command, RetryTask):
+            return 1
+        task = self._state.live_tasks.get(command.task_id)
+        if task is None or exhaustion_of(task) is None:
+            return 1
+        return RESTART_CHILDREN_MAX if command.restart else PARKED_WEIGHT
 
 
 def _changed(selected: int, reasons: Sequence[str], next_cursor: int) -> Changed:

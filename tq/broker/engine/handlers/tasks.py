@@ -64,7 +64,8 @@ class TaskHandlers(Component):
         self._proposer.add(SubmitTasks(tasks), on_reply, tasks=touched, size=size, new=count)
 
     def _cancel(self, peer: Peer, request: Cancel, on_reply: ReplyCallback) -> None:
-        self._change_waiting(CancelTask(request.task_id, request.force), on_reply)
+        command = CancelTask(request.task_id, request.force, compensate=request.compensate)
+        self._change_waiting(command, on_reply)
 
     def _retry(self, peer: Peer, request: Retry, on_reply: ReplyCallback) -> None:
         if request.from_step:

@@ -43,10 +43,10 @@ from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import ANY_TYPE_VERSION, FLOW_CONTROL_VERSION
+from tq.broker.machine.versions import ANY_TYPE_VERSION, EXHAUSTION_VERSION, FLOW_CONTROL_VERSION
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
-from tq.errors import BrokerUnavailable, TqError
+from tq.errors import BrokerUnavailable, LeaseLost, TqError
 from tq.messages import (
     SETTLED_LEASE_LOST,
     Abort,
@@ -67,13 +67,14 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
-from tq.task import BLOCKED, PENDING, Cause
+from tq.task import BLOCKED, OTHER_TYPES, PENDING, Cause
 
 RELEASE_TASKS_MAX = 1_000
 """A session with more leases is closed over several entries."""
 PART_ITEMS_MAX = 1_000
 """A larger settle or extension takes several entries. Its items are independent."""
 _park_reason = attrgetter("park_reason")
+_FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL})
 _Key = TypeVar("_Key")
 _Item = TypeVar("_Item")
 
@@ -108,6 +109,8 @@ class WorkerHandlers(Component):
         self._registering: Counter[bytes] = Counter()
         # Registrations in flight per connected peer.
         self._arriving: Counter[Peer] = Counter()
+        # The peers whose `Register.parking_types` were dropped, because the cluster version was too low.
+        self._undeclared: set[Peer] = set()
 
     def handlers(self) -> HandlerTable:
         return {
@@ -158,25 +161,15 @@ class WorkerHandlers(Component):
                 )
                 self._publisher.publish_worker_update(request.session_id, REGISTERED)
                 reply = reply._replace(grace_ms=self._grace_ms)
+                if request.parking_types and not reply.parks:
+                    self._undeclared.add(peer)
+                else:
+                    self._undeclared.discard(peer)
                 if is_gone:
                     self.disconnected(peer)
             on_reply(reply)
 
-        command = OpenSession(
-            request.session_id,
-            request.worker_id,
-            request.queues,
-            () if request.any_type else request.task_types,
-            request.capacity,
-            request.holds,
-            request.host,
-            request.pid,
-            request.version,
-            request.runs_batches,
-            request.release,
-            request.code,
-            request.is_draining,
-        )
+        command = _open_session_command(request)
 
         def open_session(reply: Reply | TqError | None = None) -> None:
             if isinstance(reply, TqError):
@@ -205,7 +198,10 @@ class WorkerHandlers(Component):
         if session_id is not None:
             session = self._state.sessions.get(session_id)
             self._registry.record_heartbeat(session_id, request, session.held if session is not None else {})
-            on_reply(Done())
+            if peer in self._undeclared and self._state.version >= EXHAUSTION_VERSION:
+                on_reply(LeaseLost("the cluster version has risen; register again to declare on_exhausted"))
+            else:
+                on_reply(Done())
 
     def settle(self, peer: Peer, request: Settle, on_reply: ReplyCallback) -> None:
         if request.is_by_id:
@@ -214,7 +210,7 @@ class WorkerHandlers(Component):
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             may_linger = not (self._is_urgent(session_id) or any_continues(self._state, request.items))
-            weight = PARKED_WEIGHT if any(map(_park_reason, request.items)) else 1
+            weight = PARKED_WEIGHT if self._may_park(session_id, request.items) else 1
             whole = self._registry.with_progress(session_id, request.items)
             for items, on_part in _split(whole, on_reply, PART_ITEMS_MAX // weight):
                 command = SettleTasks(session_id, items)
@@ -226,6 +222,12 @@ class WorkerHandlers(Component):
                 self._proposer.add(
                     command, on_part, tasks=weight * len(whole), size=size, may_linger=may_linger
                 )
+
+    def _may_park(self, session_id: bytes, items: tuple[SettleItem, ...]) -> bool:
+        session = self._state.sessions.get(session_id)
+        if session is not None and session.parking_types and any(item.cause in _FAILURES for item in items):
+            return True
+        return any(map(_park_reason, items))
 
     def _settle_by_id(self, item: SettleItem, on_reply: ReplyCallback) -> None:
         """Settle without a token, on behalf of the session that holds the lease.
@@ -354,6 +356,7 @@ class WorkerHandlers(Component):
     def disconnected(self, peer: Peer) -> None:
         """Start the grace period of the peer's session, now or when its pending registration commits."""
         self._arriving.pop(peer, None)
+        self._undeclared.discard(peer)
         session_id = self._registry.session_of(peer)
         self._registry.release(peer)
         if session_id is not None:
@@ -404,6 +407,28 @@ class WorkerHandlers(Component):
         return session_id
 
 
+def _open_session_command(request: Register) -> OpenSession:
+    parking_types = frozenset(request.parking_types)
+    listed_types = request.task_types if OTHER_TYPES in parking_types else ()
+    return OpenSession(
+        request.session_id,
+        request.worker_id,
+        request.queues,
+        () if request.any_type else request.task_types,
+        request.capacity,
+        request.holds,
+        request.host,
+        request.pid,
+        request.version,
+        request.runs_batches,
+        request.release,
+        request.code,
+        request.is_draining,
+        request.parking_types,
+        tuple([name for name in listed_types if name not in parking_types]),
+    )
+
+
 def _split(
     items: tuple[_Item, ...], on_reply: ReplyCallback, items_max: int
 ) -> list[tuple[tuple[_Item, ...], ReplyCallback]]:
@@ -420,7 +445,9 @@ def _split(
         replies.append(reply)
         if len(replies) == len(starts):
             error = next((each for each in replies if isinstance(each, TqError)), None)
-            on_reply(error or Settled(b"".join(each.codes for each in replies if isinstance(each, Settled))))
+            parts = [each for each in replies if isinstance(each, Settled)]
+            compensated_types = dict.fromkeys(name for each in parts for name in each.compensated_types)
+            on_reply(error or Settled(b"".join(each.codes for each in parts), tuple(compensated_types)))
 
     return [(items[start : start + items_max], on_part) for start in starts]
 

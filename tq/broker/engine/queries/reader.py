@@ -198,7 +198,7 @@ class TaskReader(Component):
                 self._reply_with_page(peer, request, page, on_reply)
 
         if request.parked:
-            found(page_of_parked(self._state, request))
+            found(page_of_parked(self._state, request, (self._state.parked, self._state.exhausted)))
             return
         search = FilteredSearch if is_filtered else PageSearch
         search(self._store, self._reads, self._state, request).run(found, peer)

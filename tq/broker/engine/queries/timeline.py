@@ -91,6 +91,8 @@ def _anchors(history: TaskHistory) -> list[_Anchor]:
         elif entry.kind != DISCARDED_STEP:
             first_due_ms = first_due_ms or details[1]
             ended = TimelineEvent("ended", *entry[1:3], STATUS_OF_STATE[details[0]])
+            if details[0] == BLOCKED:  # it was parked until this retry
+                ended = TimelineEvent("blocked", *entry[1:3])
             kind = "restarted" if entry.kind == RESTART else "retried"
             before = max(
                 (one.number for one in task.attempts if 0 < one.ended_ms <= entry.started_ms), default=0

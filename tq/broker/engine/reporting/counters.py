@@ -68,13 +68,14 @@ class _QueueTypeCounters:
 
 
 class _Survey(NamedTuple):
-    """submitted, parked: by task type label. pending, oldest_ms, startable_ms: by queue label."""
+    """submitted, parked, exhausted: by task type label. pending, oldest_ms, startable_ms: by queue label."""
 
     submitted: Counter[str]
     pending: Counter[str]
     oldest_ms: dict[str, int]
     startable_ms: dict[str, int]
     parked: Counter[str]
+    exhausted: Counter[str]
 
 
 class _Recent:
@@ -112,7 +113,7 @@ class TaskCounters:
         self._submitted = 0
         self._live = sum(self._state.totals[_LIVE])
         self._tiers = self._state.tiers.copy()
-        self._last_survey = _Survey(Counter(), Counter(), {}, {}, Counter())
+        self._last_survey = _Survey(Counter(), Counter(), {}, {}, Counter(), Counter())
 
     def finish_replay(self) -> None:
         """Reset the counters, so that restored and replayed tasks are not counted."""
@@ -249,6 +250,7 @@ class TaskCounters:
             commits=commits,
             cluster_version=self._state.version,
             parked=survey.parked,
+            exhausted=survey.exhausted,
             submitted=self._submitted,
         )
 
@@ -270,9 +272,8 @@ class TaskCounters:
 
     def _survey(self, now_ms: int) -> Job[_Survey]:
         """Sum the counts of all queue types by label, and drop the counters of freed queue types."""
-        survey = _Survey(
-            Counter({label: one.freed for label, one in self._by_type.items()}), Counter(), {}, {}, Counter()
-        )
+        freed = Counter({label: one.freed for label, one in self._by_type.items()})
+        survey = _Survey(freed, Counter(), {}, {}, Counter(), Counter())
 
         def register(queue_types: list[ReadyQueue]) -> None:
             for queue_type in queue_types:
@@ -287,6 +288,8 @@ class TaskCounters:
                     del self._by_queue_type[queue_type.number]
                     continue
                 survey.parked[counters.of_type.label] += self._state.parked.counts.get(queue_type.number, 0)
+                exhausted = self._state.exhausted.counts.get(queue_type.number, 0)
+                survey.exhausted[counters.of_type.label] += exhausted
                 queue, waiting = self._queue_labels.of(queue_type.queue), queue_type.counts[PENDING]
                 survey.pending[queue] += waiting
                 age_ms = oldest_age_ms(queue_type, now_ms) if waiting else 0

@@ -104,6 +104,7 @@ def build_stats(
         broken_keys=state.flow.closed_counts[BROKEN],
         closed_limits=tuple(dict.fromkeys(name for name, _, _ in closed)),
         parked_count=sum(state.parked.counts.values()),
+        exhausted_count=sum(state.exhausted.counts.values()),
     )
 
 

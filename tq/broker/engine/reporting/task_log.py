@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from tq.broker.engine.reporting.publisher import CAPACITY, DISCONNECTED, LOST
 from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.clock import Clock
@@ -39,6 +40,8 @@ class TaskLogger:
         for task, attempt in outcome.attempts:
             if task.state == DEAD_LETTER:
                 last[task.seq] = attempt
+            elif task.state < COMPLETED and exhaustion_of(task) is not None:
+                self._exhausted(task, attempt)
             elif attempt.cause not in _INTENTIONAL and task.state < COMPLETED:
                 self._retried(task, attempt)
         for task in notable:
@@ -75,6 +78,12 @@ class TaskLogger:
             text = f"{task_type}: attempt {attempt.number} failed ({cause_name(attempt.cause)}); retrying"
             delay_ms = max(task.due_ms - attempt.ended_ms, 0)
             self._log.warning("task_retried", text, **_fields(task, attempt), delay_ms=delay_ms)
+
+    def _exhausted(self, task: LiveTask, attempt: Attempt) -> None:
+        task_type = task.policy.queue_type.task_type
+        if self._limiter.allows("error", "task_exhausted", task_type):
+            text = f"{task_type}: parked until `tq-admin retry` ({cause_name(attempt.cause)})"
+            self._log.error("task_exhausted", text, **_fields(task, attempt))
 
     def _failed(self, task: LiveTask, attempt: Attempt | None) -> None:
         task_type = task.policy.queue_type.task_type

@@ -6,6 +6,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
 from tq.broker.machine.commands import RewindPlan
+from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.parking import is_parked
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import MachineState
@@ -71,4 +72,4 @@ class RewindPlanner:
 def _is_stopped(task: LiveTask | EndedRecord) -> bool:
     if isinstance(task, EndedRecord):
         return task.state in (DEAD_LETTER, CANCELLED)
-    return is_parked(task) and task.lease is None
+    return (is_parked(task) and task.lease is None) or exhaustion_of(task) is not None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.broker.machine import isolation, parking, rescheduling
+from tq.broker.machine import exhaustion, isolation, parking, rescheduling
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import (
     CancelTask,
@@ -27,7 +27,8 @@ from tq.broker.machine.versions import (
     RUN_SUSPENDED_VERSION,
     STOPPING_LEASE_VERSION,
 )
-from tq.broker.machine.workflows.owners import begin_stopping
+from tq.broker.machine.workflows.exhausted_retries import retry_exhausted
+from tq.broker.machine.workflows.owners import begin_stopping, skip_compensations
 from tq.broker.machine.workflows.resume import resume
 from tq.broker.machine.workflows.step_retries import retry_from_step
 from tq.broker.machine.workflows.waits import end_sleeps, find_suspended, has_open_wait, wake
@@ -49,7 +50,8 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     if isolation.is_reserved(task):
         isolation.withdraw(state, task)
     if task.lease is None:
-        finish_task(state, task, CANCELLED, reason="cancelled while it waited")
+        note = "" if command.compensate else skip_compensations(state, task)
+        finish_task(state, task, CANCELLED, reason=f"cancelled while it waited{note}")
         return TaskRef(command.task_id, CANCELLED)
     if not command.force and not has_open_wait(state, task, task.lease):
         return InvalidStatus(f"task {to_text(command.task_id)} is running; cancel it with force to stop it")
@@ -59,7 +61,8 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     text = "cancelled while it ran"
     record_attempt(state, task, lease, cause=Cause.CANCELLED, error=text)
     await_report(state, lease)
-    finish_task(state, task, CANCELLED, reason=text, lease=lease)
+    note = "" if command.compensate else skip_compensations(state, task)
+    finish_task(state, task, CANCELLED, reason=text + note, lease=lease)
     return TaskRef(command.task_id, CANCELLED)
 
 
@@ -89,6 +92,8 @@ def change_task(state: MachineState, command: ChangeTask) -> TaskRef | TqError:
         isolation.withdraw(state, task)
     if task.state == IN_PROGRESS:
         return InvalidStatus(f"task {to_text(task_id)} is running; only waiting tasks can be updated")
+    if command.run_now and exhaustion.exhaustion_of(task) is not None:
+        return exhaustion.only_retry_error(task)
     is_blocked = command.run_now and task.state == BLOCKED
     owner = find_suspended(state, task) if is_blocked and state.version >= RUN_SUSPENDED_VERSION else None
     if is_blocked and owner is None:
@@ -133,6 +138,8 @@ def replay_task(state: MachineState, command: ReplayTask) -> TaskRef | TqError:
     task = state.live_tasks.get(task_id)
     if task is None:
         return _not_live(state, task_id, "replayed")
+    if exhaustion.exhaustion_of(task) is not None:
+        return exhaustion.only_retry_error(task)
     if task.state == SCHEDULED and parking.is_parked(task):
         parking.end_backoff(state, task)
         state.make_ready(task)
@@ -156,9 +163,15 @@ def _not_live(state: MachineState, task_id: bytes, done: str) -> TqError:
 
 
 def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
-    """Requeue a dead-lettered or cancelled task, resetting its counters and keeping its history."""
+    """Requeue a dead-lettered, cancelled or exhausted task, with new counters and its old history."""
     task_id = command.task_id
     task = state.live_tasks.get(task_id)
+    if task is not None and exhaustion.exhaustion_of(task) is not None:
+        if command.from_step:
+            return retry_from_step(state, task, command)
+        return retry_exhausted(state, task, command)
+    if command.parked:
+        return InvalidStatus(f"task {to_text(task_id)} is not parked until a retry")
     if task is not None and command.from_step and parking.is_parked(task):
         return retry_from_step(state, task, command)
     if task is not None:

@@ -30,6 +30,7 @@ from tq.broker.machine.versions import (
     BATCH_SESSIONS_VERSION,
     CODE_VERSION,
     DRAIN_KILLS_VERSION,
+    EXHAUSTION_VERSION,
     ISOLATED_LAST_ATTEMPT_VERSION,
     SESSION_RELEASE_VERSION,
 )
@@ -76,7 +77,7 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     # A lease keeper learns in this way that its worker was draining.
     if session.is_draining or (session.is_exiting and not command.is_draining):
         state.effects.append(NotifyDrain(session.session_id))
-    return Registered(lost, 0)
+    return Registered(lost, 0, parks=bool(session.parking_types))
 
 
 def _note_draining(state: MachineState, session: Session, is_draining: bool) -> None:
@@ -126,6 +127,9 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     session.runs_batches = command.runs_batches and state.version >= BATCH_SESSIONS_VERSION
     session.release = command.release if state.version >= SESSION_RELEASE_VERSION else ""
     session.code = command.code if state.version >= CODE_VERSION else ""
+    if state.version >= EXHAUSTION_VERSION:
+        session.parking_types = dict.fromkeys(command.parking_types)
+        session.dead_letter_types = dict.fromkeys(command.dead_letter_types)
     isolation.join_process(state, session)
     return session
 

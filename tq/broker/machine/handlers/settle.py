@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.broker.machine import abandoned, drain_kills, parking
+from tq.broker.machine import abandoned, drain_kills, exhaustion, parking
 from tq.broker.machine.commands import ExtendLeases, SettleTasks
 from tq.broker.machine.finalize import finish_task, postpone, record_attempt
 from tq.broker.machine.flow import closures
@@ -10,7 +10,12 @@ from tq.broker.machine.late_reports import add_report
 from tq.broker.machine.progress import delete_progress, store_late_progress, store_progress
 from tq.broker.machine.records import BESIDE, Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import ABANDONED_VERSION, PARKING_VERSION, UNREAD_SIGNALS_VERSION
+from tq.broker.machine.versions import (
+    ABANDONED_VERSION,
+    EXHAUSTION_VERSION,
+    PARKING_VERSION,
+    UNREAD_SIGNALS_VERSION,
+)
 from tq.broker.machine.workflows.continuation import continue_as_new
 from tq.broker.machine.workflows.endings import describe_unread_signals, note_failed_call
 from tq.broker.machine.workflows.steps import note_failed_steps
@@ -45,6 +50,7 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
         abandoned.keep_keys(state, session, command.abandoned)
     codes = bytearray()
     held, tasks, runs_before = session.held, state.live_tasks, len(state.runs_ms)
+    compensated_before = len(state.compensated_types)
     for item in command.items:
         if held.get(item[0]) == item[1]:
             if item[6] and not _parks(state, item):
@@ -63,7 +69,7 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
         add_report(state, session, (item[0], item[1]), item.error.partition("\n\n")[2], item.logs)
     state.completions.append((session, len(state.runs_ms) - runs_before))
     session.update_availability()
-    return Settled(bytes(codes))
+    return Settled(bytes(codes), tuple(dict.fromkeys(state.compensated_types[compensated_before:])))
 
 
 def _parks(state: MachineState, item: SettleItem) -> bool:
@@ -83,9 +89,7 @@ def _settle_with_pause(state: MachineState, task: LiveTask, item: SettleItem) ->
     closures.pause(state, task, item.pause, item.delay_ms)
     lease = state.release(task)
     _store_reports(state, task, item)
-    resolve_attempt(
-        state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
-    )
+    _resolve_item(state, task, lease, item)
     return SETTLED_OK if is_known else SETTLED_UNKNOWN_LIMIT
 
 
@@ -104,9 +108,7 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
         if is_yielding and suspend(state, task, lease):
             follow_children(state, task)
         else:
-            resolve_attempt(
-                state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
-            )
+            _resolve_item(state, task, lease, item)
         return
     if task.extras is not None and task.extras.flow is not None and task.extras.flow.breaker is not None:
         closures.count_success(state, task, lease)
@@ -116,7 +118,7 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
                 f"its result of {len(item.result):,} bytes is too large to pass on: the limit is"
                 f" {PASSED_RESULT_BYTES_MAX:,}; store it elsewhere and return a reference"
             )
-            resolve_attempt(state, task, lease, cause=FATAL, error=error)
+            resolve_attempt(state, task, lease, cause=FATAL, error=error, is_unintended=True)
             return
         state.store_member_result(task, item.result)
     elif item.result:
@@ -137,6 +139,19 @@ def _store_reports(state: MachineState, task: LiveTask, item: SettleItem) -> Non
         note_failed_steps(state, task, item.failed_steps)
 
 
+def _resolve_item(state: MachineState, task: LiveTask, lease: Lease, item: SettleItem) -> None:
+    resolve_attempt(
+        state,
+        task,
+        lease,
+        cause=item.cause,
+        error=item.error,
+        delay=item.delay_ms,
+        logs=item.logs,
+        is_unintended=item.is_unintended,
+    )
+
+
 def resolve_attempt(
     state: MachineState,
     task: LiveTask,
@@ -146,6 +161,7 @@ def resolve_attempt(
     error: str,
     delay: int = -1,
     logs: str = "",
+    is_unintended: bool = False,
 ) -> None:
     """Retry, requeue or finish a task after an unsuccessful attempt. Its lease is already released.
 
@@ -175,7 +191,7 @@ def resolve_attempt(
         may_be_innocent = cause == LEASE_LOST and lease.mode == BESIDE
         if crashes >= CRASH_LIMIT and not may_be_innocent:
             reason = f"it crashed or lost its worker {crashes} times; the last time: {error_summary(error)}"
-            finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
+            _park_or_dead_letter(state, task, lease, reason)
         else:
             state.requeue(task)
     elif cause == CANCEL:
@@ -195,9 +211,26 @@ def resolve_attempt(
         else:
             state.requeue(task)
     else:
-        if task.extras is not None and task.extras.is_owner:
-            note_failed_call(state, task, task.extras)
-        finish_task(state, task, DEAD_LETTER, reason=f"fatal: {error_summary(error)}", lease=lease)
+        _resolve_fatal(state, task, lease, error, is_unintended=is_unintended)
+
+
+def _resolve_fatal(
+    state: MachineState, task: LiveTask, lease: Lease, error: str, *, is_unintended: bool
+) -> None:
+    reason = exhaustion.FATAL_PREFIX + error_summary(error)
+    if is_unintended and exhaustion.park_if_declared(state, task, lease, reason):
+        return
+    if (extras := task.extras) is not None:
+        if extras.is_owner:
+            note_failed_call(state, task, extras)
+        if extras.member is not None and state.version >= EXHAUSTION_VERSION:
+            extras.is_unintended = is_unintended
+    finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
+
+
+def _park_or_dead_letter(state: MachineState, task: LiveTask, lease: Lease, reason: str) -> None:
+    if not exhaustion.park_if_declared(state, task, lease, reason):
+        finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
 
 
 def _wait_for_breaker(state: MachineState, task: LiveTask, delay: int) -> None:
@@ -213,7 +246,7 @@ def _retry_or_dead_letter(state: MachineState, task: LiveTask, lease: Lease, err
     failures = task.counters.errors + task.counters.timeouts
     if failures > task.policy.max_retries:
         reason = f"failed {failures} of {failures} times; the last time: {error_summary(error)}"
-        finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
+        _park_or_dead_letter(state, task, lease, reason)
         return
     if delay < 0:
         delay = delay_ms(task.policy.retry_policy, failures, task.task_id)

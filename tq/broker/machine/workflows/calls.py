@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.exhaustion import is_intended_failure
+from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import FAILED_CALLS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows.members import cancel_member
@@ -30,7 +32,7 @@ def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
         result = state.find_result(step.child_seq)
         step = step._replace(state=DONE, ended_ms=record.ended_ms, value_bytes=len(result), error="")
         return step_view(table.write_step(owner, number, step), result)
-    is_retried = step.retries < owner.retries
+    is_retried = _is_retried(state, owner, step, record)
     revival = revive_member(state, step.child_id, record) if record is not None and is_retried else None
     if is_retried and step.due_ms:
         step = step.with_new_deadline(state.clock_ms)
@@ -47,6 +49,20 @@ def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
     end = TIMED_OUT if 0 < step.due_ms <= record.ended_ms else FAILED
     step = step._replace(state=end, ended_ms=record.ended_ms, error=error, failed_at=owner.reached)
     return step_view(table.write_step(owner, number, step))
+
+
+def _is_retried(state: MachineState, owner: Durable, step: StepRecord, child: EndedRecord | None) -> bool:
+    """The retry of a parked task does not reach a child whose failure was intended."""
+    if step.retries >= owner.retries:
+        return False
+    has_ended_since = step.retries < owner.retries - owner.parked_retries
+    return has_ended_since or child is None or not is_intended_failure(state, child)
+
+
+def with_intent(state: MachineState, call: Step) -> Step:
+    """Tell the task whether the failure of this call would end it or can park it."""
+    child = state.find_ended(call.child_id or b"")
+    return call._replace(is_intended=child is not None and is_intended_failure(state, child))
 
 
 def mark_uncaught(state: MachineState, owner: Durable, number: int) -> None:

@@ -75,7 +75,7 @@ def drain(state: MachineState, owner: Owner) -> int:
         return len(visits)
     if isinstance(owner, Durable):
         name_left_work(state, owner)
-    if isinstance(owner, Durable) and owner.has_compensations:
+    if isinstance(owner, Durable) and owner.is_compensated:
         state.begin_phase(owner, COMPENSATING)
     else:
         end_wind_down(state, owner)

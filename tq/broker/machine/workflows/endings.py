@@ -30,7 +30,8 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
         if isinstance(owner, Durable):
             owner.waits = ()
             if state.version >= FINISHING_CHILDREN_VERSION:
-                owner.spares_children = task.state != COMPLETED and not owner.is_restarting
+                may_compensate = task.state != COMPLETED and not owner.skips_compensations
+                owner.spares_children = may_compensate and not owner.is_restarting
                 owner.interrupted_calls, owner.interruptions = (), 0
             if task.state == COMPLETED:
                 _drop_compensations(state, owner, extras.member)

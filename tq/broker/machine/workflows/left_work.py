@@ -45,7 +45,8 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
     if call.has_compensation:
         _register(state, caller, number, call)
         _on_compensated(caller, number)
-        if record is not None and caller.phase in (IDLE, COMPENSATING):  # the child was retried alone
+        is_retried_alone = record is not None and caller.phase in (IDLE, COMPENSATING)
+        if is_retried_alone and caller.is_compensated:
             state.begin_phase(caller, COMPENSATING)
     elif call.is_cancelled:
         caller.uncompensated_calls = _with(caller.uncompensated_calls, number)

@@ -8,6 +8,7 @@ from tq.broker.machine.handlers.control import cancel_task
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import RESTART_VERSION
+from tq.broker.machine.workflows.owners import skip_compensations
 from tq.broker.machine.workflows.rows import IDLE, Child, Owner
 from tq.ids import to_text
 from tq.messages.workflows import TASK
@@ -43,16 +44,18 @@ def release_hold(state: MachineState, task: LiveTask) -> None:
     on_dependency_completed(state, task)
 
 
-def cancel_member(state: MachineState, task_id: bytes, reason: str) -> None:
+def cancel_member(state: MachineState, task_id: bytes, reason: str, *, compensate: bool = True) -> None:
     task = state.live_tasks.get(task_id)
     if task is not None and task.lease is not None:
-        cancel_task(state, CancelTask(task_id, True))
+        cancel_task(state, CancelTask(task_id, True, compensate=compensate))
     elif task is not None:
-        finish_task(state, task, CANCELLED, reason=reason)
+        note = "" if compensate else skip_compensations(state, task)
+        finish_task(state, task, CANCELLED, reason=reason + note)
 
 
 def cancel_child(state: MachineState, owner: Owner, child: Child) -> None:
-    cancel_member(state, child.task_id, f"its parent {to_text(owner.task_id)} ended without it")
+    reason = f"its parent {to_text(owner.task_id)} ended without it"
+    cancel_member(state, child.task_id, reason, compensate=not owner.skips_compensations)
 
 
 def membership(task: LiveTask) -> tuple[TaskExtras, Member]:

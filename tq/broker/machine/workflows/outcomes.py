@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import WaitForStep
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import ALL_WAITS_VERSION, INBOX_VERSION
+from tq.broker.machine.versions import ALL_WAITS_VERSION, EXHAUSTION_VERSION, INBOX_VERSION
 from tq.broker.machine.workflows import inboxes, rows
-from tq.broker.machine.workflows.calls import call_outcome, mark_uncaught
+from tq.broker.machine.workflows.calls import call_outcome, mark_uncaught, with_intent
 from tq.broker.machine.workflows.left_work import on_call_received
 from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import Durable, StepRecord
@@ -40,6 +40,8 @@ def wait_for_step(state: MachineState, command: WaitForStep) -> Step | TqError:
         open_wait(state, owner, ref.token, number)
     elif kind == SIGNAL and state.version >= ALL_WAITS_VERSION:
         close_wait(owner, number)  # so a listed wait with a signal is one that the task has not been told of
+    elif (kind, view.state) == (CALL, FAILED) and state.version >= EXHAUSTION_VERSION:
+        view = with_intent(state, view)
     return view._replace(unread_signals=owner.unread_signals) if owner.unread_signals else view
 
 

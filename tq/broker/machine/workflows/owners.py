@@ -56,6 +56,14 @@ def begin_stopping(state: MachineState, task: LiveTask, lease: Lease) -> None:
     state.workflows.rows[rows.stopping_key(task.task_id, lease.token)] = rows.pack(task.seq)
 
 
+def skip_compensations(state: MachineState, task: LiveTask) -> str:
+    """Call before a task is cancelled without compensation. Returns the text to append to its reason."""
+    if task.extras is None or not task.extras.is_owner:
+        return ""
+    state.workflows.owner(task.seq).skips_compensations = True
+    return ", without compensation"
+
+
 def continue_waiting_parent(state: MachineState, owner: Owner) -> None:
     """Call when the owner stops winding down, which its parent's pass may be waiting for."""
     if owner.parent_seq and (parent := state.workflows.owner(owner.parent_seq)).phase in (

@@ -138,7 +138,7 @@ def _find_delegate(above: list[_Ancestor], failed_with: int) -> tuple[Durable, E
         if isinstance(owner, Durable) and record is not None:
             extras = extras_from_record(record.extras)
             is_ordered = extras is not None and extras.flow is not None and extras.flow.is_ordered
-            if owner.has_compensations or (is_ordered and level < failed_with):
+            if owner.is_compensated or (is_ordered and level < failed_with):
                 return owner, record
     return None
 
@@ -146,7 +146,7 @@ def _find_delegate(above: list[_Ancestor], failed_with: int) -> tuple[Durable, E
 def _resume_through(
     state: MachineState, task_id: bytes, caller: Durable, record: EndedRecord, *, restart: bool
 ) -> TaskRef | TqError:
-    if restart and not caller.has_compensations:
+    if restart and not caller.is_compensated:
         return InvalidStatus(
             f"task {to_text(task_id)} runs under the ordered key of its caller {to_text(caller.task_id)};"
             " restart that one instead"
@@ -168,7 +168,7 @@ def _check_failure_path(state: MachineState, record: EndedRecord, restart: bool)
 
 
 def _check_compensated(owner: Owner, restart: bool) -> InvalidStatus | None:
-    if not isinstance(owner, Durable) or not owner.has_compensations:
+    if not isinstance(owner, Durable) or not owner.is_compensated:
         return None
     task = f"task {to_text(owner.task_id)}"
     if not restart:
@@ -194,6 +194,7 @@ def revive_member(
         _resume_compensation(state, record)
     if owner is None:
         return reply
+    owner.skips_compensations = False
     if state.version >= WIND_DOWN_VERSION:
         continue_waiting_parent(state, owner)
     if isinstance(owner, Composite):
@@ -206,7 +207,8 @@ def revive_member(
         owner.is_restarting, owner.has_compensations = True, False
     else:
         owner.retries += 1
-        _reopen_failed_calls(state, owner)
+        owner.parked_retries = 0
+        reopen_failed_calls(state, owner)
         _reopen_timed_out_wait(state, owner)
     state.begin_phase(owner, RESETTING if is_reset else IDLE)
     return reply
@@ -224,7 +226,7 @@ def _resume_compensation(state: MachineState, record: EndedRecord) -> None:
             state.begin_phase(parent, COMPENSATING)
 
 
-def _reopen_failed_calls(state: MachineState, owner: Durable) -> None:
+def reopen_failed_calls(state: MachineState, owner: Durable) -> None:
     """Otherwise a step that a deploy has added before the call would make its failure final."""
     for number in owner.failed_calls:
         step = state.workflows.step(owner.seq, number)

@@ -8,6 +8,7 @@ from collections.abc import Container
 from typing import TypeAlias
 
 from tq.broker.machine.commands import RewindPlan
+from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.parking import parking_of
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.workflows.rows import Durable, Rewind, StepRecord, WorkflowRows
@@ -24,7 +25,7 @@ Steps: TypeAlias = dict[int, StepRecord]
 
 def revision_of(task: LiveTask | EndedRecord, owner: Durable) -> tuple[int, ...]:
     """Return numbers that differ if a plan may be out of date. A new unread signal leaves them unchanged."""
-    parking = parking_of(task) if isinstance(task, LiveTask) else None
+    parking = (parking_of(task) or exhaustion_of(task)) if isinstance(task, LiveTask) else None
     stopped_ms = task.ended_ms if isinstance(task, EndedRecord) else parking.parked_ms if parking else 0
     return owner.seq, stopped_ms, owner.reached, owner.signals - owner.steps, owner.retries, owner.token
 
@@ -121,7 +122,7 @@ def _is_place_unknown(owner: Durable, named: Steps, number: int) -> bool:
 def _check_compensations(
     live_ids: Container[bytes], owner: Durable, steps: Steps, removed: list[StepRecord]
 ) -> str:
-    if owner.has_compensations and owner.task_id not in live_ids:
+    if owner.is_compensated and owner.task_id not in live_ids:
         last = [step for step in steps.values() if step.kind == COMPENSATION][-1]
         verb = "has run" if last.child_id else "is about to run"
         return f"its compensation {last.name!r} {verb}, so it can only start over; retry with restart"

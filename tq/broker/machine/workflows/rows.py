@@ -126,6 +126,7 @@ class Composite(_Owner):
     is_deleted: its task is deleted, and its rows follow when it has wound down.
     is_restarting: it restarts the members that it is reviving.
     cause_id: the dead letter that is the root cause of `failure`, if there is one.
+    skips_compensations: it was cancelled with `compensate` false, which it passes on to its members.
     """
 
     root_seq: int = 0
@@ -144,6 +145,7 @@ class Composite(_Owner):
     is_restarting: bool = False
     tolerates_failures: bool = False
     cause_id: bytes = b""
+    skips_compensations: bool = False
 
 
 @dataclass(slots=True)
@@ -178,6 +180,8 @@ class Durable(_Owner):
     past_signals: the ids ever written to its ring of them.
     spares_children, has_finishing_children: it may leave children running, and has; see `finishing`.
     interrupted_calls, interruptions: the first calls whose children it then cancelled, and how many in all.
+    skips_compensations: as for a Composite. Its own stay registered, in case it is retried.
+    parked_retries: how many of its latest `retries` found it parked; see `exhausted_retries`.
     """
 
     steps: int = 0
@@ -219,10 +223,17 @@ class Durable(_Owner):
     has_finishing_children: bool = False
     interrupted_calls: tuple[str, ...] = ()
     interruptions: int = 0
+    skips_compensations: bool = False
+    parked_retries: int = 0
 
     def __post_init__(self) -> None:
         if self.rewind is not None:
             self.rewind = Rewind(*self.rewind)
+
+    @property
+    def is_compensated(self) -> bool:
+        """For a task that has ended without completing, whether it has compensations that run."""
+        return self.has_compensations and not self.skips_compensations
 
     @property
     def is_discarding(self) -> bool:
@@ -396,8 +407,10 @@ def _shortest(values: tuple[object, ...], cuts: _Cuts) -> tuple[object, ...]:
 
 
 _LAYOUTS = {
-    Composite: _layout(Composite, "is_deleted"),
-    Durable: _layout(Durable, "is_deleted", "has_inboxes", "failed_steps", "has_more_waits"),
+    Composite: _layout(Composite, "is_deleted", "skips_compensations"),
+    Durable: _layout(
+        Durable, "is_deleted", "has_inboxes", "failed_steps", "has_more_waits", "skips_compensations"
+    ),
 }
 _STEP_DEFAULTS = dict.fromkeys(StepRecord._fields) | StepRecord._field_defaults
 _STEP_CUTS = _cuts(

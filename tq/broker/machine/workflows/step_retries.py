@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from tq.broker.machine import parking
+from tq.broker.machine import exhaustion, parking
 from tq.broker.machine.commands import RetryTask, RewindPlan
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import streams
 from tq.broker.machine.workflows.continuation import begin_rewind
+from tq.broker.machine.workflows.exhausted_retries import unpark
 from tq.broker.machine.workflows.resume import resume
 from tq.broker.machine.workflows.rewind_plans import (
     changed_error,
@@ -70,6 +71,9 @@ def _find_plan(
 
 
 def _hold_parked(state: MachineState, task: LiveTask, max_retries: int) -> TaskRef:
+    if exhaustion.exhaustion_of(task) is not None:
+        unpark(state, task, max_retries)
+        return TaskRef(task.task_id, task.state)
     parking.clear(state, task)
     task = state.hold(task)
     task.counters, old = NO_COUNTERS, task.policy

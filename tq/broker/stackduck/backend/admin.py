@@ -247,6 +247,8 @@ class AdminHandlers:
     async def retry_many(self, request: RetryMany) -> Changed:
         if request.restart:
             raise Unsupported(NO_RESTART)
+        if request.parked:
+            raise Unsupported("the StackDuck backend saves no steps, so it parks no task")
         states = (request.state,) if request.state else (DEAD_LETTER, CANCELLED)
         ids, cursor = await self._select(request, states)
         done = await _change_each(ids, lambda job_id: self._control.retry(job_id, request.max_retries))

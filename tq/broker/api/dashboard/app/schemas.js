@@ -523,6 +523,7 @@
  * @property {number} [broken_keys] Keys whose breaker has tripped. Default: `0`.
  * @property {Array<string>} [closed_limits] The first few limits with such a key. Default: `[]`.
  * @property {number} [parked_count] Tasks that wait for code that can replay them. Default: `0`.
+ * @property {number} [exhausted_count] Tasks that are parked until a retry. Default: `0`.
  */
 
 /**

@@ -72,6 +72,7 @@ Q = TypeVar("Q", bound=NoQuery)
 
 class CancelQuery(NoQuery):
     force: Annotated[Flag, Field(description="Cancel the task even if it is running.")] = False
+    compensate: Annotated[Flag, Field(description="False: run none of its compensations.")] = True
 
 
 CONSISTENCIES = {"local": LOCAL, "leader": LEADER, "linearizable": LINEARIZABLE}

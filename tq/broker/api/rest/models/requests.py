@@ -303,6 +303,7 @@ class CancelManyBody(ManyBody):
     """Tasks to cancel."""
 
     force: Annotated[bool, Field(description="Also cancel running tasks.")] = False
+    compensate: Annotated[bool, Field(description="False: run none of their compensations.")] = True
 
 
 def _replay_rules(schema: dict[str, Any]) -> None:
@@ -322,6 +323,7 @@ class RetryManyBody(ManyBody):
     max_retries: Retries | None = None
     restart: Restart = False
     root_causes: RootCauses = False
+    parked: Annotated[bool, Field(description="Retry only the tasks that are parked until a retry.")] = False
 
 
 class DeleteManyBody(ManyBody):

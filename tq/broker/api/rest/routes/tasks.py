@@ -197,13 +197,13 @@ def add_task_routes(api: Router, submits: SubmitHandlers) -> None:
     @api.translate("DELETE /tasks/{task_id}", None, errors=[TaskNotFound, InvalidStatus, RESERVED_PATH_ERROR])
     def cancel_task(task_id: bytes, query: CancelQuery) -> Cancel:
         """Cancel a waiting task, or a running one with `force`."""
-        return Cancel(task_id, query.force)
+        return Cancel(task_id, query.force, query.compensate)
 
     @api.translate(
         "POST /tasks/{task_id}/retry", TASK_REF, errors=[TaskNotFound, InvalidStatus], body_required=False
     )
     def retry_task(task_id: bytes, body: RetryBody) -> Retry:
-        """Requeue a dead-lettered or cancelled task and reset its counters."""
+        """Requeue a task that is dead-lettered, cancelled or parked until a retry. Its counters reset."""
         max_retries = -1 if body.max_retries is None else body.max_retries
         return Retry(task_id, max_retries, body.restart, body.from_step)
 
@@ -378,7 +378,7 @@ def add_bulk_routes(api: Router) -> None:
         """Cancel tasks, including running ones with `force`. The default is all unfinished tasks."""
         if _fingerprint(body):
             raise BadRequest("filter.fingerprint: dead letters cannot be cancelled; retry or delete them")
-        return CancelMany(**_selection(body), force=body.force)
+        return CancelMany(**_selection(body), force=body.force, compensate=body.compensate)
 
     @api.translate("POST /tasks/bulk/replay", CHANGED, step)
     def replay_tasks(body: ReplayManyBody) -> ReplayMany:
@@ -396,6 +396,7 @@ def add_bulk_routes(api: Router) -> None:
             max_retries=-1 if body.max_retries is None else body.max_retries,
             restart=body.restart,
             root_causes=body.root_causes,
+            parked=body.parked,
         )
 
     @api.translate("POST /tasks/bulk/delete", CHANGED, step)

@@ -1,0 +1,373 @@
+"""With `on_exhausted="park"`, a durable task fails only when its code says so."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from tests.support.logged import logged
+from tq import (
+    App,
+    Encryption,
+    Fatal,
+    InvalidStatus,
+    RetryLater,
+    TaskFailed,
+    chain,
+    current,
+    group,
+    if_uncaught,
+)
+from tq.errors import BadRequest
+from tq.messages import ListTasks, RetryMany
+
+
+class Declined(Exception):
+    pass
+
+
+class Shop:
+    """The task `order` charges, registers a refund, and then runs the test's code."""
+
+    def __init__(self, tq_app, effects, **settings):
+        self.app = App("nowhere.invalid:1", **{"on_exhausted": "park", **settings})
+        self.effects, self._tq_app, self._count = effects, tq_app, 0
+        self.refund = self.task(lambda: effects("refund"))
+
+    def task(self, function, **options):
+        self._count += 1
+        return self.app.task(**{"name": f"task {self._count}", "max_retries": 1, **options})(function)
+
+    def raising(self, error, **options):
+        """Return a call of a plain task that raises."""
+        return self.task(lambda: throw(error), **options).si()
+
+    def compensated(self, code, **options):
+        """Return a durable task that runs `code` after it has registered a refund."""
+
+        def order():
+            ctx = current()
+            ctx.step("charge", self.effects, "charge")
+            ctx.compensate("refund", self.refund.si())
+            return code(ctx)
+
+        return self.task(order, **options)
+
+    def run(self, code, **options):
+        handle = self.compensated(code, name="order", **options).send()
+        with suppress(TaskFailed):
+            self._tq_app.finish(handle)
+        return handle
+
+
+@pytest.fixture
+def shop(tq_app, effects):
+    return Shop(tq_app, effects)
+
+
+def throw(error):
+    raise error
+
+
+def calling(make_child, **options):
+    def make(shop):
+        child = make_child(shop)
+        return lambda ctx: ctx.call("child", child, **options)
+
+    return make
+
+
+def raising(error):
+    return lambda shop: lambda ctx: throw(error)
+
+
+def waiting(shop):
+    return shop.task(lambda: current().wait_for_signal("never")).si()
+
+
+def cancelling_itself(shop):
+    return shop.task(lambda: shop.app.client.cancel_task(current().task_id, force=True)).si()
+
+
+def compensated_child(shop):
+    return shop.compensated(lambda ctx: throw(KeyError()), on_exhausted="dead_letter").si()
+
+
+def middle(error):
+    """A caller without the option, between the order and the child that fails."""
+
+    def make(shop):
+        child = shop.raising(error)
+        return shop.task(lambda: current().call("inner", child), on_exhausted="dead_letter").si()
+
+    return make
+
+
+def passing_on_through_a_step(shop):
+    child = shop.raising(Fatal())
+    return lambda ctx: ctx.step("outer", lambda: ctx.call("child", child))
+
+
+def fine(shop):
+    return shop.task(lambda: None).si()
+
+
+ENDS = {
+    "Fatal": (raising(Fatal()), {}),
+    "Fatal in a step": (lambda shop: lambda ctx: ctx.step("ship", throw, Fatal()), {}),
+    "Fatal in a group of exceptions": (raising(ExceptionGroup("", [KeyError(), Fatal()])), {}),
+    "no_retry_on": (raising(Declined()), {"no_retry_on": Declined}),
+    "no_retry_on, built in": (raising(KeyError()), {"no_retry_on": KeyError}),
+    "the timeout of a wait": (lambda shop: lambda ctx: ctx.wait_for_signal("paid", timeout="1d"), {}),
+    "the timeout of a call": (calling(waiting, timeout="1h"), {}),
+    "a child's Fatal": (calling(lambda shop: shop.raising(Fatal())), {}),
+    "a child's Fatal, through a step": (passing_on_through_a_step, {}),
+    "a child's no_retry_on": (calling(lambda shop: shop.raising(Declined(), no_retry_on=Declined)), {}),
+    "a cancelled child": (calling(cancelling_itself), {}),
+    "a compensated child": (calling(compensated_child), {}),
+    "a grandchild's Fatal": (calling(middle(Fatal())), {}),
+    "Fatal in a chain": (calling(lambda shop: chain(fine(shop), shop.raising(Fatal()))), {}),
+    "Fatal in a group": (calling(lambda shop: group(fine(shop), chain(shop.raising(Fatal())))), {}),
+    "no option": (raising(KeyError()), {"on_exhausted": "dead_letter"}),
+}
+PARKS = {
+    "out of retries": (raising(KeyError()), {}),
+    "out of retries in a step": (lambda shop: lambda ctx: ctx.step("ship", throw, KeyError()), {}),
+    "RetryLater": (raising(RetryLater()), {}),
+    "the code's own TimeoutError": (raising(TimeoutError()), {}),
+    "outside retry_on": (raising(KeyError()), {"retry_on": ConnectionError}),
+    "a group of exceptions": (
+        raising(ExceptionGroup("", [KeyError(), Declined()])),
+        {"no_retry_on": Declined},
+    ),
+    "if_uncaught": (raising(if_uncaught(KeyError(), Fatal())), {}),
+    "a step's result that cannot be saved": (lambda shop: lambda ctx: ctx.step("ship", object), {}),
+    "a result that cannot be saved": (lambda shop: lambda ctx: object(), {}),
+    "a child out of retries": (calling(lambda shop: shop.raising(KeyError())), {}),
+    "a child outside retry_on": (calling(lambda shop: shop.raising(KeyError(), retry_on=OSError)), {}),
+    "a child's result that cannot be saved": (calling(lambda shop: shop.task(lambda: object()).si()), {}),
+    "a grandchild out of retries": (calling(middle(KeyError())), {}),
+    "out of retries in a chain": (calling(lambda shop: chain(fine(shop), shop.raising(KeyError()))), {}),
+    "out of retries in a group": (calling(lambda shop: group(fine(shop), shop.raising(KeyError()))), {}),
+}
+
+
+@pytest.mark.parametrize(("make", "options"), ENDS.values(), ids=ENDS)
+def test_what_ends_a_task(shop, effects, make, options):
+    handle = shop.run(make(shop), **options)
+
+    assert handle.status() == "dead_letter"
+    assert effects.count("refund") == effects.count("charge")
+
+
+@pytest.mark.parametrize(("make", "options"), PARKS.values(), ids=PARKS)
+def test_what_parks_a_task(shop, effects, make, options):
+    info = shop.run(make(shop), **options).info()
+
+    assert (info.status, info.is_parked, effects) == ("blocked", True, ["charge"])
+    assert info.state_reason.endswith(f"only after a retry; run `tq-admin retry {info.task_id}`")
+    assert info.error and len(info.attempts) <= 2
+
+
+def test_a_task_without_steps_is_dead_lettered(tq_app, shop):
+    with pytest.raises(TaskFailed) as failure:
+        tq_app.finish(shop.task(lambda: throw(KeyError())).send())
+
+    assert failure.value.status == "dead_letter"
+
+
+def test_a_fresh_round_is_parked(tq_app, shop, effects):
+    def loop(round):
+        return effects.failing("round", times=2) if round else current().continue_as_new(1)
+
+    handle = shop.task(loop).send(0)
+    with pytest.raises(TaskFailed, match="is parked: failed 2 of 2 times"):
+        tq_app.finish(handle)
+    handle.retry()
+
+    assert tq_app.finish(handle) == "round"
+
+
+def test_only_a_retry_resumes_it(tq_app, shop, effects):
+    handle = shop.run(
+        lambda ctx: ctx.step("ship", effects.failing, "ship", times=2) and ctx.poll_signal("note")
+    )
+    handle.signal("note", "fragile")
+    tq_app.advance("30d")
+    for refused in (lambda: tq_app.client.run_now(handle.id), lambda: handle.reschedule("2030-01-01T00:00Z")):
+        with pytest.raises(InvalidStatus, match="only a retry resumes it"):
+            refused()
+    assert tq_app.client.replay_tasks(task_type="order") == 0
+    deployed = App("nowhere.invalid:1")
+    deployed.task(name="order")(lambda: pytest.fail("a deploy must not resume it"))
+    tq_app.serve(deployed)
+    assert tq_app.drain() == []
+    tq_app.serve(shop.app)
+
+    handle.retry()
+
+    assert (tq_app.finish(handle), effects) == ("fragile", ["charge", "ship", "ship", "ship"])
+
+
+def test_a_retry_resumes_a_failed_child(tq_app, shop, effects):
+    child = shop.task(lambda: effects.failing("ship", times=2))
+    handle = shop.run(lambda ctx: ctx.call("ship", child.si()))
+
+    assert tq_app.client.call(RetryMany(task_type="order", parked=True)).done == 1
+
+    assert (tq_app.finish(handle), effects) == ("ship", ["charge", "ship", "ship", "ship"])
+
+
+@pytest.mark.parametrize("caught", ["a wait's timeout", "a call's timeout", "Fatal"])
+def test_a_retry_keeps_the_outcomes_that_the_code_has_caught(tq_app, shop, effects, caught):
+    declined = shop.task(lambda: effects.failing("pay", Fatal())).si()
+    slow = shop.task(lambda: effects("pay") and current().wait_for_signal("never")).si()
+
+    def code(ctx):
+        try:
+            if caught == "a wait's timeout":
+                ctx.step("pay", effects, "pay")
+                ctx.wait_for_signal("paid", timeout="1d")
+            ctx.call("pay", declined if caught == "Fatal" else slow, timeout="1d")
+        except (TimeoutError, TaskFailed) as error:
+            effects.failing("typo", times=2)
+            return type(error).__name__
+
+    handle = shop.run(code)
+    handle.retry()
+    tq_app.drain()
+
+    assert handle.result() == ("TaskFailed" if caught == "Fatal" else "TimeoutError")
+    assert effects.count("pay") == 1
+
+
+def test_its_children_run_on(tq_app, shop, effects):
+    child = shop.task(lambda: current().sleep("pause", "1h") or effects("child")).si()
+
+    async def order():
+        ctx = current()
+        await ctx.astep("charge", effects, "charge")
+
+        async def broken():
+            await ctx.asleep("short", 1)
+            effects.failing("typo", times=2)
+
+        return (await asyncio.gather(ctx.acall("child", child), broken()))[0]
+
+    handle = shop.task(order).send()
+    with pytest.raises(TaskFailed, match="is parked"):
+        tq_app.finish(handle)
+    tq_app.advance("2h")
+    tq_app.drain()
+    assert effects[-1] == "child" and handle.info().is_parked
+    handle.retry()
+
+    assert (tq_app.finish(handle), effects.count("child")) == ("child", 1)
+
+
+@pytest.mark.parametrize("on_exhausted", ["park", "dead_letter"])
+def test_its_caller_keeps_waiting(tq_app, shop, effects, on_exhausted):
+    child = shop.compensated(lambda ctx: effects.failing("ship", times=2))
+    caller = shop.task(lambda: current().call("child", group(child.si())), on_exhausted=on_exhausted).send()
+    with pytest.raises(TaskFailed, match="is parked") as parked:
+        tq_app.finish(caller)
+    assert not caller.info().is_parked
+
+    tq_app.client.retry_task(parked.value.task_id)
+
+    assert tq_app.finish(caller) == ["ship"]
+
+
+def test_the_timeout_of_a_call_cancels_a_parked_child(tq_app, shop, effects):
+    child = shop.compensated(lambda ctx: throw(KeyError()))
+    handle = shop.run(lambda ctx: ctx.call("child", child.si(), timeout="1h"))
+    tq_app.advance("2h")
+
+    with pytest.raises(TaskFailed, match="TimeoutError"):
+        tq_app.finish(handle)
+    assert effects == ["charge", "charge", "refund", "refund"]
+
+
+def test_a_compensation_and_the_tasks_below_it_ignore_the_option(tq_app, shop, effects):
+    below = shop.task(lambda: current().step("first", effects, "below") and throw(KeyError()))
+    undo = shop.task(lambda: current().call("below", below.si()))
+
+    def code(ctx):
+        ctx.compensate("undo", undo.si())
+        raise Fatal
+
+    shop.run(code)
+
+    assert effects == ["charge", "below", "refund"]
+    assert tq_app.client.call(ListTasks(parked=True)).total == 0
+
+
+@pytest.mark.parametrize(("compensate", "refunds"), [(True, 2), (False, 0)])
+def test_a_cancel_gives_it_up(tq_app, shop, effects, compensate, refunds):
+    child = shop.compensated(lambda ctx: throw(KeyError()))
+    handle = shop.run(lambda ctx: ctx.call("child", chain(child.si())))
+
+    handle.cancel(compensate=compensate)
+    tq_app.drain()
+
+    assert (handle.status(), effects.count("refund")) == ("cancelled", refunds)
+
+
+def test_it_keeps_its_unique_key(shop):
+    handle = shop.run(lambda ctx: throw(KeyError()), unique="one")
+
+    assert shop.app.client.get_task(handle.id).is_parked
+    assert shop.app.client.submit_task("order", b"", unique_key=handle.info().view.unique_key) == handle.id
+
+
+def test_a_retry_from_a_step(tq_app, shop, effects):
+    handle = shop.run(lambda ctx: ctx.step("quote", effects, "quote") and effects.failing("typo", times=2))
+    with pytest.raises(InvalidStatus, match="could drop compensations"):
+        handle.retry(restart=True)
+
+    handle.retry(from_step="quote")
+
+    assert (tq_app.finish(handle), effects.count("quote"), effects.count("charge")) == ("typo", 2, 1)
+
+
+def test_the_reason_hides_an_encrypted_error(tq_app, effects):
+    shop = Shop(tq_app, effects, encryption=Encryption(keys={"k": b"k" * 32}))
+    handle = shop.run(lambda ctx: throw(KeyError("card 4242")))
+
+    assert "card 4242" in handle.info().state_reason
+    assert "4242'" not in tq_app.client.get_task(handle.id).state_reason
+
+
+def test_a_fallback_has_the_option_of_its_app(tq_app, shop):
+    def broken(*_):
+        current().step("first", int)
+        raise KeyError
+
+    shop.app.fallback(broken)
+    listed = shop.task(lambda: broken(), on_exhausted="dead_letter", max_retries=0).send()
+    other = tq_app.client.submit_task("other", b"", max_retries=0)
+    tq_app.drain()
+
+    assert (listed.status(), tq_app.client.get_task(other).is_parked) == ("dead_letter", True)
+
+
+@pytest.mark.parametrize(("error", "count"), [(KeyError(), 1), (Fatal(), 0)])
+def test_without_the_option_a_worker_names_it_once(tq_app, effects, error, count):
+    shop = Shop(tq_app, effects, on_exhausted="dead_letter")
+    order = shop.compensated(lambda ctx: throw(error), max_retries=0)
+    with logged("warning") as log:
+        order.send(), order.send()
+        shop.task(lambda: current().step("uncompensated", int) or throw(error), max_retries=0).send()
+        tq_app.drain()
+
+    assert effects.count("refund") == 2
+    assert ['on_exhausted="park"' in each["message"] for each in log.lines("failure_compensated")] == [
+        True
+    ] * count
+
+
+def test_the_option_is_checked_and_is_no_send_option(shop):
+    with pytest.raises(BadRequest, match='must be "dead_letter" or "park"'):
+        App(on_exhausted="pause")
+    with pytest.raises(BadRequest, match="no such option"):
+        shop.refund.options(on_exhausted="park")

@@ -1,0 +1,87 @@
+"""Parks a durable task until a retry, where it would become a dead letter. See `DESIGN.md`."""
+
+from __future__ import annotations
+
+from sys import intern
+
+from tq.broker.machine.records import EndedRecord, Exhaustion, Lease, LiveTask, extras_from_record
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import EXHAUSTION_VERSION
+from tq.broker.machine.workflows.rows import ANCESTORS_MAX, Composite, Durable, Owner
+from tq.errors import InvalidStatus
+from tq.ids import to_text
+from tq.task import CANCELLED, DEAD_LETTER
+
+FATAL_PREFIX = "fatal: "
+"""Begins the reason of a task whose last attempt ended with Cause.FATAL."""
+
+
+def exhaustion_of(task: LiveTask) -> Exhaustion | None:
+    return None if task.extras is None else task.extras.exhaustion
+
+
+def park_if_declared(state: MachineState, task: LiveTask, lease: Lease, reason: str) -> bool:
+    """Call when a task would become a dead letter that its code did not ask for.
+
+    Its lease is released, and its attempt is recorded. Returns whether it is parked.
+    """
+    extras = task.extras
+    if extras is None or not extras.is_owner or state.version < EXHAUSTION_VERSION:
+        return False
+    owner = state.workflows.durable(task.seq)
+    has_begun = owner.reached or owner.code  # the code stays when it continues as new
+    if not has_begun or _is_part_of_compensation(state, owner):
+        return False
+    session, task_type = state.sessions[lease.session_id], task.policy.queue_type.task_type
+    if not session.parks(task_type):
+        if owner.has_compensations:
+            state.compensated_types.append(task_type)
+        return False
+    extras.exhaustion = Exhaustion(intern(reason), session.release, session.code, state.clock_ms)
+    owner.waits, owner.due_ms = (), 0  # so that no signal or child wakes it
+    state.hold(task)
+    state.exhausted.add(task)
+    return True
+
+
+def _is_part_of_compensation(state: MachineState, owner: Owner) -> bool:
+    """A task sends its compensations only after its other members have ended."""
+    for _ in range(ANCESTORS_MAX):
+        if not owner.parent_seq:
+            break
+        owner = state.workflows.owner(owner.parent_seq)
+        if isinstance(owner, Durable) and owner.compensating:
+            return True
+    return False
+
+
+def clear(state: MachineState, task: LiveTask) -> None:
+    """Forget that a task awaits a retry. It stays held."""
+    assert task.extras is not None, "an exhausted task has extras"
+    task.extras.exhaustion = None
+    state.exhausted.remove(task)
+
+
+def only_retry_error(task: LiveTask) -> InvalidStatus:
+    name = to_text(task.task_id)
+    return InvalidStatus(
+        f"task {name} is parked because it failed, so only a retry resumes it; run `tq-admin retry {name}`"
+    )
+
+
+def is_intended_failure(state: MachineState, record: EndedRecord) -> bool:
+    """Whether this task's failure ends a caller that does not catch it. Any other can park the caller.
+
+    For a chain or group, the member that failed it decides.
+    """
+    if record.state != DEAD_LETTER:
+        return record.state == CANCELLED
+    owner = state.workflows.owner(record.seq) if record.is_owner else None
+    if isinstance(owner, Composite):
+        member = None if owner.failed_id == owner.task_id else state.find_ended(owner.failed_id)
+        return member is not None and is_intended_failure(state, member)
+    if owner is not None and owner.is_compensated:
+        return True
+    extras = extras_from_record(record.extras)
+    assert extras is not None, "a member has extras"
+    return record.reason.startswith(FATAL_PREFIX) and not extras.is_unintended
