@@ -30,6 +30,7 @@ READERS = {
     "tq/worker/executors/critical_sections.py": {"frames", "bytecode"},
     "tq/worker/executors/interrupt.py": {"bytecode"},
     # These only describe it, in a traceback or a log line.
+    "tq/app/steps/source_lines.py": {"frames"},
     "tq/worker/attempt.py": {"frames"},
     "tq/worker/cli/serve.py": {"frames"},
     "tq/worker/diagnostics/blocked_loop.py": {"the object graph"},

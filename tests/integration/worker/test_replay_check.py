@@ -135,3 +135,41 @@ def test_flags_that_do_not_combine_are_refused(arguments, capsys):
         main(["jobs:app", *arguments])
 
     assert "--check-replay" in capsys.readouterr().err.splitlines()[-1]
+
+
+def loader(tq_app, batch, name="load", **options):
+    app = App(tq_app.address)
+
+    @app.task(name=name, **options)
+    def load():
+        for number, start in enumerate(range(0, 12, batch)):
+            current().step(f"batch {number}", len, list(range(start, start + batch)))
+            current().wait_for_signal("next")
+
+    return app, load
+
+
+def test_a_step_with_other_arguments_and_its_own_name_gets_one_note_and_fits(tq_app):
+    _, load = loader(tq_app, 4)
+    load.send(), load.send()
+    tq_app.drain()
+
+    same, changed = (check(loader(tq_app, batch)[0]) for batch in (4, 6))
+
+    assert [line[:22] for line in changed.lines()[:3]] == ["load: 2 fit", "  note: step 'batch 0'", ""]
+    assert (changed.mismatches, len(same.lines())) == (0, 3)
+
+
+def test_a_type_with_saved_steps_that_the_code_lacks_gets_a_warning_and_is_not_saved(tq_app, tmp_path):
+    app, load = loader(tq_app, 4)
+    load.send()
+    loader(tq_app, 4, "elsewhere", queue="other")[1].send()
+    app.task(name="plain")(lambda: None).options(delay="1h").send()
+    tq_app.drain()
+
+    report = check(loader(tq_app, 4, "moved")[0], save=tmp_path)
+
+    (warning,) = [line for line in report.lines() if line.startswith("warning")]
+    assert warning.startswith("warning: load has unfinished tasks") and "aliases=" in warning
+    assert (report.mismatches, list(tmp_path.iterdir())) == (0, [])
+    assert "warning" not in "".join(check(loader(tq_app, 4, "moved", aliases=["load"])[0]).lines())

@@ -12,7 +12,7 @@ from tq.task import PARKED_PREFIX, PARKED_SEPARATOR, TaskView
 
 _VARYING = re.compile(r"\[encrypted:[^\]]*\]|[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
 """What differs between tasks that have one cause. The dashboard leaves out the same."""
-_ADVICE = "roll back or fix the deploy, and they go on; `tq-admin status ID` shows a task's error"
+_ADVICE = "if a deploy is the cause, roll back or fix it; `tq-admin status ID` shows a task's error"
 
 
 def of_page(page: TaskPage, now_ms: int) -> View:

@@ -10,10 +10,12 @@ Before each effect of a run, and when the run ends, the checker does three thing
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 
 from tq.app.control import Mismatched, Suspended
 from tq.app.running import RunningTask
+from tq.app.steps import advice, source_lines
 from tq.app.steps.branch_waiter import BranchWaiter
 from tq.app.steps.differences import DifferenceFinder
 from tq.app.steps.exchanges import EndRun
@@ -28,26 +30,6 @@ from tq.app.steps.task_facts import TaskCall
 from tq.app.steps.value_facts import SCALAR_TYPES
 from tq.app.steps.verdicts import Code, Difference, Kind, Verdict, judge
 from tq.messages.workflows import Step
-
-_DECLARE = 'declare the change with ctx.patched or ctx.renamed; replay="strict" would park the task instead'
-_OWN_NAME = "if this is a new step, give it a name of its own"
-_WARNINGS = {
-    Kind.NEW_STEP: ("replay_mismatch", _DECLARE),
-    Kind.SKIPPED_BEFORE_RETRY: ("replay_mismatch", _DECLARE),
-    Kind.UNREACHED_AT_END: ("step_not_reached", _DECLARE),
-    Kind.OTHER_FUNCTION: ("step_function_changed", _OWN_NAME),
-    Kind.OTHER_FUNCTION_RENAMED: ("step_function_changed", _OWN_NAME),
-    Kind.OTHER_ARGUMENTS: ("step_arguments_changed", _DECLARE),
-    Kind.OTHER_VALUE: ("step_value_changed", "keep the earlier class until its tasks have ended"),
-    Kind.UNCERTAIN_VALUE: ("step_value_changed", ""),
-    Kind.OTHER_SIGNAL_SELECTED: ("replay_mismatch", _DECLARE),
-    Kind.OTHER_TASK_ARGUMENTS: ("task_arguments_changed", _DECLARE),
-    Kind.OTHER_TASK_OPTIONS: (
-        "task_options_changed",
-        "serve that queue until such tasks have ended, and call ctx.extend for more time",
-    ),
-}
-"""The log event and the advice for each difference that the table can warn of."""
 
 
 class ReplayChecker:
@@ -76,6 +58,7 @@ class ReplayChecker:
         self.is_strict = is_dry or (call is not None and call.definition.is_strict)
         self._replay = replay
         self._origins = origins
+        self._call = call
         self._finder = DifferenceFinder(context, replay, call)
         self._branch_waiter = BranchWaiter(context, in_progress)
         self._has_diverged = False
@@ -110,6 +93,10 @@ class ReplayChecker:
         may_repeat_name = self._other_arguments and not op.enclosing
         return not (self.has_unreplayed_steps or may_repeat_name)
 
+    def steps_with_other_arguments(self) -> list[str]:
+        """Name the steps that got a result which was saved for other arguments, and did not park the task."""
+        return [name for _, name in self._other_arguments]
+
     # The moments at which a run is checked
 
     def check_task(self) -> None:
@@ -141,8 +128,8 @@ class ReplayChecker:
         """Call before a step or call gets what was saved. See `DifferenceFinder.at_saved_step`."""
         if self._other_arguments:
             self._check_repeated_name(op.key)
-        if difference := self._finder.at_saved_step(op.key, saved, functions, arguments):
-            if difference.kind is Kind.OTHER_ARGUMENTS_OWN_NAME:
+        if difference := self._finder.at_saved_step(op.key, saved, functions, arguments, sys.exception()):
+            if difference.kind in (Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER):
                 self._other_arguments[op.key[:2]] = difference
             self._enforce(difference)
 
@@ -186,7 +173,7 @@ class ReplayChecker:
     def check_error(self, error: BaseException) -> None:
         """Call when the function has raised, or could not be called."""
         if not self.mismatch:
-            self._apply(self._finder.at_error(error, self._origins.find(error)))
+            self._apply(self._finder.at_error(error, self._origins.find(error)), error)
 
     # Waiting
 
@@ -210,18 +197,28 @@ class ReplayChecker:
         if self._apply(difference) is Verdict.PARK:
             raise EndRun(Mismatched(self.mismatch))
 
-    def _apply(self, difference: Difference | None) -> Verdict:
+    def _apply(self, difference: Difference | None, error: BaseException | None = None) -> Verdict:
         """Log the warning or record the mismatch. The first mismatch of a run stands."""
         if difference is None:
             return Verdict.CONTINUE
         verdict = self._judge(difference)
         if verdict is Verdict.PARK:
-            self.mismatch = self.mismatch or difference.text
+            self.mismatch = self.mismatch or advice.reason_of(
+                difference, self._finder.code, self._line(error)
+            )
         elif verdict is Verdict.WARN:
             self._has_diverged |= judge(difference, Code.CHANGED, is_strict=True) is Verdict.PARK
-            event, advice = _WARNINGS[difference.kind]
-            self._replay.warn(event, f"{difference.text}; {advice}" if advice else difference.text)
+            self._replay.warn(*advice.warning_of(difference, self._finder.code))
         return verdict
+
+    def _line(self, error: BaseException | None) -> str:
+        """Return where the task's code is, or else where its function begins."""
+        function = None if self._call is None else self._call.definition.function
+        if error is None:
+            line = next(iter(source_lines.calling_lines()), "")
+        else:
+            line = source_lines.raising_line(error, function)
+        return line or source_lines.first_line(function)
 
     def _judge(self, difference: Difference) -> Verdict:
         return judge(difference, self._finder.code, is_strict=self.is_strict)

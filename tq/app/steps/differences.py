@@ -14,8 +14,8 @@ from tq.app.outcomes import decide, is_deliberate
 from tq.app.running import RunningTask
 from tq.app.steps import digests
 from tq.app.steps.exceptions import safe_text
-from tq.app.steps.fingerprints import DECLARED, DESCRIBED
-from tq.app.steps.keys import Key, listed, patch_checksum
+from tq.app.steps.fingerprints import DECLARED, DESCRIBED, IN_HANDLER
+from tq.app.steps.keys import OTHER_KIND, Key, listed, patch_checksum
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
 from tq.app.steps.required import Required
@@ -25,7 +25,7 @@ from tq.app.steps.verdicts import Code, Difference, Kind
 from tq.messages.workflows import CALL, COMPENSATION, DONE, SIGNAL, STEP, Step
 
 _QUOTES_NO_VALUE = re.compile(r"cannot (deserialize a value|decrypt)|a value is encrypted with the key")
-_OTHER_KIND = {STEP: CALL, CALL: STEP}
+_SAVED_BY_HANDLER = "an `except` or `finally` block saved it before a retry, so give each step its own name"
 
 
 class DifferenceFinder:
@@ -56,7 +56,7 @@ class DifferenceFinder:
         if (ahead := ordered or self.required.everywhere.first()) is None:
             return None
         key, replay = op.key, self._replay
-        other_kind = key._replace(kind=_OTHER_KIND.get(key.kind, -1))
+        other_kind = key._replace(kind=OTHER_KIND.get(key.kind, -1))
         if other_kind in replay.saved and not replay.has_passed(other_kind):
             text = f"this code starts {key}, which was saved as {other_kind}"
         else:
@@ -118,9 +118,18 @@ class DifferenceFinder:
     # Steps that it has reached
 
     def at_saved_step(
-        self, key: Key, saved: Step, functions: tuple[str, ...], arguments: bytes
+        self,
+        key: Key,
+        saved: Step,
+        functions: tuple[str, ...],
+        arguments: bytes,
+        handled: BaseException | None,
     ) -> Difference | None:
-        """functions: the name of the step's function or task, and any earlier names. arguments: a digest."""
+        """The code is about to get the outcome of `saved`.
+
+        functions: the name of the step's function or task, and any earlier names. arguments: their digest.
+        handled: the exception that the code is handling, if any.
+        """
         replay = self._replay
         stored = replay.stored(key)
         fingerprint = replay.fingerprint(stored)
@@ -136,9 +145,12 @@ class DifferenceFinder:
             return None
         text = f"{key} was saved for other arguments, so it would get the result of other work"
         is_repeated = key.occurrence > 1 or stored._replace(occurrence=2) in replay.saved
+        has_handled_retry = fingerprint.flags & IN_HANDLER and stored not in self.required.everywhere
+        cause = _SAVED_BY_HANDLER if has_handled_retry and handled is None else ""
         if key.kind == CALL or is_repeated:
-            return Difference(Kind.OTHER_ARGUMENTS, text)
-        return Difference(Kind.OTHER_ARGUMENTS_OWN_NAME, text)
+            return Difference(Kind.OTHER_ARGUMENTS, text, cause=cause)
+        kind = Kind.OTHER_ARGUMENTS_OF_HANDLER if cause else Kind.OTHER_ARGUMENTS_OWN_NAME
+        return Difference(kind, text, cause=cause)
 
     def in_value(self, key: Key, value: object) -> Difference | None:
         replay = self._replay

@@ -15,6 +15,8 @@ from tq.task import NAME_CHARS_MAX
 FUNCTION_NAMES_MAX = 1_024
 LISTED_MAX = 5
 KIND_NAMES = {STEP: "step", SLEEP: "sleep", CALL: "call", SIGNAL: "signal", COMPENSATION: "compensation"}
+OTHER_KIND = {STEP: CALL, CALL: STEP}
+"""A deploy can turn either into the other."""
 
 
 class Key(NamedTuple):

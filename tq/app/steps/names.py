@@ -8,7 +8,7 @@ from itertools import count
 
 from tq.app.control import mark_final
 from tq.app.steps.fingerprints import DECLARED, StepFingerprint
-from tq.app.steps.keys import Key, refusal
+from tq.app.steps.keys import OTHER_KIND, Key, refusal
 from tq.errors import BadRequest
 from tq.ids import ID_BYTES
 from tq.limits import STEPS_MAX
@@ -19,7 +19,6 @@ from tq.task import NAME_CHARS_MAX
 SHORTENED_CHARS = 120
 """A name that is too long is cut to this, which leaves room for those of the steps inside it."""
 _HASH_BYTES = 8
-_OTHER_KIND = {STEP: CALL, CALL: STEP}
 
 
 class Names:
@@ -67,7 +66,7 @@ class Names:
         is_convertible = fingerprint.flags & DECLARED and self._is_convertible(key)
         for name, occurrence in fingerprint.aliases:
             self._alias_scopes.update(scopes_of(name))
-            for kind in (key.kind, _OTHER_KIND[key.kind]) if is_convertible else (key.kind,):
+            for kind in (key.kind, OTHER_KIND[key.kind]) if is_convertible else (key.kind,):
                 self._aliases.setdefault(Key(kind, name, occurrence), key)
 
     def number(self, kind: int, name: str, outer: Key | None = None) -> Key:
@@ -150,8 +149,8 @@ class Names:
         if found := next((each for each in alternatives if each in self._saved), None):
             return found
         others = [self._aliases[each] for each in alternatives if each in self._aliases]
-        if key in self._declared and key.kind in _OTHER_KIND:
-            converted = (each._replace(kind=_OTHER_KIND[key.kind]) for each in alternatives)
+        if key in self._declared and key.kind in OTHER_KIND:
+            converted = (each._replace(kind=OTHER_KIND[key.kind]) for each in alternatives)
             others += [each for each in converted if each in self._saved and self._is_convertible(each)]
         return next((each for each in others if each not in self._reached), None)
 

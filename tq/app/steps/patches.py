@@ -17,12 +17,14 @@ from tq.app.steps.fingerprints import OPTIONAL, PATCH_ANSWER, StepFingerprint
 from tq.app.steps.keys import patch_checksum
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
+from tq.app.steps.source_lines import calling_lines
 from tq.app.values.serialization import pack_result
 from tq.errors import BadRequest
 from tq.limits import STEPS_MAX
 from tq.messages.workflows import NO_PROGRESS, SaveStep
 
 _TRUE = pack_result(True)
+_PREFIX = "patched: "
 
 
 class Patches:
@@ -30,20 +32,42 @@ class Patches:
         self._fingerprinter = fingerprinter
         self._replay = replay
         self._checker = checker
+        self._false_at: dict[str, list[str]] = {}
+        """Where the code last got a false answer for each name."""
 
     @staticmethod
     def answer_name(name: object) -> str:
         if not (isinstance(name, str) and name):
             raise mark_final(BadRequest(f"ctx.patched needs a name for the change, not {name!r:.80}"))
-        return f"patched: {name}"
+        return _PREFIX + name
 
     async def patched(self, op: Operation) -> bool:
+        is_new = await self._answer(op)
+        name = op.key.name
+        if not is_new:
+            self._false_at[name] = calling_lines()
+        elif false_at := self._false_at.pop(name, None):
+            self._warn_if_mixed(name, false_at, calling_lines())
+        return is_new
+
+    def _warn_if_mixed(self, name: str, false_at: list[str], true_at: list[str]) -> None:
+        """A loop gets both answers at one line. Two lines may be halves of one change, which must agree."""
+        differing = [lines for lines in zip(false_at, true_at, strict=False) if lines[0] != lines[1]]
+        if differing:
+            call = f"ctx.patched({name.rpartition(_PREFIX)[2]!r})"
+            self._replay.warn(
+                "patch_answers_differ",
+                f"{call} was false at {differing[0][0]} and true at {differing[0][1]}, so this task runs the"
+                " old code in one place and the new code in the other; if they belong together, ask once"
+                " and keep the answer in a variable, and otherwise give each its own name",
+            )
+
+    async def _answer(self, op: Operation) -> bool:
         replay, op.is_settled = self._replay, True
         stored = replay.stored(op.key)
         saved, checksum = replay.saved.get(stored), patch_checksum(stored)
-        if saved is not None and (
-            saved.value != _TRUE or checksum in replay.history.confirmed_patches or not saved.signature
-        ):
+        is_confirmed = checksum in replay.history.confirmed_patches
+        if saved is not None and (saved.value != _TRUE or is_confirmed or not saved.signature):
             replay.reach(op.key)
             return bool(saved.value == _TRUE)
         is_new = not await self._has_task_passed(op)

@@ -47,6 +47,9 @@ class Unreached:
         self._replay = replay
         self._passed = 0
 
+    def __contains__(self, key: Key) -> bool:
+        return key in self._keys[self._passed :] and not self._replay.has_passed(key)
+
     def first(self) -> Key | None:
         while (at := self._passed) < len(self._keys):
             if not self._replay.has_passed(self._keys[at]):

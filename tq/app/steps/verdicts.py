@@ -30,6 +30,8 @@ class Kind(Enum):
     """A call, or a step whose name is repeated, was saved for other arguments."""
     OTHER_ARGUMENTS_OWN_NAME = auto()
     """The same for a step whose name is not repeated so far. Its argument may be a timestamp."""
+    OTHER_ARGUMENTS_OF_HANDLER = auto()
+    """The same, but the saved step handled a failure that has been retried, and this one is in no handler."""
     OTHER_VALUE = auto()
     """A saved result means something else under its present class."""
     UNCERTAIN_VALUE = auto()
@@ -60,11 +62,13 @@ class Difference(NamedTuple):
     text: describes it, in a warning or as the reason for parking.
     is_ordered: the run is in the task's own function, and so is the saved step that it has not reached. The
     program orders those two, whereas a branch may only be slower than it was before.
+    cause: what has led to it and what to do, if the history shows that.
     """
 
     kind: Kind
     text: str
     is_ordered: bool = True
+    cause: str = ""
 
 
 class Code(Enum):
@@ -111,26 +115,27 @@ _CONTINUE, _WARN, _PARK = Verdict.CONTINUE, Verdict.WARN, Verdict.PARK
 
 # fmt: off
 _RULES = {
-    # The difference                With replay="lenient"            With replay="strict"
-    Kind.NEW_STEP:                 (_Rule(_WARN, _if_certain),       _Rule(_PARK, _if_certain)),
-    Kind.SKIPPED_BEFORE_RETRY:     (_Rule(_WARN, _if_changed),       _Rule(_PARK)),
-    Kind.UNREACHED_IN_STEP:        (_Rule(_CONTINUE),                _Rule(_PARK, _if_certain)),
-    Kind.UNREACHED_AT_END:         (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_certain)),
-    Kind.OTHER_FUNCTION:           (_Rule(_WARN),                    _Rule(_PARK)),
-    Kind.OTHER_FUNCTION_RENAMED:   (_Rule(_WARN),                    _Rule(_WARN)),
-    Kind.OTHER_ARGUMENTS:          (_Rule(_WARN),                    _Rule(_PARK)),
-    Kind.OTHER_ARGUMENTS_OWN_NAME: (_Rule(_CONTINUE),                _Rule(_CONTINUE)),
-    Kind.OTHER_VALUE:              (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
-    Kind.UNCERTAIN_VALUE:          (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),
-    Kind.OTHER_SIGNAL_SELECTED:    (_Rule(_WARN),                    _Rule(_PARK)),
-    Kind.OTHER_SIGNAL_AWAITED:     (_Rule(_PARK),                    _Rule(_PARK)),
-    Kind.DROPPED_SIGNAL:           (_Rule(_PARK),                    _Rule(_PARK)),
-    Kind.OTHER_TASK_ARGUMENTS:     (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
-    Kind.OTHER_TASK_OPTIONS:       (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),
-    Kind.UNREADABLE_ARGUMENTS:     (_Rule(_PARK),                    _Rule(_PARK)),
-    Kind.MISCONFIGURED:            (_Rule(_PARK),                    _Rule(_PARK)),
-    Kind.ERROR:                    (_Rule(_PARK, _if_known_changed), _Rule(_PARK, _if_certain)),
-    Kind.ERROR_AFTER_NEW_WORK:     (_Rule(_CONTINUE),                _Rule(_PARK, _if_certain)),
+    # The difference                  With replay="lenient"            With replay="strict"
+    Kind.NEW_STEP:                   (_Rule(_WARN, _if_certain),       _Rule(_PARK, _if_certain)),
+    Kind.SKIPPED_BEFORE_RETRY:       (_Rule(_WARN, _if_changed),       _Rule(_PARK)),
+    Kind.UNREACHED_IN_STEP:          (_Rule(_CONTINUE),                _Rule(_PARK, _if_certain)),
+    Kind.UNREACHED_AT_END:           (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_certain)),
+    Kind.OTHER_FUNCTION:             (_Rule(_WARN),                    _Rule(_PARK)),
+    Kind.OTHER_FUNCTION_RENAMED:     (_Rule(_WARN),                    _Rule(_WARN)),
+    Kind.OTHER_ARGUMENTS:            (_Rule(_WARN),                    _Rule(_PARK)),
+    Kind.OTHER_ARGUMENTS_OWN_NAME:   (_Rule(_CONTINUE),                _Rule(_CONTINUE)),
+    Kind.OTHER_ARGUMENTS_OF_HANDLER: (_Rule(_WARN),                    _Rule(_WARN)),
+    Kind.OTHER_VALUE:                (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
+    Kind.UNCERTAIN_VALUE:            (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),
+    Kind.OTHER_SIGNAL_SELECTED:      (_Rule(_WARN),                    _Rule(_PARK)),
+    Kind.OTHER_SIGNAL_AWAITED:       (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.DROPPED_SIGNAL:             (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.OTHER_TASK_ARGUMENTS:       (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
+    Kind.OTHER_TASK_OPTIONS:         (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),
+    Kind.UNREADABLE_ARGUMENTS:       (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.MISCONFIGURED:              (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.ERROR:                      (_Rule(_PARK, _if_known_changed), _Rule(_PARK, _if_certain)),
+    Kind.ERROR_AFTER_NEW_WORK:       (_Rule(_CONTINUE),                _Rule(_PARK, _if_certain)),
 }
 # fmt: on
 

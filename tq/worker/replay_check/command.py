@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from typing import NamedTuple
 from tq.app.app import App
 from tq.app.values.object_store import start_thread
 from tq.client.aio import AsyncClient
-from tq.errors import BadRequest
+from tq.errors import BadRequest, PermissionDenied
 from tq.worker.replay_check import histories
 from tq.worker.replay_check.dry_run import History, check_history, check_history_sync
 from tq.worker.replay_check.report import Report
@@ -52,6 +53,9 @@ async def _check_broker(app: App, checker: _Checker, save: Path | None) -> None:
                     histories.save(history, save)
                 await checker.start(history)
             checker.report.note_sample(task_type, sample.examined, sample.total)
+        with suppress(PermissionDenied):  # the key may be limited to some queues
+            async for task_type, queue in histories.find_unknown_types(client, app.registry()):
+                checker.report.note_unknown_type(task_type, queue)
 
 
 class _Checker:
@@ -80,13 +84,16 @@ class _Checker:
             self.report.add(history.delivery, "this App has no such task; give its new name aliases=")
             return
         replay: asyncio.Future[str]
+        steps: list[str] = []
         if definition.lane == "async":
-            replay = asyncio.create_task(check_history(self._app, definition, history))
+            replay = asyncio.create_task(check_history(self._app, definition, history, steps.extend))
         else:
             replay = asyncio.wrap_future(
-                start_thread(partial(check_history_sync, self._app, definition, history))
+                start_thread(partial(check_history_sync, self._app, definition, history, steps.extend))
             )
         done, _ = await asyncio.wait([replay], timeout=REPLAY_SECONDS_MAX)
         late = f"the replay did not end within {REPLAY_SECONDS_MAX:g} s; does it wait outside a step?"
         self.report.add(history.delivery, replay.result() if done else late)
+        if steps and done and not replay.result():
+            self.report.note_other_arguments(history.delivery, steps[0])
         replay.cancel()

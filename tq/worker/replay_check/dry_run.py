@@ -38,16 +38,33 @@ class History(NamedTuple):
     depth: int
 
 
-async def check_history(app: App, definition: Definition, history: History) -> str:
+OnOtherArguments = Callable[[list[str]], None]
+"""Takes the names of the steps that have other arguments, which alone does not park a task."""
+
+
+async def check_history(
+    app: App, definition: Definition, history: History, on_other_arguments: OnOtherArguments | None = None
+) -> str:
     """Return why a worker would park this async task, or an empty string. Use an asyncio task for each."""
     context = _DryContext(history)
-    return _mismatch(await invoke_async(app, definition, context, history.delivery.payload))
+    result = await invoke_async(app, definition, context, history.delivery.payload)
+    _report_other_arguments(context, on_other_arguments)
+    return _mismatch(result)
 
 
-def check_history_sync(app: App, definition: Definition, history: History) -> str:
+def check_history_sync(
+    app: App, definition: Definition, history: History, on_other_arguments: OnOtherArguments | None = None
+) -> str:
     """`check_history` for any task, in a thread without an event loop. Use a copy of the context for each."""
     context = _DryContext(history)
-    return _mismatch(invoke_sync(app, definition, context, history.delivery.payload))
+    result = invoke_sync(app, definition, context, history.delivery.payload)
+    _report_other_arguments(context, on_other_arguments)
+    return _mismatch(result)
+
+
+def _report_other_arguments(context: TaskContext, callback: OnOtherArguments | None) -> None:
+    if callback is not None and context.steps is not None:
+        callback(context.steps.checker.steps_with_other_arguments())
 
 
 def _mismatch(result: AttemptResult) -> str:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing
 from itertools import chain, islice, zip_longest
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -12,9 +13,21 @@ from typing import Any, TypeVar, cast
 import msgpack
 
 from tq import ids
+from tq.app.definition import Registry
 from tq.client.aio import AsyncClient
 from tq.errors import BadRequest, TaskNotFound
-from tq.messages import Delivery, GetTask, ListSteps, ListTasks, Step, StepPage, TaskPage
+from tq.messages import (
+    Delivery,
+    GetTask,
+    ListQueues,
+    ListSteps,
+    ListTasks,
+    Queues,
+    QueueView,
+    Step,
+    StepPage,
+    TaskPage,
+)
 from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, TaskView
 from tq.worker.replay_check.dry_run import History
 
@@ -36,12 +49,13 @@ class Sample:
     total: how many there are. examined: those that have been looked at, with or without saved steps.
     """
 
-    def __init__(self, client: AsyncClient, task_type: str) -> None:
+    def __init__(self, client: AsyncClient, task_type: str, queue: str = "") -> None:
         self.total = self.examined = 0
         self._client = client
         self._task_type = task_type
+        self._queue = queue
 
-    async def histories(self) -> AsyncIterator[History]:
+    async def histories(self) -> AsyncGenerator[History]:
         candidates, found = iter(await self._list()), 0
         while task_ids := list(islice(candidates, min(READS_MAX, SAMPLE_MAX - found))):
             self.examined += len(task_ids)
@@ -52,7 +66,7 @@ class Sample:
     async def _list(self) -> list[bytes]:
         lists = []
         for state in _UNFINISHED:
-            request = ListTasks(state, self._task_type, limit=SAMPLE_MAX // 2, with_result=False)
+            request = ListTasks(state, self._task_type, self._queue, limit=SAMPLE_MAX // 2, with_result=False)
             newest = cast("TaskPage", await self._client.call(request))
             self.total += newest.total
             lists.append(newest.tasks)
@@ -79,6 +93,28 @@ class Sample:
         except TaskNotFound:
             return None
         return None if task.has_ended else History(_delivery(task, page.restarts), steps, page.depth)
+
+
+async def find_unknown_types(client: AsyncClient, registry: Registry) -> AsyncIterator[tuple[str, str]]:
+    """Yield each task type that the App lacks, with the App's queue in which it has saved steps."""
+    async for view in _queues(client):
+        queue = view.stats.queue
+        for each in view.task_types if queue in registry.queues else ():
+            if registry.find(each.task_type) is None:
+                async with aclosing(Sample(client, each.task_type, queue).histories()) as histories:
+                    if await anext(histories, None):
+                        yield each.task_type, queue
+
+
+async def _queues(client: AsyncClient) -> AsyncIterator[QueueView]:
+    request = ListQueues()
+    while True:
+        page = cast("Queues", await client.call(request))
+        for view in page.queues:
+            yield view
+        if not (page.omitted_queues and page.queues):
+            return
+        request = ListQueues(after=page.queues[-1].stats.queue)
 
 
 def _delivery(task: TaskView, restarts: int) -> Delivery:

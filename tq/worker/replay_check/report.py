@@ -29,6 +29,8 @@ class Report:
         self._checked: Counter[str] = Counter()
         self._causes: dict[str, dict[str, _Cause]] = {}
         self._notes: dict[str, str] = {}
+        self._other_arguments: dict[str, str] = {}
+        self._warnings: list[str] = []
 
     @property
     def mismatches(self) -> int:
@@ -47,6 +49,22 @@ class Report:
         if examined < total:
             self._notes[task_type] = f" (a sample: {examined:,} of {total:,} unfinished tasks were examined)"
 
+    def note_other_arguments(self, task: Delivery, step: str) -> None:
+        """Only the first such step of each task type is named."""
+        self._other_arguments.setdefault(
+            task.task_type,
+            f"  note: step {summary(step)!r} of {ids.to_text(task.task_id)} was saved for other arguments,"
+            " and keeps its saved result. That is right for a timestamp. If the step should now do other"
+            " work, name it after that work.",
+        )
+
+    def note_unknown_type(self, task_type: str, queue: str) -> None:
+        self._warnings.append(
+            f"warning: {summary(task_type)} has unfinished tasks with saved steps in the queue"
+            f" {summary(queue)!r}, but this App has no such task. If you renamed or moved it, keep its old"
+            " name in aliases=."
+        )
+
     def lines(self) -> list[str]:
         lines = []
         for task_type in sorted({*self._checked, *self._notes}):
@@ -58,7 +76,10 @@ class Report:
                 lines += [f"  {cause.count:>5,}  {summary(cause.text)}", f"{'':9}{', '.join(cause.examples)}"]
             if len(causes) > CAUSES_MAX:
                 lines.append(f"{'':9}and {len(causes) - CAUSES_MAX:,} more causes")
-        return [*lines, *[""] * bool(lines), self._conclusion()]
+            if task_type in self._other_arguments:
+                lines.append(self._other_arguments[task_type])
+        lines += self._warnings
+        return [*lines, "", self._conclusion()] if lines else [self._conclusion()]
 
     def _conclusion(self) -> str:
         checked = self._checked.total()

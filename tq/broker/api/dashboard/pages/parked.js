@@ -1,19 +1,21 @@
-/** @file Parked tasks page: the tasks that the workers' code cannot replay, grouped by cause. */
+/** @file Parked tasks page: the tasks that wait for other code or for a retry, grouped by cause. */
 
 import { nullIfUnsupported } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { count, escapeName, escapeText, pluralize } from '../app/format.js';
+import { isExhausted } from '../components/badge.js';
 import { emptyState, notice } from '../components/notice.js';
 import { validName } from '../components/query_validation.js';
 import { dataTable } from '../components/table.js';
+import { retryParked } from './bulk_tasks.js';
 import { parkedFilterBar } from './filters.js';
 import { taskLink, typeLink } from './links.js';
 
 /** @typedef {import('../app/schemas.js').TaskList} TaskList */
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {{key: string, type: string, error: string, code: string, ids: string[]}} Cause */
+/** @typedef {{key: string, type: string, error: string, code: string, needsRetry: boolean, ids: string[]}} Cause */
 
 const REFRESH_MS = 5_000;
 const GROUPED_MAX = 1_000;
@@ -43,10 +45,12 @@ export const parked = {
 function causesOf(tasks) {
   /** @type {Map<string, Cause>} */
   const causes = new Map();
-  for (const { task_id: id, task_type: type, state_reason: reason } of tasks) {
+  for (const task of tasks) {
+    const { task_id: id, task_type: type, state_reason: reason } = task;
+    const needsRetry = isExhausted(task);
     const [, error = reason, code = ''] = REASON.exec(reason) ?? [];
-    const key = JSON.stringify([type, error.replace(VARYING, ''), code]);
-    const cause = causes.get(key) ?? { key, type, error, code, ids: [] };
+    const key = JSON.stringify([type, error.replace(VARYING, ''), code, needsRetry]);
+    const cause = causes.get(key) ?? { key, type, error, code, needsRetry, ids: [] };
     causes.set(key, cause);
     cause.ids.push(id);
   }
@@ -70,14 +74,15 @@ function draw(view, page) {
       ),
     ),
     parkedFilterBar(view),
-    page.total === 0
+    retryAdvice(view, page.tasks.filter(isExhausted).length),
+    page.tasks.every(isExhausted)
       ? h('span', { key: 'no-advice' })
       : notice(
           'warn',
           'advice',
-          "The workers' code cannot replay these tasks, or their object store fails. ",
+          "The workers' code cannot replay the tasks that wait for other code, or their object store fails. ",
           'They have not failed, and nothing is compensated. ',
-          'Roll back or fix the deploy, and they go on by themselves.',
+          'If a deploy is the cause, roll back or fix it, and they go on by themselves.',
         ),
     page.tasks.length < page.total
       ? notice(
@@ -101,11 +106,29 @@ function draw(view, page) {
           cell: (cause) => h('span', { class: 'cause' }, escapeText(cause.error)),
         },
         { title: 'Type', cell: (cause) => typeLink(cause.type) },
+        { title: 'Waits for', cell: (cause) => (cause.needsRetry ? 'a retry' : 'other code') },
         { title: 'Parked by', cell: (cause) => escapeName(cause.code) },
         { title: 'Examples', cell: examples },
       ],
     }),
   ];
+}
+
+/** @param {View} view @param {number} listed the tasks on the page that wait for a retry */
+function retryAdvice(view, listed) {
+  if (listed === 0) return h('span', { key: 'no-retry-advice' });
+  const { query } = view.route;
+  const filter = { task_type: query.get('task_type') ?? '', queue: query.get('queue') ?? '' };
+  const onclick = () => void retryParked(filter, listed, () => void view.reload());
+  return notice(
+    'warn',
+    'retry-advice',
+    'The tasks that wait for a retry have failed, and nothing is compensated. ',
+    'Roll back or fix the cause, and then retry them. ',
+    view.may('submit_tasks')
+      ? h('button', { type: 'button', class: 'small', 'data-test': 'retry-parked', onclick }, 'Retry them')
+      : '',
+  );
 }
 
 /** @param {Cause} cause */

@@ -1,0 +1,54 @@
+"""Words the warning, or the reason for parking, that a difference leads to."""
+
+from __future__ import annotations
+
+from tq.app.steps.verdicts import Code, Difference, Kind
+
+_DECLARE = 'declare the change with ctx.patched or ctx.renamed; replay="strict" would park the task instead'
+_OWN_NAME = "if this is a new step, give it a name of its own"
+_WARNINGS = {
+    Kind.NEW_STEP: ("replay_mismatch", _DECLARE),
+    Kind.SKIPPED_BEFORE_RETRY: ("replay_mismatch", _DECLARE),
+    Kind.UNREACHED_AT_END: ("step_not_reached", _DECLARE),
+    Kind.OTHER_FUNCTION: ("step_function_changed", _OWN_NAME),
+    Kind.OTHER_FUNCTION_RENAMED: ("step_function_changed", _OWN_NAME),
+    Kind.OTHER_ARGUMENTS: ("step_arguments_changed", _DECLARE),
+    Kind.OTHER_ARGUMENTS_OF_HANDLER: ("step_arguments_changed", ""),
+    Kind.OTHER_VALUE: ("step_value_changed", "keep the earlier class until its tasks have ended"),
+    Kind.UNCERTAIN_VALUE: ("step_value_changed", ""),
+    Kind.OTHER_SIGNAL_SELECTED: ("replay_mismatch", _DECLARE),
+    Kind.OTHER_TASK_ARGUMENTS: ("task_arguments_changed", _DECLARE),
+    Kind.OTHER_TASK_OPTIONS: (
+        "task_options_changed",
+        "serve that queue until such tasks have ended, and call ctx.extend for more time",
+    ),
+}
+"""The log event and the advice for each difference that the table can warn of."""
+_NOT_ABOUT_CODE = (Kind.UNREADABLE_ARGUMENTS, Kind.MISCONFIGURED)
+_ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
+_VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
+_WAYS_OUT = "deploy a fix, run `tq-admin retry ID --from-step NAME`, or cancel the task"
+_WAYS_OUT_OF_ERROR = "the task goes on once the error stops; otherwise deploy a fix, or cancel the task"
+
+
+def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
+    """Return the log event and the text."""
+    event, advice = _WARNINGS[difference.kind]
+    cause = difference.cause
+    if not cause and code is Code.SAME and difference.kind is Kind.OTHER_ARGUMENTS:
+        cause = f"the code is unchanged, so {_VARYING}"
+    return event, _joined(difference.text, advice, cause)
+
+
+def reason_of(difference: Difference, code: Code, line: str) -> str:
+    """Say why the task is parked. A rollback cannot help if nothing was deployed, so then say what can."""
+    if code is not Code.SAME or difference.kind in _NOT_ABOUT_CODE:
+        return _joined(difference.text, difference.cause)
+    unchanged = f"the code is unchanged, at {line}" if line else "the code is unchanged"
+    if difference.kind in _ERRORS:
+        return _joined(difference.text, unchanged, _WAYS_OUT_OF_ERROR)
+    return _joined(difference.text, unchanged, difference.cause or _VARYING, _WAYS_OUT)
+
+
+def _joined(*parts: str) -> str:
+    return "; ".join(filter(None, parts))
