@@ -67,7 +67,7 @@ def _may_be_app(word: Any) -> bool:
 
 def _help(setting: Setting, default: object) -> str:
     text = setting.doc.replace("`", "").replace("%", "%%")  # no Markdown, and argparse expands %
-    if setting.switch or default == ():
+    if setting.switch or default in ((), ""):
         return text
     if default is None:
         default = getattr(setting.value_type, "absent", "none")
