@@ -4,10 +4,12 @@ import argparse
 import gc
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.model.combinations import combine
+from tests.model.deploy_judge import EXCUSES
 from tests.model.features import HAS_CONTINUE_AS_NEW
 from tests.model.programs import Generator
 from tests.model.search import Search
@@ -31,7 +33,7 @@ def check(options, seeds):
             raise
         gc.collect(0)  # one pass over a program's garbage costs less than automatic collections
     gc.collect()
-    return search.executions, findings
+    return search.executions, search.excused, findings
 
 
 def parse_options():
@@ -49,18 +51,28 @@ def parse_options():
     return parser.parse_args()
 
 
+def print_excuses(excused):
+    print("| Excuse | Executions | Reason |\n|---|--:|---|")
+    for name, reason, _ in EXCUSES:
+        print(f"| {name} | {excused[name]:,} | {reason} |")
+    print()
+
+
 def main():
     options = parse_options()
     seeds = options.seeds or range(options.first, options.first + options.programs)
     started, executions, violations = time.monotonic(), 0, 0
+    excused = Counter()
     gc.freeze()
     with ProcessPoolExecutor(options.processes, initializer=gc.disable) as pool:
         chunks = (seeds[at : at + CHUNK_PROGRAMS] for at in range(0, len(seeds), CHUNK_PROGRAMS))
-        for count, findings in pool.map(partial(check, options), chunks):
+        for count, uses, findings in pool.map(partial(check, options), chunks):
             executions, violations = executions + count, violations + len(findings)
+            excused += uses
             for finding in findings:
                 print(finding, flush=True)
     seconds = time.monotonic() - started
+    print_excuses(excused)
     print(f"{len(seeds):,} programs, {executions:,} executions, {violations} violations, {seconds:.0f} s")
     return bool(violations)
 

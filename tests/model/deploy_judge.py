@@ -2,11 +2,17 @@
 
 Under `strict`, a run does something new only if its code fits the whole history. So the task must have done
 what the reference does with the last version that ran, and the other rules apply as they are.
+
+`EXCUSES` lists the exceptions, and a run of the model prints how often each row was used. Add a row only for
+behaviour that the manual describes, and match no more than that.
 """
 
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
 from math import inf
+from typing import NamedTuple
 
 from tests.model.judge import Violation, compare, reference_of
 from tests.model.mutations import PATCHED, RENAMED
@@ -25,49 +31,88 @@ LATE_CAUSE = "was saved for other arguments"
 """It counts only once the name is repeated, and the new code may have gone on by then."""
 
 
-def judge_case(case, record):
-    """Return the first violation, or None."""
-    change, timeline = find(case.program, "change"), record.timeline
-    mutation, _, declaration = (change.option if change else "").partition(" ")
-    if _has_swapped_sleeps(case.program, timeline.runs):
-        return None
-    if violation := _parking(timeline.runs, mutation, declaration, case.is_strict) or _predictions(
-        timeline.runs
-    ):
-        return violation
-    if change is None:
-        expected = reference_of(case.program, record)
-        return compare(case.program, record, expected, has_fixed_stream=not _has_late_values(record))
-    runs = [run for run in timeline.runs if not run.park_reason]
-    sides = {path: side for run in runs for path, side in run.sides.items()}
-    violation, time = _departure(case.program, record, change, sides)
-    if violation is None:
-        return _stale_values(record, mutation, sides)
-    if record.status == "dead_letter" and mutation not in ALWAYS_PARKED:
-        # The last run may only have replayed a failure, with which the previous version would have ended too.
-        earlier = sides | {path: side for run in runs[:-1] for path, side in run.sides.items()}
-        if violation.rule == "steps" and _departure(case.program, record, change, earlier)[0] is None:
-            return None
-    # Until the cancel, the new code may have done nothing that the old would not, as when it only snoozed.
-    old_sides = dict.fromkeys(sides, OLD)
-    if record.status == "cancelled" and _departure(case.program, record, change, old_sides)[0] is None:
-        return None
-    if case.is_strict and not declaration and _is_parked_between_versions(record):
-        return None
-    if case.is_strict or mutation in ALWAYS_PARKED or _must_hold(timeline.runs, mutation, declaration):
-        return violation
-    if any(at < time and event in MISMATCH_EVENTS for at, event in timeline.warnings):
-        return None
-    if time == inf and _has_only_skipped(case.program, record, change, sides):
-        return None
-    return violation._replace(text=f"{violation.text}, and no warning came first")
+class Excuse(NamedTuple):
+    """A departure from the rules that is not a fault of tq. applies: gets the `Trial`."""
+
+    name: str
+    reason: str
+    applies: Callable
 
 
-def _has_swapped_sleeps(program, runs):
-    """A replay's first emit waits for the broker, so the branches started after it number their sleeps later.
+class Trial(NamedTuple):
+    """An execution to judge. sides: the block of the `change` that its last unparked run took, by path.
 
-    The manual rules out sharing a name with such branches. A strict task parks, and names the step.
+    violation, time: how the task departs from the reference, and when. The time is `inf` if it is unknown.
     """
+
+    case: object
+    record: object
+    change: object
+    sides: dict
+    violation: Violation | None = None
+    time: float = inf
+
+    @property
+    def mutation(self):
+        return self.change.option.partition(" ")[0] if self.change else ""
+
+    @property
+    def declaration(self):
+        return self.change.option.partition(" ")[2] if self.change else ""
+
+
+def judge_case(case, record, excused=None):
+    """Return the first violation, or None. excused: a Counter of the uses of each excuse, by name."""
+    excused = Counter() if excused is None else excused
+    runs = record.timeline.runs
+    trial = Trial(case, record, find(case.program, "change"), _sides_of(_unparked(runs)))
+    if violation := _parking(runs, trial.mutation, trial.declaration, case.is_strict):
+        return None if is_excused(PARKING_EXCUSES, trial, excused) else violation
+    if violation := _predictions(runs):
+        return violation
+    if trial.change is None:
+        return compare_with_excuses(trial, reference_of(case.program, record), excused)
+    violation, time = _departure(trial, excused)
+    if violation is None:
+        return _stale_values(record, trial.mutation, trial.sides)
+    if is_excused(DEPARTURE_EXCUSES, trial._replace(violation=violation, time=time), excused):
+        return None
+    if _may_depart(trial):
+        return violation._replace(text=f"{violation.text}, and no warning came first")
+    return violation
+
+
+def is_excused(excuses, trial, excused):
+    """Count the first of the excuses that applies, and return whether there is one."""
+    for excuse in excuses:
+        if excuse.applies(trial):
+            excused[excuse.name] += 1
+            return True
+    return False
+
+
+def compare_with_excuses(trial, expected, excused):
+    """Compare the execution with the reference. If its stream is excused, the other rules still apply."""
+    program, record = trial.case.program, trial.record
+    violation = compare(program, record, expected)
+    if violation and violation.rule == "streams" and is_excused(STREAM_EXCUSES, trial, excused):
+        return compare(program, record, expected, has_fixed_stream=False)
+    return violation
+
+
+def _unparked(runs):
+    return [run for run in runs if not run.park_reason]
+
+
+def _sides_of(runs):
+    return {path: side for run in runs for path, side in run.sides.items()}
+
+
+# The excuses
+
+
+def _has_swapped_sleeps(trial):
+    program = trial.case.program
     branches = [
         block for each in statements(program.body) if each.kind in CONCURRENT for block in each.blocks
     ]
@@ -76,18 +121,155 @@ def _has_swapped_sleeps(program, runs):
         for block in branches
         for emit, later in pairwise(block)
     )
-    is_shared = sum(map(_is_sleep, statements(program.body))) > 1 and not find(program, "change")
-    return starts_late and is_shared and any(LATE_CAUSE in run.park_reason for run in runs)
+    is_shared = sum(map(_is_sleep, statements(program.body))) > 1 and not trial.change
+    return starts_late and is_shared and _has_parked_late(trial.record)
 
 
 def _is_sleep(statement):
     return statement.kind == "sleep"
 
 
-def _is_parked_between_versions(record):
-    """Neither version fits after the new code has gone on, so the task waits for `retry --from-step`."""
+def _has_parked_late(record):
+    return any(LATE_CAUSE in run.park_reason for run in record.timeline.runs)
+
+
+def _has_late_values(trial):
+    record = trial.record
+    has_deployed = len({run.version for run in record.timeline.runs}) > 1
+    return has_deployed and any(
+        "a concurrent branch" in text and "emitting" in text for text in record.warnings
+    )
+
+
+def _has_patch_beside_emits(trial):
+    if trial.declaration != PATCHED:
+        return False
+    groups = (each for each in statements(trial.case.program.body) if each.kind in CONCURRENT)
+    return any(each.kind == "emit" for each in statements(groups))
+
+
+def _has_changed_emits(trial):
+    if trial.change is None or trial.mutation == "rename":
+        return False
+    return any(each.emits for each in statements((trial.change,)))
+
+
+def _has_only_replayed_failure(trial):
+    if trial.record.status != "dead_letter" or trial.mutation in ALWAYS_PARKED:
+        return False
+    earlier_runs = _unparked(trial.record.timeline.runs)[:-1]
+    return trial.violation.rule == "steps" and _agrees_with(trial, trial.sides | _sides_of(earlier_runs))
+
+
+def _was_cancelled_before_change(trial):
+    return trial.record.status == "cancelled" and _agrees_with(trial, dict.fromkeys(trial.sides, OLD))
+
+
+def _agrees_with(trial, sides):
+    return _departure(trial._replace(sides=sides), Counter())[0] is None
+
+
+def _is_parked_between_versions(trial):
+    if not trial.case.is_strict or trial.declaration:
+        return False
+    record = trial.record
     is_parked = record.status in ("scheduled", "cancelled") and not record.timeline.repeated
-    return is_parked and any(LATE_CAUSE in run.park_reason for run in record.timeline.runs)
+    return is_parked and _has_parked_late(record)
+
+
+def _may_depart(trial):
+    """Whether the default mode applies, and neither the mutation nor a declaration rules out a departure."""
+    if trial.case.is_strict or trial.mutation in ALWAYS_PARKED:
+        return False
+    return not _must_hold(trial.record.timeline.runs, trial.mutation, trial.declaration)
+
+
+def _has_warned_first(trial):
+    warnings = trial.record.timeline.warnings
+    return _may_depart(trial) and any(at < trial.time and event in MISMATCH_EVENTS for at, event in warnings)
+
+
+def _has_only_skipped(trial):
+    if not _may_depart(trial) or trial.time != inf:
+        return False
+    program, record, sides = trial.case.program, trial.record, trial.sides
+    keys = [{each.key for each in block} for block in trial.change.blocks]
+    skipped = tuple(f"{path}/{key}" for path, side in sides.items() for key in keys[1 - side] - keys[side])
+    rest = replace(
+        record,
+        ledger=[each for each in record.ledger if not each.path.startswith(skipped)],
+        undone=[path for path in record.undone if not path.startswith(skipped)],
+    )
+    expected = reference_of(program, rest, sides)
+    return bool(skipped) and not compare(
+        program, rest, expected, has_fixed_stream=False, has_fixed_signals=False
+    )
+
+
+PARKING_EXCUSES = (
+    Excuse(
+        "swapped sleeps",
+        "A replay's first emit waits for the broker, so the branches started after it number their sleeps"
+        " later. The manual rules out sharing a name with such branches. A strict task parks, and names the"
+        " step.",
+        _has_swapped_sleeps,
+    ),
+)
+"""Each excuses a task that unchanged code has parked."""
+
+STREAM_EXCUSES = (
+    Excuse(
+        "changed emits",
+        "The versions emit different values, so the stream can have those of both.",
+        _has_changed_emits,
+    ),
+    Excuse(
+        "patch beside emits",
+        "A patch delays its branch, and then the values that branches emit outside steps may repeat.",
+        _has_patch_beside_emits,
+    ),
+    Excuse(
+        "late values",
+        "tq has warned, across a deploy, of a branch that emits outside steps at its own pace.",
+        _has_late_values,
+    ),
+)
+"""Each excuses only the stream."""
+
+DEPARTURE_EXCUSES = (
+    Excuse(
+        "replayed failure",
+        "The last run only replayed a failure, with which the previous version would have ended too.",
+        _has_only_replayed_failure,
+    ),
+    Excuse(
+        "cancelled before the change",
+        "Until the cancel, the new code did nothing that the old would not, as when it only snoozed.",
+        _was_cancelled_before_change,
+    ),
+    Excuse(
+        "parked between versions",
+        "Other arguments count only once a name is repeated, and the new code had gone on by then. Neither"
+        " version is compatible, so the task waits for `retry --from-step`.",
+        _is_parked_between_versions,
+    ),
+    Excuse(
+        "lenient, warned first",
+        "The default mode continues after it has warned of a mismatch.",
+        _has_warned_first,
+    ),
+    Excuse(
+        "lenient, only skipped",
+        "All is right apart from work that the last code leaves out, which the default mode allows.",
+        _has_only_skipped,
+    ),
+)
+"""Each excuses a changed program that departs from the reference."""
+
+EXCUSES = (*PARKING_EXCUSES, *STREAM_EXCUSES, *DEPARTURE_EXCUSES)
+
+
+# The rules
 
 
 def _must_hold(runs, mutation, declaration):
@@ -124,8 +306,9 @@ def _predictions(runs):
     return None
 
 
-def _departure(program, record, change, sides):
-    """Return how the task departs from the reference that takes these sides, and when, if that is known."""
+def _departure(trial, excused):
+    """Return how the task departs from the reference that takes the trial's sides, and when."""
+    program, record, change, sides = trial.case.program, trial.record, trial.change, trial.sides
     timeline, expected = record.timeline, reference_of(program, record, sides)
     for path, time in timeline.repeated.items():
         return Violation("deploys", f"{path} has happened twice"), time
@@ -139,43 +322,10 @@ def _departure(program, record, change, sides):
     changed = "" if change.option == "raise" else tuple(f"{path}/" for path in sides)
     withdrawn = (each for each in record.ledger if each.has_failed or each.path.endswith("-alert"))
     expected.optional.update(each for each in withdrawn if each.path.startswith(changed))
-    has_fixed_stream = _has_fixed_stream(program, change) and not _has_late_values(record)
-    violation = compare(program, record, expected, has_fixed_stream=has_fixed_stream)
+    violation = compare_with_excuses(trial, expected, excused)
     if violation and record.status == "dead_letter" and change.option in ALWAYS_PARKED:
         violation = Violation("deploys", f"code that cannot replay the task has failed it: {violation.text}")
     return violation, inf
-
-
-def _has_late_values(record):
-    """Whether tq has warned, across a deploy, of a branch that emits outside steps at its own pace."""
-    has_deployed = len({run.version for run in record.timeline.runs}) > 1
-    return has_deployed and any(
-        "a concurrent branch" in text and "emitting" in text for text in record.warnings
-    )
-
-
-def _has_fixed_stream(program, change):
-    """A patch delays its branch, and then the values that branches emit outside steps may repeat."""
-    if change.option.endswith(PATCHED):
-        groups = (each for each in statements(program.body) if each.kind in CONCURRENT)
-        if any(each.kind == "emit" for each in statements(groups)):
-            return False
-    return change.option.startswith("rename") or not any(each.emits for each in statements((change,)))
-
-
-def _has_only_skipped(program, record, change, sides):
-    """Whether all is right apart from work that the last code leaves out, which the default mode allows."""
-    keys = [{each.key for each in block} for block in change.blocks]
-    skipped = tuple(f"{path}/{key}" for path, side in sides.items() for key in keys[1 - side] - keys[side])
-    rest = replace(
-        record,
-        ledger=[each for each in record.ledger if not each.path.startswith(skipped)],
-        undone=[path for path in record.undone if not path.startswith(skipped)],
-    )
-    expected = reference_of(program, rest, sides)
-    return bool(skipped) and not compare(
-        program, rest, expected, has_fixed_stream=False, has_fixed_signals=False
-    )
 
 
 def _stale_values(record, mutation, sides):

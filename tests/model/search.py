@@ -1,6 +1,7 @@
 """Tries a program with faults and deploys at each point, and shrinks one that violates a rule."""
 
 import random
+from collections import Counter
 from typing import NamedTuple
 
 from tests.model.deploy_judge import judge_case
@@ -42,11 +43,12 @@ class Search:
 
     mutants: how many to deploy per program. With any, half of the faults also run under `strict`, and a
     sampling search pays for them: the first order gets no fault, and the others no execution without one.
-    executions: counts them.
+    executions: counts them. excused: counts the uses of each excuse, by name.
     """
 
     def __init__(self, faults_max=0, mutants=0):
         self.executions = 0
+        self.excused = Counter()
         self._faults_max, self._mutants = faults_max, mutants
         self._points = []
 
@@ -108,5 +110,5 @@ class Search:
     def _run(self, case):
         self.executions += 1
         execution = Execution(case).run()
-        violation = judge_case(case, execution.record)
+        violation = judge_case(case, execution.record, self.excused)
         return execution, violation and Finding(case, violation)

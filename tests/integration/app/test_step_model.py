@@ -27,7 +27,6 @@ FOUND_DEPLOY_SEEDS = (
     7897, 8002, 9749, 11253, 11571, 12081, 12973, 12993, 13244, 15098, 16585, 16722,
     20964, 21746, 21827, 26998, 29371, 30532, 32630, 35573, 35908, 42861, 46510, 51765,
     53567, 55891, 62178, 71552, 76805, 87078, 75582, 91122, 91822, 94060, 94322, 95933, 99210, 17711,
-    19233,
 )  # fmt: skip
 
 
@@ -51,6 +50,13 @@ def test_deployed_mutants_obey_the_rules(seeds):
     for seed in seeds:
         finding = search.check(combine(Generator(seed).program(), seed, can_restart=True), seed)
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
+
+
+def test_branches_that_share_the_name_of_a_sleep_are_excused_by_their_row():
+    seed, search = 19233, Search(faults_max=1, mutants=2)
+
+    assert search.check(combine(Generator(seed).program(), seed, can_restart=True), seed) is None
+    assert search.excused["swapped sleeps"] > 0
 
 
 RACE = Statement("race", blocks=((Statement("signal", "a"),), (Statement("signal", "b"),)))
