@@ -7,7 +7,7 @@ from operator import methodcaller
 from typing import Any
 
 from tq import ids
-from tq.app.control import mark_final
+from tq.app.control import mark_final, mark_intended
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines, digests
 from tq.app.steps.deadlines import Deadline
@@ -149,7 +149,8 @@ class Children:
         if step.state == TIMED_OUT:
             raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
         if step.state == FAILED:
-            raise self._failing(key, await op.run(_failure(step), must_finish=True))
+            failure = await op.run(_failure(step), must_finish=True)
+            raise self._failing(key, mark_intended(failure) if step.is_intended else failure)
         return await op.download(step) if step.value and OFFLOADED_PREFIX in step.value else step
 
     async def _open_call(
