@@ -26,7 +26,7 @@ class CancelScenario(Scenario):
     """
 
     family = "cancels"
-    count = 36
+    count = 32
 
     executor: Literal["thread", "async", "process"]
     stop: Literal["none", "timeout", "cancel", "forced cancel"]
@@ -49,7 +49,7 @@ class CancelScenario(Scenario):
     def is_valid(self) -> bool:
         if self.runs_on and not self.is_stopped:
             return False
-        if self.executor == "process" and (self.runs_on or not self.is_stopped):
+        if self.executor == "process" and (self.runs_on or self.retries or not self.is_stopped):
             return False  # a process is always ended, and starting one is slow
         if self.runs_on and self.limit != "none":
             # A retry or a compensation would race with the next task for the limit.

@@ -11,15 +11,13 @@ from tests.differential.scenarios.apps.deploys import register
 from tests.differential.scenarios.dimensions import Scenario
 from tests.differential.scenarios.site import PARKED, Site
 
-UPGRADED_RELEASES = {"upgrade from 0.4.0": "0.4.0", "upgrade from 0.5.0": "0.5.0"}
-"""The release of the first worker, by deploy. In the other deploys, both run the version under test."""
-
 
 @dataclass(frozen=True)
 class DeployScenario(Scenario):
     """An order is charged, reserved, and shipped after a signal.
 
     deploy: what differs for the second worker. "comment" and "new step" change its code.
+        In an upgrade the first worker is of that release, and otherwise both run the version under test.
     error: what the task raises at `place` in every run after the deploy.
     is_not_retried: `no_retry_on` lists the error's class.
     is_ordered: a second task waits for its ordered key.
@@ -30,7 +28,12 @@ class DeployScenario(Scenario):
     count = 120
 
     deploy: Literal[
-        "restart", "release label", "comment", "new step", "upgrade from 0.4.0", "upgrade from 0.5.0"
+        "restart",
+        "release label",
+        "comment",
+        "new step",
+        "upgrade from 0.4.0",
+        "upgrade from the last release",
     ]
     executor: Literal["thread", "async"]
     error: Literal["none", "own class", "TimeoutError", "AttributeError", "Fatal", "if_uncaught"]
@@ -80,8 +83,8 @@ def play(site: Site, scenarios: list[DeployScenario]) -> list[DeployOutcome]:
 
 
 def _start_first_worker(site: Site, deploy: str) -> Process:
-    if deploy in UPGRADED_RELEASES:
-        return site.start_worker(python=site.installation.earlier_pythons[UPGRADED_RELEASES[deploy]])
+    if deploy in site.installation.earlier_pythons:
+        return site.start_worker(python=site.installation.earlier_pythons[deploy])
     if deploy == "release label":
         return site.start_worker("--release", "v1")
     return site.start_worker()

@@ -30,7 +30,7 @@ PARKED = "parked"
 class Installation(NamedTuple):
     """The version under test, with the address of its broker.
 
-    earlier_pythons: by release, the interpreters of workers that run before an upgrade.
+    earlier_pythons: for each deploy that upgrades tq, the interpreter of the worker that runs before it.
     """
 
     address: str

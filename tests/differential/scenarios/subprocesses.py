@@ -27,7 +27,7 @@ class SubprocessScenario(Scenario):
     """
 
     family = "subprocesses"
-    count = 60
+    count = 56
 
     executor: Literal["thread", "async", "process"]
     stop: Literal["none", "timeout", "forced cancel"]
@@ -47,9 +47,8 @@ class SubprocessScenario(Scenario):
             return False  # where no signal is due, the reaction that shows every signal is enough
         if self.executor != "process":
             return True
-        # A stopped process has less than a second to unwind, and its cache ends with it.
-        is_timed = self.use in ("terminate", "late") or self.on_sigterm == "cleans up"
-        return self.stop != "none" and self.use != "share" and not is_timed
+        # A stopped process has less than a second to unwind, and its whole group then ends with it.
+        return self.stop != "none" and self.use == "wait" and self.on_sigterm != "cleans up"
 
 
 class SubprocessOutcome(NamedTuple):
