@@ -9,6 +9,7 @@ import typer
 
 from tq import messages, parsing
 from tq.admin import values
+from tq.admin.bulk_retries import retry_in_steps
 from tq.admin.commands import Command
 from tq.admin.commands.tasks import Restart, confirm
 from tq.admin.names import check_names
@@ -16,8 +17,7 @@ from tq.admin.output import history_tables, humanize, tables
 from tq.admin.output.humanize import number
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
-from tq.admin.output.progress import progress
-from tq.admin.session import Options, call, connected_for_write, options_of, print_message
+from tq.admin.session import call, connected_for_write, options_of, print_message
 from tq.clock import SystemClock
 from tq.errors import BadRequest, TqError
 from tq.json_views.stats import DEAD_LETTERS, RELEASES, SERIES, TIMINGS
@@ -193,7 +193,7 @@ def retry_all(
             what = f"{number(count)} dead letter{'s' if count != 1 else ''}"
             question = f"Restart {what}, discarding saved steps?" if restart else f"Retry {what}?"
             confirm(question, "nothing was retried", client.namespace())
-        done, skipped, _, reason = _retry(client, request, count)
+        done, skipped, _, reason = retry_in_steps(client, request, count)
         has_dependents = done and not is_all and _has_dead_dependents(client)
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
     show(Result({"done": done, "skipped": skipped}, [facts]), options)
@@ -205,20 +205,6 @@ def retry_all(
         print_message("tq-admin: tasks whose dependencies had failed stay dead-lettered; see `dead-letters`")
 
 
-def retry_parked(options: Options, task_type: str, max_retries: int | None) -> None:
-    """Serve `tq-admin retry --parked`."""
-    retries = -1 if max_retries is None else max_retries
-    request = messages.RetryMany(task_type=task_type, max_retries=retries, parked=True)
-    with connected_for_write(options) as client:
-        check_names(client, "", task_type)
-        counted = messages.ListTasks(task_type=task_type, limit=1, with_result=False, parked=True)
-        done, skipped, _, reason = _retry(client, request, call(client, counted, messages.TaskPage).total)
-    facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
-    show(Result({"done": done, "skipped": skipped}, [facts]), options)
-    if reason:
-        print_message(f"tq-admin: for example, {humanize.escape_line(reason)}")
-
-
 def _has_dead_dependents(client: Client) -> bool:
     """Unlike the rest of a workflow, tasks submitted with `dependencies` need their own retry."""
     try:
@@ -226,23 +212,6 @@ def _has_dead_dependents(client: Client) -> bool:
     except TqError:  # the retry has succeeded, and this is only advice
         return False
     return any(group.error.startswith("its dependency ") for group in groups)
-
-
-def _retry(client: Client, request: messages.RetryMany, count: int) -> messages.Changed:
-    """Return the sum of all steps. On failure, report how many tasks were already retried."""
-    done, skipped, reason = 0, 0, ""
-    with progress("retrying", count) as advance:
-        while True:
-            try:
-                step = call(client, request, messages.Changed)
-            except (TqError, KeyboardInterrupt):
-                print_message(f"tq-admin: {number(done)} tasks were retried before the failure")
-                raise
-            done, skipped, reason = done + step.done, skipped + step.skipped, reason or step.reason
-            advance(step.done + step.skipped)
-            if not step.next_cursor:
-                return messages.Changed(done, skipped, 0, reason)
-            request = request._replace(cursor=step.next_cursor)
 
 
 COMMANDS = (

@@ -11,8 +11,8 @@ import typer
 
 from tq import ids, messages
 from tq.admin import values
+from tq.admin.bulk_retries import retry_parked
 from tq.admin.commands import Command
-from tq.admin.commands.investigate import retry_parked
 from tq.admin.commands.timeline import with_timeline
 from tq.admin.commands.workflows import with_workflow
 from tq.admin.json_lookalikes import check_payload
