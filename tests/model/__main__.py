@@ -8,9 +8,11 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
+from tests.model.bugs import EXCLUSIONS, FORMS
 from tests.model.combinations import combine
 from tests.model.deploy_judge import EXCUSES
 from tests.model.features import HAS_CONTINUE_AS_NEW
+from tests.model.interpreter import PLACES
 from tests.model.programs import Generator
 from tests.model.search import Search
 
@@ -18,7 +20,9 @@ CHUNK_PROGRAMS = 100
 
 
 def check(options, seeds):
-    search, findings = Search(options.faults, 0 if options.old_calls else options.mutants), []
+    mutants = 0 if options.old_calls else options.mutants
+    search = Search(options.faults, mutants, has_bugs=not options.no_bugs)
+    findings = []
     for seed in seeds:
         program = Generator(seed, has_new_calls=not options.old_calls).program()
         if not options.old_calls:
@@ -33,7 +37,7 @@ def check(options, seeds):
             raise
         gc.collect(0)  # one pass over a program's garbage costs less than automatic collections
     gc.collect()
-    return search.executions, search.excused, findings
+    return search.executions, search.excused, search.planted, findings
 
 
 def parse_options():
@@ -42,19 +46,31 @@ def parse_options():
     parser.add_argument("--first", type=int, default=0, help="the seed of the first program")
     parser.add_argument("--seeds", type=int, nargs="+", help="check only these programs")
     parser.add_argument(
-        "--faults", type=int, default=0, help="sample this many per order, and this many points per mutant"
+        "--faults",
+        type=int,
+        default=0,
+        help="sample this many faults per order, points per mutant and bugs per program; 0 tries all",
     )
     parser.add_argument("--mutants", type=int, default=2, help="deploy this many per program")
     parser.add_argument("--processes", type=int, default=1)
+    parser.add_argument("--no-bugs", action="store_true", help="plant no bugs")
     parser.add_argument("--no-shrink", action="store_true", help="print the programs as they were generated")
     parser.add_argument("--old-calls", action="store_true", help="use only the calls of release 0.3.0")
     return parser.parse_args()
 
 
 def print_excuses(excused):
-    print("| Excuse | Executions | Reason |\n|---|--:|---|")
-    for name, reason, _ in EXCUSES:
+    print("| Excuse | Uses | Reason |\n|---|--:|---|")
+    for name, reason, _ in (*EXCUSES, *EXCLUSIONS):
         print(f"| {name} | {excused[name]:,} | {reason} |")
+    print()
+
+
+def print_planted(planted):
+    print(f"| Bugs that were reached | {' | '.join(FORMS)} |\n|---|{'--:|' * len(FORMS)}")
+    for place in PLACES:
+        counts = " | ".join(f"{planted[place, form]:,}" for form in FORMS)
+        print(f"| {place} | {counts} |")
     print()
 
 
@@ -62,17 +78,19 @@ def main():
     options = parse_options()
     seeds = options.seeds or range(options.first, options.first + options.programs)
     started, executions, violations = time.monotonic(), 0, 0
-    excused = Counter()
+    excused, planted = Counter(), Counter()
     gc.freeze()
     with ProcessPoolExecutor(options.processes, initializer=gc.disable) as pool:
         chunks = (seeds[at : at + CHUNK_PROGRAMS] for at in range(0, len(seeds), CHUNK_PROGRAMS))
-        for count, uses, findings in pool.map(partial(check, options), chunks):
+        for count, uses, bugs, findings in pool.map(partial(check, options), chunks):
             executions, violations = executions + count, violations + len(findings)
             excused += uses
+            planted += bugs
             for finding in findings:
                 print(finding, flush=True)
     seconds = time.monotonic() - started
     print_excuses(excused)
+    print_planted(planted)
     print(f"{len(seeds):,} programs, {executions:,} executions, {violations} violations, {seconds:.0f} s")
     return bool(violations)
 

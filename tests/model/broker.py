@@ -22,9 +22,11 @@ except ModuleNotFoundError:  # the model also runs on release 0.3.0
     from tq.broker.engine.streams import Streams
 
 
-def open_session(worker, task_types, code):
+def open_session(worker, task_types, code, parking_types=()):
     """Return the command that registers a worker. Its name is also the id of its session."""
     session = OpenSession(worker.encode(), worker, ("default",), task_types, 100, (), "", 0, "")
+    if parking_types:
+        session = session._replace(parking_types=parking_types)
     return session._replace(code=code) if "code" in OpenSession._fields else session
 
 

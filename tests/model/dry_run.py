@@ -12,6 +12,8 @@ DRY_WORLD = ContextVar("dry_world", default=None)
 class DryWorld:
     """Ignores what the interpreter reports, apart from a step that is called."""
 
+    has_bug = False
+
     def __init__(self, program, version):
         self.program, self.program_id, self.version = program, 0, version
         self.has_called_step = False

@@ -16,7 +16,7 @@ from tests.model import interpreter
 from tests.model.broker import BlockingClient, Broker, LoopClient
 from tests.model.deploy_judge import LATE_CAUSE
 from tests.model.dry_run import DRY_WORLD, DryWorld, predict
-from tests.model.features import HAS_DRY_RUN, HAS_STRICT
+from tests.model.features import HAS_DRY_RUN, HAS_PARK, HAS_STRICT
 from tests.model.loop import VirtualLoop, VirtualTime
 from tests.model.programs import OLD, signals_needed
 from tests.model.record import Record, Run, leaf_names, saved_paths
@@ -37,6 +37,7 @@ CRASH, DRAIN, CANCEL = FAULTS = "crash", "drain", "cancel"
 STALLS_MAX = 3
 LIMIT_MS = 600_000
 RUNS_MAX = 60
+RETRIES_MAX = 20
 ROOT_ID = bytes(15) + b"\x01"
 
 
@@ -44,6 +45,7 @@ class Case(NamedTuple):
     """order: seeds the durations of steps and children and the times of signals, which order the branches.
 
     point: counts the log entries and the starts of steps. The fault happens at that one.
+    bug: the one that the new version has; see `bugs`. max_retries: those of the task itself.
     """
 
     program: object
@@ -52,6 +54,8 @@ class Case(NamedTuple):
     point: int = -1
     is_strict: bool = False
     deploy: Deploy | None = None
+    bug: object = None
+    max_retries: int = RETRIES_MAX
 
 
 class ModelApp(App):
@@ -59,19 +63,23 @@ class ModelApp(App):
 
 
 class Tasks:
-    def __init__(self, **options):
+    def __init__(self, max_retries=RETRIES_MAX, **options):
         self.app = ModelApp("nowhere.invalid:1", **options)
         self.roots = interpreter.register(
             self.app,
             lambda _: DRY_WORLD.get() or CURRENT.get(),
-            max_retries=20,
+            max_retries=max_retries,
             retry=Retry("fixed", base=0.002),
         )
         self.registry = self.app.registry()
+        self.parking_types = getattr(self.registry, "parking_types", ())
 
 
 DEFAULT_TASKS = Tasks()
 STRICT_TASKS = Tasks(replay="strict") if HAS_STRICT else None
+# A flaky child needs one retry. Release 0.5.0 runs the bugs without the option, and so fails their check.
+_PARKING = {"on_exhausted": "park"} if HAS_PARK else {}
+PARKING_TASKS = Tasks(max_retries=1, replay="strict", **_PARKING) if HAS_STRICT else None
 # Release 0.3.0 has the buffer in another package.
 _BUFFERS = import_module(
     "tq.app.streams.buffer" if find_spec("tq.app.streams") else "tq.app.steps.emit_buffer"
@@ -80,6 +88,8 @@ _BUFFERS = import_module(
 
 class Attempt(TaskContext):
     """A task's context, and its view of the outside world. A crashed one runs on, but has no effect."""
+
+    has_bug = False
 
     def __init__(self, execution, delivery, session_id, version):
         super().__init__(delivery, NullReporter(), execution.loop, execution.loop.monotonic_ms())
@@ -123,9 +133,14 @@ class Attempt(TaskContext):
         self._record.undone.append(path)
 
     def choose(self, path, choice):
-        is_parked = getattr(getattr(self.steps, "fit", None), "mismatch", "")
+        checker = getattr(self.steps, "checker", None) or getattr(self.steps, "fit", None)  # `fit` in 0.5.0
+        is_parked = getattr(checker, "mismatch", "")
         if not (self.cancelled or is_parked):  # such a run can start no step
             self._record.choices[path] = choice
+
+    def reach(self, place, path, *, is_caught=False):
+        """Pass a position where a bug could be. Returns None, or the bug as something to await."""
+        self._execution.positions[place, path] = is_caught
 
     def on_step(self):
         self._execution.pass_point()
@@ -170,10 +185,14 @@ class Execution:
     """Plays the worker, as its `Consumer` does, and the program that sends the task and its signals.
 
     points: for each, the faults that would make a difference there.
+    positions: for each place and path that the program has passed, whether it would catch a bug there.
     """
+
+    attempt_class = Attempt
 
     def __init__(self, case):
         self.case, self.points, self.stalls = case, [], 0
+        self.positions = {}
         self.loop = VirtualLoop()
         self._rng = random.Random(case.order)
         self.record = Record(signals_needed(case.program.body))
@@ -181,13 +200,16 @@ class Execution:
         self._attempts = {}
         self._histories = {}
         self._tasks = STRICT_TASKS if case.is_strict else DEFAULT_TASKS
-        self._rollout = Rollout(case.deploy, tuple(self._tasks.registry))
+        if case.bug:
+            self._tasks = PARKING_TASKS
+        self._rollout = Rollout(case.deploy, tuple(self._tasks.registry), self._tasks.parking_types)
         self._broker = Broker(self.loop, self._rollout.open(OLD), self._on_applied)
 
     def run(self):
         ModelApp.client = BlockingClient(self._broker)
         ModelApp.async_client = LoopClient(self._broker, self._rng.choice((0, 0.001)))
-        spec = self._tasks.roots[self.case.program.is_blocking].s(0).to_node().task._replace(task_id=ROOT_ID)
+        spec = self._tasks.roots[self.case.program.is_blocking].s(0).to_node().task
+        spec = spec._replace(task_id=ROOT_ID, max_retries=self.case.max_retries)
         self.loop.call_soon(self._broker.apply, SubmitTasks((spec,)))
         ms = 0
         for value, name in enumerate(self.record.signals):
@@ -204,11 +226,17 @@ class Execution:
             patch("tq.app.steps.operations.time", slept) if HAS_STRICT else nullcontext(),
             patch("tq.app.streams.late._now_s", now_s) if HAS_STRICT else nullcontext(),
         ):
-            self.loop.run_until(self._is_over, LIMIT_MS)
+            self._play()
             self._read_outcome()
             self._stop_all()
             self._predict()
         return self
+
+    def _play(self):
+        self._run_until(self._is_over)
+
+    def _run_until(self, is_done):
+        self.loop.run_until(is_done, LIMIT_MS)
 
     def _is_over(self):
         return (
@@ -241,7 +269,7 @@ class Execution:
                 session_id = effect.session_id
                 for task in effect.tasks:
                     version = self._rollout.versions[session_id]
-                    attempt = Attempt(self, self._broker.delivery(task), session_id, version)
+                    attempt = self.attempt_class(self, self._broker.delivery(task), session_id, version)
                     self._attempts[task.task_id, attempt.token] = attempt
                     self.loop.call_later(0.001, self._start, attempt, context=Context())
             elif isinstance(effect, RevokeLease):
@@ -254,6 +282,7 @@ class Execution:
         if (
             HAS_DRY_RUN
             and self.case.is_strict
+            and not self.case.bug
             and attempt.is_root
             and runs
             and runs[-1].version != attempt.version
@@ -285,7 +314,7 @@ class Execution:
         if self._attempts.pop((attempt.delivery.task_id, attempt.token), None) is None:
             return
         if attempt.cancelled and not attempt.has_crashed:
-            result = AttemptResult(Cause.CANCELLED)
+            result = self._result_of_stop(attempt)
         park_reason = getattr(result, "park_reason", "")
         if attempt.is_root and not (attempt.cancelled or park_reason):
             self.record.runs.append((attempt.raised, Cause(result.cause).name))
@@ -294,9 +323,10 @@ class Execution:
             if attempt.history and not (is_cut_short or self._has_wait_ended(attempt.history[1])):
                 self._histories[len(self.record.timeline.runs)] = attempt.history
             attempt.end_run(park_reason)
-        if attempt.is_root and (attempt.has_crashed or attempt.raised):
+        is_lost = attempt.has_crashed or result.cause == Cause.TIMEOUT
+        if attempt.is_root and (is_lost or attempt.raised):
             steps = self._broker.handle(ListSteps(ROOT_ID)).steps
-            self.record.forget(attempt.unsaved, saved_paths(steps), has_crashed=attempt.has_crashed)
+            self.record.forget(attempt.unsaved, saved_paths(steps), has_crashed=is_lost)
             self.record.forget_withdrawn(steps)
         item = SettleItem(attempt.delivery.task_id, attempt.token, **result._asdict())
         self._broker.apply(SettleTasks(attempt.session_id, (item,)))
@@ -305,6 +335,9 @@ class Execution:
         if self.stalls >= STALLS_MAX and ROOT_ID in self._broker.state.live_tasks:
             self.record.has_stalled = True
             self._broker.apply(CancelTask(ROOT_ID, True))
+
+    def _result_of_stop(self, attempt):
+        return AttemptResult(Cause.CANCELLED)
 
     # Faults
 
@@ -321,9 +354,12 @@ class Execution:
         elif self.case.fault == DRAIN:
             root.is_draining = True
         else:
-            root.has_crashed = True
-            self._stop(root)
-            self._settle(root, AttemptResult(Cause.CRASH))
+            self.crash(root)
+
+    def crash(self, attempt):
+        attempt.has_crashed = True
+        self._stop(attempt)
+        self._settle(attempt, AttemptResult(Cause.CRASH))
 
     def _cancel(self):
         self.record.is_cancelled = True

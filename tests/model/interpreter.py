@@ -16,6 +16,13 @@ SOON = 0.002
 WAIT_SECONDS = 0.005
 PACE_SECONDS = 0.003
 CROWD_CALLS = 102
+BETWEEN_STEPS, IN_STEP, IN_CHILD, IN_NEW_ROUND = PLACES = (
+    "between steps",
+    "inside a step",
+    "in a child",
+    "in a new round",
+)
+"""The kinds of position at which `bugs` can plant a bug."""
 QUOTES = {
     "": make_dataclass("Quote", [("seats", str)]),
     "field": make_dataclass("Quote", [("seats", str), ("fee", int)]),
@@ -44,6 +51,12 @@ class Children(NamedTuple):
     unique_undo: object
 
 
+async def reach(world, place, path, *, is_caught=False):
+    """Meet the bug that this version has here, if any. Without one, this does not yield."""
+    if (bug := world.reach(place, path, is_caught=is_caught)) is not None:
+        await bug
+
+
 def register(app, find_world, **options):
     """Add the tasks of the model to an App, and return the async and the blocking root.
 
@@ -61,6 +74,7 @@ def register(app, find_world, **options):
         for value in emits:
             await current().aemit(value)
             await world.pause(path + value)
+        await reach(world, IN_CHILD, path, is_caught=failure == "fatal")
         await world.pause(path)
         current().check_cancelled()  # the effect of a child that is cancelled is not its caller's to undo
         if failure != "silent":
@@ -73,11 +87,18 @@ def register(app, find_world, **options):
 
     @app.task(name="saga", **options)
     async def saga(program_id, path, seen):
-        def book():
-            find_world(program_id).record(Effect(path, seen))
+        world = find_world(program_id)
+
+        async def book():
+            await reach(world, IN_CHILD, f"{path} step")
+            world.record(Effect(path, seen))
             return path
 
-        await current().acompensate("undo", undo.si(await current().astep("book", book), program_id))
+        await reach(world, IN_CHILD, f"{path} start")
+        booking = await current().astep("book", book)
+        await reach(world, IN_CHILD, f"{path} booked")
+        await current().acompensate("undo", undo.si(booking, program_id))
+        await reach(world, IN_CHILD, f"{path} end")
         return path
 
     async def release(path, program_id, is_corrected=False):
@@ -159,6 +180,8 @@ class Interpreter:
         if start:
             self._world.choose(f"/{start - 1}", "done")
         try:
+            if start:
+                await reach(self._world, IN_NEW_ROUND, f"/{start}")
             return await self._block(self._world.program.body, "", "", seen, start)
         except Exception as error:
             self._world.on_raise(error)
@@ -166,8 +189,10 @@ class Interpreter:
 
     async def _block(self, block, path, label, seen, start=0):
         for number, statement in enumerate(block[start:], start):
+            await reach(self._world, BETWEEN_STEPS, f"{path}/{number}")
             value = await getattr(self, statement.kind)(statement, f"{path}/{number}", label, seen)
             seen = observe(seen, value)
+        await reach(self._world, BETWEEN_STEPS, f"{path}/{len(block)}")
         return seen
 
     async def _act(self, path, seen, emits="", error=""):
@@ -177,6 +202,7 @@ class Interpreter:
         world.on_step()
         for value in ("void",) * bool(emits) if fails else emits:
             await self._ctx.aemit(value)
+        await reach(world, IN_STEP, path)
         if not world.program.is_blocking:
             await world.pause(path)
         world.record(Effect(path, seen, fails), is_saved_later=error == "refused" or not fails)
@@ -270,7 +296,8 @@ class Interpreter:
         """Branches can share a name only if they come to it in the same order in every run."""
         body = self._world.program.body
         is_paced = any(each.option == "paced" or each.kind == "change" for each in statements(body))
-        await self._ctx.asleep(f"{label * is_paced}sleep", WAIT_SECONDS)
+        prefix = label if is_paced or self._world.has_bug else ""
+        await self._ctx.asleep(f"{prefix}sleep", WAIT_SECONDS)
         self._world.on_wait_ended(path)
 
     async def signal(self, statement, path, label, seen):
@@ -314,6 +341,7 @@ class Interpreter:
                 booking = await ctx.acall(name, self._work(path, seen))
             case _:
                 booking = await ctx.astep(name, self._act, path, seen)
+        await reach(self._world, BETWEEN_STEPS, f"{path} booked")
         undo = children.unique_undo if statement.option == "unique" else children.undo
         await ctx.acompensate(f"{label}undo", undo.si(booking, program_id, statement.option == "corrected"))
         return booking

@@ -20,6 +20,8 @@ ROOT_TYPES = ("root", "blocking root")
 class World:
     """One run's view of the outside world."""
 
+    has_bug = False
+
     def __init__(self, seed):
         ctx = current()
         self.program, self.program_id = Generator(seed).program(), seed
@@ -45,6 +47,9 @@ class World:
 
     def choose(self, path, choice):
         self._events.append(self._run, "choice", path, choice)
+
+    def reach(self, place, path, *, is_caught=False):
+        """Only the virtual worker plants bugs."""
 
     def on_step(self):
         """Faults come from outside, so there are no points to count."""

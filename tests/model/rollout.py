@@ -34,16 +34,17 @@ class Deploy(NamedTuple):
 class Rollout:
     """versions: that of each session so far."""
 
-    def __init__(self, deploy, task_types):
+    def __init__(self, deploy, task_types, parking_types=()):
         self.versions = {}
         self._deploy, self._task_types = deploy, task_types
+        self._parking_types = parking_types
         self._worker, self._version = "", OLD
 
     def open(self, version):
         """Return the command that registers a worker of this version."""
         self._worker, self._version = f"worker {len(self.versions)}", version
         self.versions[self._worker.encode()] = version
-        return open_session(self._worker, self._task_types, CODES[version])
+        return open_session(self._worker, self._task_types, CODES[version], self._parking_types)
 
     def at_point(self, point):
         """Return the commands to apply now."""
@@ -60,6 +61,11 @@ class Rollout:
         if self._deploy is None or self._deploy.plan == SIDE_BY_SIDE or version != self._version:
             return []
         return self._switch() if 1 < len(self.versions) <= SWITCHES_MAX else []
+
+    def roll_back(self):
+        """Return the commands that end the new version, or keep it from starting."""
+        self._deploy = None
+        return self._switch() if self._version == NEW else []
 
     def _switch(self):
         return [DrainSessions(self._worker), self.open(NEW if self._version == OLD else OLD)]

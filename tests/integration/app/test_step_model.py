@@ -2,9 +2,11 @@
 
 import pytest
 
+from tests.model.bugs import FORMS
 from tests.model.combinations import combine
 from tests.model.deploy_judge import judge_case
 from tests.model.execution import Case, Execution
+from tests.model.interpreter import PLACES
 from tests.model.programs import Generator, Program, Statement
 from tests.model.rollout import FORWARD, Deploy
 from tests.model.search import Search
@@ -15,6 +17,7 @@ from tq.app.steps.replay import Replay
 from tq.app.streams.emitter import Emitter
 from tq.app.streams.late import LateValues
 from tq.app.streams.replay import StreamReplay
+from tq.broker.machine import exhaustion
 
 FOUND_SEEDS = (
     248, 1016, 1301, 2352, 3505, 4784, 5682, 6303, 6778, 7157, 7517, 7589, 8770, 17038, 25513, 27478, 28928,
@@ -57,6 +60,30 @@ def test_branches_that_share_the_name_of_a_sleep_are_excused_by_their_row():
 
     assert search.check(combine(Generator(seed).program(), seed, can_restart=True), seed) is None
     assert search.excused["swapped sleeps"] > 0
+
+
+def test_a_bug_in_a_generated_program_only_parks_the_task():
+    search = Search(faults_max=1, has_bugs=True)
+    for seed in range(60):
+        finding = search.check(combine(Generator(seed).program(), seed, can_restart=True), seed)
+        assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
+
+
+ORDER = (Statement("restart"), Statement("book", "step"), Statement("signal", "a"), Statement("book", "saga"))
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_a_bug_of_any_form_at_any_position_only_parks_the_task(is_blocking):
+    search = Search(has_bugs=True)
+
+    assert (finding := search.check(Program(ORDER, is_blocking), 0)) is None, str(finding)
+    assert set(+search.planted) == {(place, form) for place in PLACES for form in FORMS}
+
+
+def test_the_model_notices_a_broker_that_does_not_park(monkeypatch):
+    monkeypatch.setattr(exhaustion, "park_if_declared", lambda *_: False)
+
+    assert Search(has_bugs=True).check(Program(ORDER[1:2]), 0).violation.rule == "bugs"
 
 
 RACE = Statement("race", blocks=((Statement("signal", "a"),), (Statement("signal", "b"),)))

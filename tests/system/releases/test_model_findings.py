@@ -1,4 +1,4 @@
-"""The model of durable tasks finds the faults of releases 0.3.0 and 0.4.0 without being told of them."""
+"""The model of durable tasks finds the faults of releases 0.3.0 to 0.5.0 without being told of them."""
 
 import os
 import subprocess
@@ -38,12 +38,38 @@ DEPLOY_FAULTS = {
 }
 
 
+# Plants each form of bug at each position of an order that continues as new, books, and works on.
+PLANT_EVERY_BUG = """
+from collections import Counter
+from tests.model.bugs import FORMS, Bug, BuggyExecution, Candidate, judge_bug, plant
+from tests.model.execution import Case, Execution
+from tests.model.programs import Program, Statement
+
+body = (Statement("restart"), Statement("book", "step"), Statement("step"), Statement("call", "plain"))
+unbroken = Execution(Case(Program(body))).run()
+for bug in (Bug(form, *position) for position in unbroken.positions for form in FORMS):
+    if violation := judge_bug(BuggyExecution(plant(Candidate(bug, unbroken), 0)).run(), Counter()):
+        print(f"{bug}: {violation.text}", end="\\n\\n")
+"""
+BUG_FORMS = ("raises", "hangs", "crashes")
+BUG_FAULTS = {
+    "between steps": "has compensated",
+    "inside a step": "has compensated",
+    "in a child": "has compensated",
+    "in a new round": "a dead letter",
+}
+
+
 def run_model(directory, version, *arguments):
     """Return the findings on a release, and what the model wrote to stderr."""
+    return run_python(directory, version, "-m", "tests.model", *arguments)
+
+
+def run_python(directory, version, *arguments):
     release = extract_release(directory, version)
     environment = os.environ | {"PYTHONPATH": f"{release.path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
     environment.pop("COVERAGE_PROCESS_START", None)
-    command = [sys.executable, "-m", "tests.model", *arguments]
+    command = [sys.executable, *arguments]
     run = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     return run.stdout.split("\n\n"), run.stderr
 
@@ -66,3 +92,18 @@ def test_the_model_finds_the_faults_of_deploys_and_combinations(tmp_path):
         finding = next((each for each in findings if each.startswith(f"seed {seed}:")), "")
         assert text in finding.partition("\n")[0], (fault, errors)
         assert f"  {statement}" in finding, fault
+
+
+def test_a_bug_of_each_form_and_place_fails_a_task_on_0_5_0(tmp_path):
+    findings, errors = run_python(tmp_path, "0.5.0", "-c", PLANT_EVERY_BUG)
+
+    for place, text in BUG_FAULTS.items():
+        for form in BUG_FORMS:
+            of_kind = [each for each in findings if each.startswith(f"a bug that {form} {place} at ")]
+            assert any(text in each for each in of_kind), (form, place, errors)
+
+
+def test_the_search_finds_and_shrinks_a_bug_that_compensates_on_0_5_0(tmp_path):
+    findings, errors = run_model(tmp_path, "0.5.0", "--programs", "30", "--faults", "1", "--mutants", "0")
+
+    assert any("the bug has compensated" in each and each.count("\n") <= 3 for each in findings), errors
