@@ -38,7 +38,10 @@ class Review(BaseModel):
 
 @app.task(name="documents.process", fair_by="{tenant}", max_retries=15, retry=BACKOFF)
 def process(tenant: str, document_id: UUID) -> Status:
-    """Runs again from the top after each wait. Every effect is in a step, and every step is idempotent."""
+    """Runs again from the top after each wait. Every effect is in a step, and every step is idempotent.
+
+    Only `Fatal`, the timeout of the analysis and a cancel end it early. Any other failure parks it.
+    """
     ctx = tq.current()
     # Register it before charging: a worker can die after the charge and before saving it.
     ctx.compensate("refund on abort", refund.si(document_id, ctx.restarts))
@@ -53,8 +56,9 @@ def process(tenant: str, document_id: UUID) -> Status:
         return finish(document_id, Status.DECLINED)
 
     analyses = (analyze.s(tenant, document_id, n, size) | save_pages.s() for n, size in enumerate(sizes, 1))
-    results = ctx.call("analyze", tq.group(analyses, return_exceptions=True), timeout="1d")
-    if all(isinstance(result, tq.TaskFailed) for result in results):
+    # A failed page may be a bug, so it is not caught: leaving it out would publish a wrong index.
+    are_readable = ctx.call("analyze", tq.group(analyses), timeout="1d")
+    if not any(are_readable):
         raise tq.Fatal("no page could be analyzed")
     # Only the child's result names the preview, so its deletion cannot be registered beforehand.
     preview = ctx.call("preview", create_preview.s(document_id), compensate=delete_preview.s())
@@ -148,24 +152,32 @@ def save_deadline(document_id: UUID, restarts: int, review_by: datetime) -> None
     max_retries=10,
     retry=BACKOFF,
 )
-def analyze(tenant: str, document_id: UUID, number: int, size: int) -> Page:
-    """The limits are here, because on `process` every wake would count as a start."""
+def analyze(tenant: str, document_id: UUID, number: int, size: int) -> Page | None:
+    """Return None for an unreadable page.
+
+    The limits are here, because on `process` every wake would count as a start.
+    """
     text = database.load(document_id).pages[number - 1]
     try:
         return Page(document_id, number, *vendor.analyze(tenant, text))
     except vendor.Throttled as error:
         raise tq.Snooze(error.args[0], pause="vendor") from None
     except vendor.Unreadable:
-        raise tq.Fatal("the page has no text") from None  # no retry, and the breaker ignores it
+        return None
 
 
 @app.batch(name="documents.save_pages", size=100, wait="300ms", max_retries=10, retry=BACKOFF)
-def save_pages(pages: list[Page]) -> None:
-    """Save the pages of many documents in one transaction. A repeated page replaces its row."""
-    keys = [(page.document_id, page.number) for page in pages]
-    with Session.begin() as session:
-        session.execute(delete(Analysis).where(tuple_(Analysis.document_id, Analysis.number).in_(keys)))
-        session.execute(insert(Analysis), [asdict(page) for page in pages])
+def save_pages(pages: list[Page | None]) -> list[bool]:
+    """Save the pages of many documents in one transaction, and return whether each was readable.
+
+    A repeated page replaces its row.
+    """
+    if readable := [page for page in pages if page is not None]:
+        keys = [(page.document_id, page.number) for page in readable]
+        with Session.begin() as session:
+            session.execute(delete(Analysis).where(tuple_(Analysis.document_id, Analysis.number).in_(keys)))
+            session.execute(insert(Analysis), [asdict(page) for page in readable])
+    return [page is not None for page in pages]
 
 
 @app.task(name="documents.create_preview", max_retries=10, retry=BACKOFF)
@@ -190,9 +202,14 @@ def refund(document_id: UUID, restarts: int) -> None:
             vendor.refund(processor, payment_key(document_id, restarts))
 
 
-@app.task(name="documents.summarize", fair_by="{tenant}", max_retries=10, retry=BACKOFF)
+@app.task(
+    name="documents.summarize", fair_by="{tenant}", max_retries=10, retry=BACKOFF, on_exhausted="dead_letter"
+)
 def summarize(tenant: str, document_id: UUID) -> None:
-    """Stream the summary page by page, until a reader has had enough."""
+    """Stream the summary page by page, until a reader has had enough.
+
+    It has nothing to compensate, and its readers must learn of a failure, so a failure does not park it.
+    """
     ctx = tq.current()
     count = ctx.step("count pages", lambda: min(len(database.load(document_id).pages), SUMMARY_PAGES_MAX))
     for number in range(1, count + 1):

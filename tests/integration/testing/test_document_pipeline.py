@@ -7,7 +7,7 @@ import httpx
 import pytest
 from sqlalchemy import select
 
-from examples.document_pipeline import database, vendor
+from examples.document_pipeline import database, tasks, vendor
 from examples.document_pipeline.database import Analysis, Session, Status, outbox
 from examples.document_pipeline.fake_vendor import BURST
 from examples.document_pipeline.tasks import Page, Review, analyze, app, process, save_pages, summarize
@@ -128,6 +128,44 @@ def test_a_document_without_a_readable_page_fails_and_is_refunded(tq_app, fake):
 
     assert database.load(document_id).status == Status.ABORTED
     assert payments(fake) == [CHARGE, REFUND]
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [(tasks, "finish"), (tasks, "save_draft"), (vendor, "create_preview"), (tasks, "asdict")],
+    ids=["below the wait", "in a step", "in a child", "in the batch of a group's member"],
+)
+def test_a_bug_parks_a_document_without_a_refund_until_a_retry(tq_app, fake, monkeypatch, module, name):
+    document_id, handle = start(review=APPROVAL)
+    with monkeypatch.context() as bad_deploy:
+        bad_deploy.delattr(module, name)
+        with pytest.raises(TaskFailed, match="is parked"):
+            tq_app.finish(handle)
+    assert payments(fake) == [CHARGE]
+
+    handle.retry()
+
+    assert tq_app.finish(handle) == Status.PUBLISHED
+    assert database.load(document_id).index == {"broker": [1], "queue": [1, 2], "worker": [2]}
+    assert payments(fake) == [CHARGE]
+
+
+def test_a_document_that_is_not_analyzed_within_a_day_is_refunded(tq_app, fake):
+    fake.overloaded_until = tq_app.clock.now_ms() / 1000 + 90_000
+    _, handle = start()
+
+    with pytest.raises(TaskFailed, match="1d"):
+        tq_app.finish(handle)
+    tq_app.drain()
+
+    assert payments(fake) == [CHARGE, REFUND]
+
+
+def test_a_summary_that_keeps_failing_ends_for_its_readers(tq_app, monkeypatch):
+    monkeypatch.delattr(vendor, "summarize")
+
+    with pytest.raises(TaskFailed):
+        tq_app.finish(summarize.send("acme", store()))
 
 
 @pytest.mark.parametrize(

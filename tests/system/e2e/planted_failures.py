@@ -13,6 +13,7 @@ from examples.document_pipeline import database, summaries, tasks, vendor
 from examples.document_pipeline.tasks import app
 from examples.document_pipeline.web import api
 from tests.support.waiting import wait_until
+from tq import Fatal
 
 __all__ = ["api", "app"]
 
@@ -45,7 +46,15 @@ def measure_or_crash(document_id):
         wait_until(lambda: has_outlived_crashes or len(neighbours) == NEIGHBOURS, WAIT_S)
         (DIRECTORY / f"crash-{count_crashes()}").touch()
         decode_scan()
+    for number, page in enumerate(database.load(document_id).pages, 1):
+        if not page.strip():
+            check_spelling.send(tenant, document_id, number)
     return measure_pages(document_id)
+
+
+@app.task(name="documents.check_spelling")
+def check_spelling(tenant, document_id, number):
+    raise Fatal("the page has no text")
 
 
 def decode_scan():

@@ -91,9 +91,7 @@ def five_failures(directory):
         service.start_worker("summaries-2", BAD, "--queues", "summaries", PLANTED_BUG="1")
         for url in (*neighbours[1:], scan):
             service.summarize(url)
-        wait_for_setup(
-            lambda: service.task_of(scan).status == "dead_letter", what="the scan is not a dead letter"
-        )
+        wait_for_setup(lambda: service.task_of(scan).is_parked, what="the scan is not parked")
 
         poisoned = service.upload("globex", [*PAGES, " "])
         wait_for_setup(
@@ -141,11 +139,11 @@ def test_each_of_five_failures_is_at_most_three_clicks_from_the_overview(tmp_pat
     ):
         for url in neighbours:
             task = service.task_of(url)
-            assert task.status != "dead_letter"
+            assert not (task.has_ended or task.is_parked)
             assert [attempt.cause for attempt in task.attempts[:2]] == [Cause.RELEASED] * 2
 
         poison = Operator(tab)
-        poison.click("dead letters")
+        poison.click("dead letter")
         poison.reads("Retry all")
         poison.click("the page has no text")
         poison.click("…", beside="tenant='globex'")
@@ -158,11 +156,9 @@ def test_each_of_five_failures_is_at_most_three_clicks_from_the_overview(tmp_pat
         deadlock.reads(frame("evict_oldest", "cache_lock.acquire()"))
 
         segfault = Operator(tab)
-        segfault.click("dead letters")
-        segfault.reads("Retry all")
-        segfault.click("SIGSEGV")
-        segfault.click("…", beside="tenant='scanner'")
-        segfault.reads("SIGSEGV", frame("decode_scan", "ctypes.string_at(0)"))
+        segfault.click("1 failed task")
+        segfault.click("…", beside="SIGSEGV")
+        segfault.reads("scanner", "SIGSEGV", frame("decode_scan", "ctypes.string_at(0)"))
 
         deploy = Operator(tab)
         deploy.click(f"Release {BAD}")
