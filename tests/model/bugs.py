@@ -23,7 +23,7 @@ from tests.model.deploy_judge import Excuse, Trial, compare_with_excuses
 from tests.model.execution import ROOT_ID, Attempt, Execution
 from tests.model.interpreter import BETWEEN_STEPS
 from tests.model.judge import Violation, reference_of
-from tests.model.programs import NEW, OLD, find
+from tests.model.programs import NEW, OLD
 from tests.model.rollout import FORWARD, Deploy
 from tq import ids
 from tq.app.control import Stopped
@@ -70,14 +70,12 @@ def _is_caught(candidate):
 
 
 def _delays_timed_branch(candidate):
-    bug = candidate.bug
-    if (bug.form, bug.place) != (HANG, BETWEEN_STEPS) or not find(candidate.unbroken.case.program, "wait"):
+    """The choices that are numbers name a branch: the winner of a race, or the next to end in a `wait`."""
+    bug, choices = candidate.bug, candidate.unbroken.record.choices
+    if (bug.form, bug.place) != (HANG, BETWEEN_STEPS):
         return False
-    return any(bug.path.startswith(f"{path}/") for path in _paths_of_waits(candidate.unbroken.record))
-
-
-def _paths_of_waits(record):
-    return [path.removesuffix("/ended0") for path in record.choices if path.endswith("/ended0")]
+    timed = [path.removesuffix("/ended0") for path, choice in choices.items() if type(choice) is int]
+    return any(bug.path.startswith(f"{path}/") for path in timed)
 
 
 EXCLUSIONS = (
@@ -86,6 +84,12 @@ EXCLUSIONS = (
         "catches the bug",
         "The bug is in a child whose `TaskFailed` the program catches, so it takes its fallback.",
         _is_caught,
+    ),
+    Excuse(
+        "hang reorders branches",
+        "The bug hangs outside steps, in a branch whose end the code races with others. The program then acts"
+        " on another order, and a replay cannot repeat an await outside steps.",
+        _delays_timed_branch,
     ),
 )
 """Each gets a `Candidate`, and keeps its bug from being planted."""

@@ -1,12 +1,14 @@
 """The quick form of `make model`."""
 
+from collections import Counter
+
 import pytest
 
-from tests.model.bugs import FORMS
+from tests.model.bugs import EXCLUSIONS, FORMS, HANG, Bug, BuggyExecution, Candidate, judge_bug, plant
 from tests.model.combinations import combine
 from tests.model.deploy_judge import judge_case
 from tests.model.execution import Case, Execution
-from tests.model.interpreter import PLACES
+from tests.model.interpreter import BETWEEN_STEPS, PLACES
 from tests.model.programs import Generator, Program, Statement
 from tests.model.rollout import FORWARD, Deploy
 from tests.model.search import Search
@@ -72,12 +74,22 @@ def test_a_bug_in_a_generated_program_only_parks_the_task():
 ORDER = (Statement("restart"), Statement("book", "step"), Statement("signal", "a"), Statement("book", "saga"))
 
 
-@pytest.mark.parametrize("is_blocking", [False, True])
-def test_a_bug_of_any_form_at_any_position_only_parks_the_task(is_blocking):
+def test_a_bug_of_any_form_at_any_position_only_parks_the_task():
     search = Search(has_bugs=True)
 
-    assert (finding := search.check(Program(ORDER, is_blocking), 0)) is None, str(finding)
+    assert (finding := search.check(Program(ORDER), 0)) is None, str(finding)
     assert set(+search.planted) == {(place, form) for place in PLACES for form in FORMS}
+
+
+def test_a_hang_that_reorders_branches_is_left_out_because_it_keeps_the_task_parked():
+    wait = Statement("wait", blocks=((Statement("step"),), (Statement("sleep"),)))
+    unbroken = Execution(Case(Program((wait, Statement("step"))))).run()
+    candidate = Candidate(Bug(HANG, BETWEEN_STEPS, "/0/1/1"), unbroken)
+
+    violation = judge_bug(BuggyExecution(plant(candidate, 0)).run(), Counter())
+
+    assert "was saved for other arguments" in violation.text
+    assert [each.name for each in EXCLUSIONS if each.applies(candidate)] == ["hang reorders branches"]
 
 
 def test_the_model_notices_a_broker_that_does_not_park(monkeypatch):
