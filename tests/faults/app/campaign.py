@@ -28,6 +28,7 @@ from tests.faults.app.deployment import WORKERS, Deployment
 from tests.faults.app.faults import DRAIN_SECONDS_MAX, FAULTS, pause
 from tests.faults.app.judge import (
     DIGEST_INTERVAL,
+    RETRIED,
     History,
     count_evidence,
     count_staging_evidence,
@@ -51,6 +52,7 @@ CAUSES = {
     "pages repeated after a 429": "vendor overloaded",
     "analyses in staging while production was paused": "vendor overloaded",
     RESUMED: "all workers killed during a charge",
+    RETRIED: "typo below a wait rolled back and retried",
     "calls during an outage": "vendor down",
     "charges that were repeated with their key": "all workers killed during a charge",
 }
@@ -175,6 +177,7 @@ class _Environment:
                 # These come last, so that they have everything that the database refers to.
                 ledger=list(self.deployment.vendor.ledger),
                 orders=list(self.customers.orders),
+                retried=set(self.deployment.retried),
                 workers_started=self.deployment.workers_started,
             )
 
@@ -232,7 +235,7 @@ class _Campaign:
         self._wait_for_progress()
 
     def _wait_for_progress(self) -> None:
-        """This also keeps one task from meeting three crashes in a row, which would dead-letter it."""
+        """This also keeps one task from meeting three crashes in a row, which would park it."""
         ledger = self._deployment.vendor.ledger
         start = len(ledger)
 

@@ -6,6 +6,7 @@ import os
 import random
 from contextlib import ExitStack
 from pathlib import Path
+from uuid import UUID
 
 from sqlalchemy import create_engine, func, select
 
@@ -66,6 +67,8 @@ class Deployment:
 
         self.workers: list[Process] = []
         self.workers_started = 0
+        self.retried: set[UUID] = set()
+        """The documents whose tasks a typo has parked, and an operator has retried."""
         stack.callback(lambda: [worker.kill() for worker in self.workers])
         self._release_number = 0
         self.release()
@@ -77,14 +80,14 @@ class Deployment:
     def release(self) -> None:
         """Make the workers that start from now on run the next release."""
         self._release_number += 1
-        self.select_build(has_typo=False)
+        self.select_build()
 
-    def select_build(self, *, has_typo: bool) -> None:
+    def select_build(self, typo: str = "") -> None:
         """Make the workers that start from now on run the present release, or a broken copy of it."""
         number = self._release_number
-        name = f"release_{number}{'_broken' * has_typo}"
+        name = f"release_{number}_typo_{typo}" if typo else f"release_{number}"
         self._app = write_release(
-            self.directory, name, number, replays_failures=self._replays_failures, has_typo=has_typo
+            self.directory, name, number, replays_failures=self._replays_failures, typo=typo
         )
 
     def add_workers(self, number: int) -> None:

@@ -7,11 +7,14 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from uuid import UUID
 
 from lab.processes import wait_until
 from tests.faults.app.cluster import RESERVE_BYTES
 from tests.faults.app.deployment import WORKERS, Deployment
+from tests.faults.app.releases import ABOVE_STEPS, BELOW_WAIT
 from tq import Client
 from tq.errors import TqError
 
@@ -21,6 +24,8 @@ DRAIN_SECONDS_MAX = 120.0
 PROBE_SECONDS = 2.0
 RESERVE_SHARES = (0.9, 0.65)
 """Free space at which new work waits, and at which no task starts either."""
+PARKED_TASKS_MIN = 3
+"""A typo below the wait is noticed once it has parked this many, so that one is likely to be approved."""
 OVERLOAD_SECONDS = 4
 OUTAGE_SECONDS = 8
 FAILOVER_SECONDS = 4
@@ -101,7 +106,7 @@ def deploy(deployment: Deployment, rng: random.Random) -> None:
 
 
 def deploy_typo_and_roll_back(deployment: Deployment, rng: random.Random) -> None:
-    deployment.select_build(has_typo=True)
+    deployment.select_build(ABOVE_STEPS)
     _replace_workers(deployment, rng)
     wait_until(
         lambda: deployment.operator.list_tasks(parked=True).tasks or None,
@@ -112,8 +117,44 @@ def deploy_typo_and_roll_back(deployment: Deployment, rng: random.Random) -> Non
     pause(rng, 0, 4)
     if rng.random() < 0.5:
         kill_leader(deployment, rng)
-    deployment.select_build(has_typo=False)
+    deployment.select_build()
     _replace_workers(deployment, rng)
+
+
+def deploy_typo_below_wait_and_retry(deployment: Deployment, rng: random.Random) -> None:
+    """The release replays every saved step, so only `on_exhausted` keeps its failures from being refunded."""
+    deployment.select_build(BELOW_WAIT)
+    _replace_workers(deployment, rng)
+    wait_until(
+        lambda: len(_list_parked(deployment)) >= PARKED_TASKS_MIN,
+        EFFECT_SECONDS_MAX,
+        what=lambda: "a typo below the wait has parked too few tasks",
+        every=0.2,
+    )
+    if rng.random() < 0.5:
+        kill_leader(deployment, rng)
+    deployment.select_build()
+    _replace_workers(deployment, rng)
+    wait_until(
+        lambda: _retry_parked(deployment),
+        EFFECT_SECONDS_MAX,
+        what=lambda: "tasks stay parked after a rollback and a retry",
+        every=0.2,
+    )
+
+
+def _list_parked(deployment: Deployment) -> list[str]:
+    return [task.task_id for task in deployment.operator.list_tasks(parked=True).tasks]
+
+
+def _retry_parked(deployment: Deployment) -> bool:
+    """Return whether none was left."""
+    task_ids = _list_parked(deployment)
+    for task_id in task_ids:
+        with suppress(TqError):  # a customer has cancelled it, or the next round tries again
+            deployment.operator.retry_task(task_id)
+            deployment.retried.add(UUID(task_id))
+    return not task_ids
 
 
 def _replace_workers(deployment: Deployment, rng: random.Random) -> None:
@@ -154,6 +195,7 @@ FAULTS: dict[str, Callable[[Deployment, random.Random], None]] = {
     "all workers killed during a charge": kill_workers_during_a_charge,
     "release deployed": deploy,
     "broken release rolled back": deploy_typo_and_roll_back,
+    "typo below a wait rolled back and retried": deploy_typo_below_wait_and_retry,
     "disks low": fill_disks,
     "web service killed after a commit": kill_web_after_a_commit,
     "vendor overloaded": partial(refuse_analyses, outcome="overloaded", seconds=OVERLOAD_SECONDS),

@@ -22,6 +22,7 @@ DIGEST_INTERVAL = timedelta(seconds=2)
 NIGHTLY_DIGEST = time(2)
 CLOCK_TOLERANCE = timedelta(milliseconds=100)
 """All processes share one clock, but tq rounds it and reads it once per batch."""
+RETRIED = "published without a refund after a typo below the wait, a rollback and a retry"
 
 
 @dataclass
@@ -61,6 +62,7 @@ class History:
     """`audited` has each document's status when a patch of the newest release was false for it.
 
     `batch_sizes` has the number of `analyses` that each transaction wrote.
+    `retried` has the documents that a typo below the wait has parked, and an operator has retried.
     """
 
     orders: list[Order] = field(default_factory=list)
@@ -73,6 +75,7 @@ class History:
     first_digest_at: datetime | None = None
     digests: set[datetime] = field(default_factory=set)
     audited: list[Status] = field(default_factory=list)
+    retried: set[UUID] = field(default_factory=set)
 
 
 def find_violations(history: History) -> list[str]:
@@ -84,6 +87,8 @@ def find_violations(history: History) -> list[str]:
         entries = payments.pop(str(order.id), [])
         if (document := history.documents.get(order.id)) is not None:
             problems = [*_check_money(order, document, entries), *_check_outcome(order, document, entries)]
+            if order.id in history.retried:
+                problems += _check_retried(order, document, entries)
             problems += _check_summary(order, summaries)
             if left := (order.previews | {document.preview}) - deleted - {None}:
                 problems.append(f"still has the previews {sorted(left)}")
@@ -110,6 +115,9 @@ def count_evidence(history: History) -> dict[str, int]:
             seen["fallback"] += document.processor == BACKUP
             seen["partial"] += not all(order.pages)
             seen["extended"] += order.extended_from is not None and document.closed_at > order.extended_from
+            seen["retried"] += order.id in history.retried and not _having(
+                "refunded", payments[str(order.id)]
+            )
             seen["restarted"] += order.is_restarted and bool(_having("refunded", payments[str(order.id)]))
         elif document.status == Status.ABORTED and _having("refunded", payments[str(order.id)]):
             seen["cancelled" if order.is_cancelled else "failed"] += 1
@@ -120,6 +128,7 @@ def count_evidence(history: History) -> dict[str, int]:
         "published without an unreadable page": seen["partial"],
         "published after the first deadline, with an extension": seen["extended"],
         "published after a refund and a restart": seen["restarted"],
+        RETRIED: seen["retried"],
         "rejected": seen[Status.REJECTED],
         "not reviewed in time": seen[Status.EXPIRED],
         "declined by both processors": seen[Status.DECLINED],
@@ -206,6 +215,13 @@ def _check_outcome(order: Order, document: Document, entries: Sequence[Entry]) -
             yield "was reviewed in time"
         elif order.extended_from is not None and document.review_by <= order.extended_from:
             yield "was extended in time"
+
+
+def _check_retried(order: Order, document: Document, entries: Sequence[Entry]) -> Iterator[str]:
+    """A bad deploy is no cause for a refund. `_check_outcome` checks the causes that the status claims."""
+    has_cause = order.is_cancelled or document.status in (Status.REJECTED, Status.EXPIRED)
+    if _having("refunded", entries) and not has_cause:
+        yield "was refunded because of a bad deploy"
 
 
 def _check_summary(order: Order, first_requests: dict[str, float]) -> Iterator[str]:

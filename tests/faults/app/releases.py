@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from uuid import UUID
 
@@ -9,7 +11,7 @@ from sqlalchemy import Column, Enum, MetaData, Table, Uuid, insert, select
 
 from examples.document_pipeline.database import Document, Session, Status, load
 from tests.support.paths import ROOT
-from tq import Fatal
+from tq import Fatal, RetryLater, if_uncaught
 
 AUDITS = Table("audits", MetaData(), Column("id", Uuid), Column("status", Enum(Status)))
 _SOURCE = ROOT / "examples" / "document_pipeline" / "tasks.py"
@@ -19,9 +21,18 @@ _PATCH = """\
     elif {1}:
         audit(document_id)
 """
+ABOVE_STEPS, BELOW_WAIT = "above_steps", "below_wait"
+_TYPOS = {
+    ABOVE_STEPS: ("    sizes = ctx.step(", "    print(documnet_id)\n"),
+    BELOW_WAIT: (
+        "    status = finish(document_id, outcome",
+        f"    from {__name__} import short_backoff\n    with short_backoff():\n        print(reveiwer)\n",
+    ),
+}
+"""Where a broken release has its typo: the line that follows it, and its own lines."""
 
 
-def write_release(directory: Path, name: str, number: int, *, replays_failures: bool, has_typo: bool) -> str:
+def write_release(directory: Path, name: str, number: int, *, replays_failures: bool, typo: str) -> str:
     """Write the release's module and return its App's name. Release 1 is the example and the tests' tasks.
 
     Each later one adds a patched step before the saved ones, and has a field more in the result of a child.
@@ -35,12 +46,22 @@ def write_release(directory: Path, name: str, number: int, *, replays_failures: 
     if number > 1:
         source = _insert_before(source, "\n\nclass Review(", '    language: str = "en"\n')
         source += f"\nfrom {__name__} import audit, refuse_draft\n"
-    if has_typo:
-        source = _insert_before(source, "    sizes = ctx.step(", "    print(documnet_id)\n")
+    if typo:
+        source = _insert_before(source, *_TYPOS[typo])
     if not replays_failures:
         source += "\nfrom tests.faults.app.ablation import forget_failures\n\nforget_failures(setattr)\n"
     (directory / f"{name}.py").write_text(source)
     return f"{name}:app"
+
+
+@contextmanager
+def short_backoff() -> Iterator[None]:
+    """Let a typo use up the task's retries in seconds. The application's backoff would take minutes."""
+    try:
+        yield
+    except NameError as error:
+        if_uncaught(error, RetryLater(str(error), after="50ms"))
+        raise
 
 
 def refuse_draft(document_id: UUID) -> None:

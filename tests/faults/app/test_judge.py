@@ -1,5 +1,6 @@
 """The judge accepts a correct history, and names each way in which one can be wrong."""
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
@@ -7,7 +8,7 @@ import pytest
 
 from examples.document_pipeline.database import Analysis, Document, Status
 from examples.document_pipeline.fake_vendor import Entry
-from tests.faults.app.judge import DIGEST_INTERVAL, History, Order, count_evidence, find_violations
+from tests.faults.app.judge import DIGEST_INTERVAL, RETRIED, History, Order, count_evidence, find_violations
 from tests.faults.app.limits import TENANTS
 
 ID = UUID(int=1)
@@ -181,6 +182,21 @@ def test_a_wrong_history_has_its_violation(text):
     (violation,) = find_violations(WRONG[text])
 
     assert text in violation
+
+
+@pytest.mark.parametrize("case", ["published", "rejected", "reviewed too late", "restarted"])
+def test_a_retried_document_ends_as_its_customer_decides(case):
+    history = replace(CORRECT[case], retried={ID})
+
+    assert find_violations(history) == []
+    assert count_evidence(history)[RETRIED] == (case == "published")
+
+
+def test_a_refund_after_a_bad_deploy_is_a_violation_and_no_evidence():
+    history = replace(history_of("aborted", CHARGE, REFUND, is_approved=True), retried={ID})
+
+    assert any("refunded because of a bad deploy" in each for each in find_violations(history))
+    assert count_evidence(history)[RETRIED] == 0
 
 
 def test_an_idle_run_has_no_evidence():
