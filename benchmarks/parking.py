@@ -1,5 +1,7 @@
 """The longest stall of the broker while a bad deploy parks many tasks and a rollback resumes them.
 
+A second set of tasks has `on_exhausted="park"`. They fail, are parked until a retry, and are retried.
+
 The engine runs in this process, on a real store, with scripted workers. A stall is the CPU time of one
 iteration of the event loop, which applies a whole log entry, or of one job on the disk thread. The clock
 moves only between phases. Exits with 1 if a stall reaches 100 ms.
@@ -33,7 +35,7 @@ ERROR = f"{REASON}\n\nTraceback (most recent call last):\n" + '  File "shop.py",
 
 
 class Deploys:
-    """Each method is a phase. They run in the order of `PHASES`."""
+    """Each method is a phase. They run in the order of `SCENARIOS`."""
 
     def __init__(self, broker: Broker, tasks: int) -> None:
         self._broker = broker
@@ -42,7 +44,8 @@ class Deploys:
     async def prepare(self) -> None:
         """Leave each task waiting for a signal."""
         broker = self._broker
-        await broker.submit([broker.task(TASK_TYPE) for _ in range(self._tasks)])
+        await broker.deregister_workers()
+        await broker.submit([broker.task(TASK_TYPE)._replace(max_retries=0) for _ in range(self._tasks)])
         worker = await self._start("v1", SLOTS)
         while leases := await self._take(worker):
             await broker.call_all(
@@ -87,8 +90,27 @@ class Deploys:
             await self._settle(worker, leases, Cause.DONE)
         assert (await self._broker.call(m.GetStats())).completed_count == self._tasks
 
-    async def _start(self, code: str, slots: int) -> Peer:
-        return await self._broker.register(self._broker.registration(["default"], slots)._replace(code=code))
+    async def exhaust(self) -> None:
+        """A bug below a wait parks them until a retry."""
+        worker = await self._start("v2", SLOTS, parking_types=(TASK_TYPE,))
+        while leases := await self._take(worker):
+            await self._settle(worker, leases, Cause.ERROR, error=ERROR)
+        assert (await self._broker.call(m.GetStats())).exhausted_count == self._tasks
+
+    async def retry_parked(self) -> None:
+        """After a rollback, `tq-admin retry --parked` resumes them, and they complete."""
+        await self._broker.deregister_workers()
+        worker = await self._start("v1", SLOTS, parking_types=(TASK_TYPE,))
+        request = m.RetryMany(limit=1_000, parked=True)
+        while cursor := (await self._broker.call(request)).next_cursor:
+            request = request._replace(cursor=cursor)
+        while leases := await self._take(worker):
+            await self._settle(worker, leases, Cause.DONE)
+        assert (await self._broker.call(m.GetStats())).completed_count == 2 * self._tasks
+
+    async def _start(self, code: str, slots: int, parking_types: tuple[str, ...] = ()) -> Peer:
+        registration = self._broker.registration(["default"], slots)
+        return await self._broker.register(registration._replace(code=code, parking_types=parking_types))
 
     async def _take(self, worker: Peer) -> list[m.Delivery]:
         await self._broker.finish_work()
@@ -110,14 +132,11 @@ class Deploys:
         await self._broker.finish_work()
 
 
-PHASES: tuple[Callable[[Deploys], Coroutine[Any, Any, None]], ...] = (
-    Deploys.replay,
-    Deploys.park,
-    Deploys.retry,
-    Deploys.list_page,
-    Deploys.side_by_side,
-    Deploys.roll_back,
+SCENARIOS: tuple[tuple[Callable[[Deploys], Coroutine[Any, Any, None]], ...], ...] = (
+    (Deploys.replay, Deploys.park, Deploys.retry, Deploys.list_page, Deploys.side_by_side, Deploys.roll_back),
+    (Deploys.replay, Deploys.exhaust, Deploys.list_page, Deploys.retry_parked),
 )
+"""Each begins with new tasks."""
 
 
 async def measure(directory: Path, tasks: int) -> float:
@@ -127,15 +146,17 @@ async def measure(directory: Path, tasks: int) -> float:
     tune_collector()
     try:
         deploys, longest_ms = Deploys(broker, tasks), 0.0
-        await deploys.prepare()
         print("| phase | longest stall | CPU time |\n|---|--:|--:|")
-        for phase in PHASES:
-            broker.start_meter(is_paced=False)
-            await phase(deploys)
-            await broker.finish_work()
-            work = broker.stop_meter()
-            print(f"| {phase.__doc__} | {work.stall / 1e6:.0f} ms | {work.total / 1e9:.2f} s |", flush=True)
-            longest_ms = max(longest_ms, work.stall / 1e6)
+        for phases in SCENARIOS:
+            await deploys.prepare()
+            for phase in phases:
+                broker.start_meter(is_paced=False)
+                await phase(deploys)
+                await broker.finish_work()
+                work = broker.stop_meter()
+                stall_ms = work.stall / 1e6
+                print(f"| {phase.__doc__} | {stall_ms:.0f} ms | {work.total / 1e9:.2f} s |", flush=True)
+                longest_ms = max(longest_ms, stall_ms)
         return longest_ms
     finally:
         await broker.stop()

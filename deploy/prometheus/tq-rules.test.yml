@@ -86,6 +86,17 @@ tests:
         exp_samples:
           - {labels: '{task_type="checkout"}', value: 1}
 
+  - name: tasks that wait for a retry have their own alert
+    interval: 1m
+    input_series:
+      - {series: 'tq_exhausted_tasks{instance="a", task_type="checkout"}', values: 0 2x10}
+      - {series: 'tq_parked_tasks{instance="a", task_type="checkout"}', values: 0x11}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertname=~"TqTasks(Parked|Exhausted)", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="TqTasksExhausted"}', value: 1}
+
   - name: a healthy namespace does not hide another's trouble
     interval: 1m
     input_series:

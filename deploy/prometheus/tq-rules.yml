@@ -61,6 +61,15 @@ groups:
           summary: >-
             {{ $value }} tasks of type {{ $labels.task_type }} in namespace {{ or $labels.tq_namespace "default" }}
             are parked, because the workers' code cannot replay them or their object store fails.
+      - alert: TqTasksExhausted
+        # These never resume by themselves.
+        expr: max by (tq_namespace, task_type) (tq_exhausted_tasks) > 0
+        for: 1m
+        labels: {severity: warn}
+        annotations:
+          summary: >-
+            {{ $value }} tasks of type {{ $labels.task_type }} in namespace {{ or $labels.tq_namespace "default" }}
+            have failed, and are parked until you run `tq-admin retry --parked` or cancel them.
       - alert: TqFailureRatio
         expr: tq:failure_ratio:rate5m > 0.1
         for: 10m

@@ -14,6 +14,7 @@
 - I35-I36: see `continuations`.
 - I25-I27: see `namespaces`.
 - I37-I39: see `health`.
+- I40: see `exhaustion`.
 """
 
 from __future__ import annotations

@@ -67,6 +67,7 @@ class Worker:
 
     task_type = TASK_TYPE
     code = ""
+    parking_types: tuple[str, ...] = ()
 
     def __init__(self, name: str, world: World, nodes: Sequence[SimNode], history: History) -> None:
         self._world = world
@@ -143,6 +144,7 @@ class Worker:
             holds,
             int(HEARTBEAT_SECONDS * 1000),
             code=self.code,
+            parking_types=self.parking_types,
         )
 
         def answer(reply: Reply | TqError) -> None:

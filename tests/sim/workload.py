@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from random import Random
 
 from tests.sim.clients import Clients
-from tests.sim.continuations import ContinuingClients
+from tests.sim.exhaustion import ExhaustingClients
 from tests.sim.history import History
 from tests.sim.invariants import Invariants
 from tests.sim.kv import KvClients
@@ -33,7 +33,7 @@ class Workload:
             KvClients(world, nodes, self.history, invariants, options.kv_rate) if options.kv_rate else None
         )
         self.workflows = (
-            ContinuingClients(world, nodes, self.history, invariants, options.workflow_rate)
+            ExhaustingClients(world, nodes, self.history, invariants, options.workflow_rate)
             if options.workflow_rate
             else None
         )

@@ -24,6 +24,7 @@ CONTRACT = {
     "tq_tasks_pending": ("gauge", set()),
     "tq_tasks_in_progress": ("gauge", set()),
     "tq_parked_tasks": ("gauge", {"task_type"}),
+    "tq_exhausted_tasks": ("gauge", {"task_type"}),
     "tq_workers_connected": ("gauge", set()),
     "tq_task_processing_duration_seconds": ("histogram", {"task_type"}),
     "tq_task_queue_wait_seconds": ("histogram", {"queue"}),

@@ -281,8 +281,8 @@ CASES = [
     Case(Watch((A, B)),
          "00000028 19 920192c410000102030405060708090a0b0c0d0e0fc410101112131415161718191a1b1c1d1e"
          "1f"),
-    Case(Cancel(A, True),
-         "00000016 08 9301c410000102030405060708090a0b0c0d0e0fc3"),
+    Case(Cancel(A, True, False),
+         "00000017 08 9401c410000102030405060708090a0b0c0d0e0fc3c2"),
     Case(Retry(A, 5),
          "00000016 1d 9301c410000102030405060708090a0b0c0d0e0f05"),
     Case(ListTasks(7, "echo", "mail", 50, 100, 12, 2, "w1", "00ff", True, False),
@@ -459,11 +459,11 @@ CASES = [
     Case(Changed(3, 1, 12),
          "00000006 05 940103010c",
          asked=CancelMany((A,))),
-    Case(Registered(((A, 42),), 5_000),
-         "0000001b 05 93019192c410000102030405060708090a0b0c0d0e0f2acd1388",
+    Case(Registered(((A, 42),), 5_000, True),
+         "0000001c 05 94019192c410000102030405060708090a0b0c0d0e0f2acd1388c3",
          asked=Register(SESSION, "w1", ("mail",), ("echo",), 4)),
-    Case(Settled(b"\x00\x01"),
-         "00000007 05 9201c4020001",
+    Case(Settled(b"\x00\x01", ("t",)),
+         "0000000a 05 9301c402000191a174",
          asked=Settle(())),
     Case(Settled(b"\x00"),
          "00000006 05 9201c40100",
@@ -549,8 +549,9 @@ CASES = [
          "00000038 05 dc00170102a1730102c4017601040506c410101112131415161718191a1b1c1d1e1fa165c2c3"
          "a16603c4016e07c3a16108c4016291a161",
          asked=SaveStep(StepRef(A, 7, "s"))),
-    Case(StepPage((Step(0, "s", 1, 1, signature=b"g", has_compensation=True),), 3, 2, ("f",), True, True, 4),
-         "0000002c 05 980191dc001800a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3030291"
+    Case(StepPage((Step(0, "s", 1, 1, signature=b"g", has_compensation=True, is_intended=True),),
+                  3, 2, ("f",), True, True, 4),
+         "0000002d 05 980191dc001900a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3c3030291"
          "a166c3c304",
          asked=ListSteps(A)),
     Case(Emit(A, 7, 2, (b"v",), b"c", True, True, ((B, 3),)),
@@ -648,6 +649,17 @@ CASES = [
          "00000009 30 91a66465706c6f79"),
     Case(Draining(1_000, "restart"),
          "0000000d 1b 92cd03e8a772657374617274"),
+    Case(Cancel(A, True),
+         "00000016 08 9301c410000102030405060708090a0b0c0d0e0fc3"),
+    Case(Registered(((A, 42),), 5_000),
+         "0000001b 05 93019192c410000102030405060708090a0b0c0d0e0f2acd1388",
+         asked=Register(SESSION, "w1", ("mail",), ("echo",), 4)),
+    Case(CancelMany(compensate=False),
+         "0000000e 2d 9a019000a0a0cd01f400c2c2c2"),
+    Case(RetryMany(parked=True),
+         "00000010 2e 9c019000a0a0cd01f400a0ffc2c2c3"),
+    Case(Settle((SettleItem(A, 42, 8, is_unintended=True),)),
+         "00000023 03 9201919cc410000102030405060708090a0b0c0d0e0f2a08c400a0ffa0a0c090a0c3"),
     Case(RetryMany(root_causes=True),
          "0000000f 2e 9b019000a0a0cd01f400a0ffc2c3"),
     Case(ForgetMany(root_causes=True),
@@ -734,6 +746,10 @@ VERSION_3_CASES = [
     Case(Emitted(2, b"c", ((B, 3),)),
          "0000001c 05 940102c401639192c410101112131415161718191a1b1c1d1e1f03",
          asked=Emit(A, 7)),
+    Case(StepPage((Step(0, "s", 1, 1, signature=b"g", has_compensation=True),), 3, 2, ("f",), True, True, 4),
+         "0000002c 05 980191dc001800a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3030291"
+         "a166c3c304",
+         asked=ListSteps(A)),
 ]
 """Still accepted, but now sent with the fields that later versions have appended."""
 # fmt: on

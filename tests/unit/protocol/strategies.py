@@ -367,6 +367,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[str, Since(4)]": lines,
     "Annotated[tuple[str, ...], Since(4)]": listed(lines),
     "Annotated[tuple[str, ...], Since(5)]": listed(lines),
+    "Annotated[int, Since(6)]": numbers,
+    "Annotated[bool, Since(6)]": flags,
+    "Annotated[tuple[str, ...], Since(6)]": listed(lines),
     "Annotated[tuple[_Follow, ...], Since(4)]": follows,
     "Annotated[tuple[int, LongText], Columns('permille', 'text')] | None": st.none()
     | st.tuples(numbers, texts),
@@ -494,7 +497,7 @@ requests = st.one_of(
         times,
         st.integers(-DELAY_MS_MAX, DELAY_MS_MAX),
     ),
-    st.builds(Cancel, ids, flags),
+    st.builds(Cancel, ids, flags, flags),
     st.builds(Retry, ids, st.integers(-1, 1000), flags, lines),
     st.builds(
         ListTasks,
@@ -604,6 +607,7 @@ requests = st.one_of(
         batch_size=st.integers(0, 10_000),
         code=lines,
         parameters=st.just(()),
+        parking_types=st.lists(names, max_size=2).map(tuple),
         queue_weights=st.lists(st.tuples(names, st.integers(1, 1000)), max_size=1).map(tuple),
     ),
     st.builds(

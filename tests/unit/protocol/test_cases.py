@@ -50,6 +50,10 @@ SHORTENED = (
     "TaskPage-to-ListTasks",
     "DeadLetters-to-GroupDeadLetters",
     "Changed-to-CancelMany",
+    "Cancel",
+    "Settle",
+    "Registered-to-Register",
+    "Settled-to-Extend",
 )
 """Cases that omit trailing fields, so an appended value would be read as a known field."""
 EACH_CASE = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)

@@ -8,6 +8,7 @@ from tests.sim.schedule import Options, Schedule, from_seed
 from tests.sim.seed_checks import KINDS, check
 from tq.broker.engine import dispatcher
 from tq.broker.engine.workflows.reader import WorkflowReader
+from tq.broker.machine import exhaustion
 from tq.broker.machine.handlers import settle
 from tq.messages import StepPage
 
@@ -50,9 +51,12 @@ def test_bad_deploys_and_replays_violate_no_invariant():
     check(report)
     assert report.counts["parkings"] and report.counts["replays"] and report.counts["failed steps"]
     assert report.counts["continuations"] and report.counts["retries from a step"]
+    assert report.counts["exhausted tasks"]
 
 
 def test_checker_notices_a_deploy_that_fails_tasks(monkeypatch):
     monkeypatch.setattr(settle, "PARKING_VERSION", 99)
+    monkeypatch.setattr(exhaustion, "EXHAUSTION_VERSION", 99)
 
-    assert {"I32 a deploy ended a task", "I32 a deploy used a retry"} <= set(deploys().kinds)
+    expected = {"I32 a deploy ended a task", "I32 a deploy used a retry", "I40 a bug ended a task"}
+    assert expected <= set(deploys().kinds)

@@ -8,7 +8,7 @@ from tq import ids
 from tq.admin.output.humanize import age, number
 from tq.admin.output.model import Grid, Styled, TypeName, View
 from tq.messages import TaskPage
-from tq.task import PARKED_PREFIX, PARKED_SEPARATOR, TaskView
+from tq.task import PARKED_PREFIX, PARKED_SEPARATOR, PARKED_UNTIL_RETRY, TaskView
 
 _VARYING = re.compile(r"\[encrypted:[^\]]*\]|[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
 """What differs between tasks that have one cause. The dashboard leaves out the same."""
@@ -18,10 +18,12 @@ _ADVICE = "if a deploy is the cause, roll back or fix it; `tq-admin status ID` s
 def of_page(page: TaskPage, now_ms: int) -> View:
     if not page.tasks:
         return [Styled("no further parked task" if page.total else "no task is parked", "dim")]
-    groups: dict[tuple[str, str, str], list[TaskView]] = {}
+    groups: dict[tuple[str, str, str, bool], list[TaskView]] = {}
     for task in page.tasks:
         error, _, code = _cause(task).rpartition(" (")
-        groups.setdefault((task.task_type, _VARYING.sub("", error), code), []).append(task)
+        groups.setdefault((task.task_type, _VARYING.sub("", error), code, _needs_retry(task)), []).append(
+            task
+        )
     causes = sorted(groups.values(), key=len, reverse=True)
     rows = [
         (
@@ -53,6 +55,11 @@ def _cause(task: TaskView) -> str:
     return task.state_reason.removeprefix(PARKED_PREFIX).rpartition(PARKED_SEPARATOR)[0].strip()
 
 
+def _needs_retry(task: TaskView) -> bool:
+    return task.state_reason.rpartition(PARKED_SEPARATOR)[2].startswith(PARKED_UNTIL_RETRY)
+
+
 def _describe(position: int, tasks: list[TaskView]) -> Styled:
     count = f"{number(len(tasks))} task{'s' * (len(tasks) != 1)}"
-    return Styled(f"cause {position}, {count}: {_cause(tasks[0])}", "yellow")
+    remedy = "; only `tq-admin retry --parked` resumes these" if _needs_retry(tasks[0]) else ""
+    return Styled(f"cause {position}, {count}: {_cause(tasks[0])}{remedy}", "yellow")

@@ -19,7 +19,7 @@ import type { Context } from "./context.js";
 import { EndRun } from "./durable/link.js";
 import { Run } from "./durable/run.js";
 import { describe, headline, withAdvice } from "./error-text.js";
-import { isFailure, parked, type Settlement, settlementOf, Snooze, Stopped } from "./outcomes.js";
+import { isFailure, parked, type Settlement, settlementOf, Snooze, Stopped, unintended } from "./outcomes.js";
 import type { Definition, Program } from "./program.js";
 import { currentAttempt } from "./stray-errors.js";
 
@@ -300,14 +300,14 @@ function unreadableInput(error: unknown, hasBegun: boolean): Settlement {
   if (hasBegun) return parked(`this code cannot read the saved input: ${headline(error)}`);
   if (!(error instanceof BadRequest)) return settlementOf(error); // a schema's own code has thrown
   const isTemporary = error instanceof DecryptionFailed; // a Python worker may read it
-  return { cause: isTemporary ? Cause.ERROR : Cause.FATAL, error: headline(error) };
+  return isTemporary ? { cause: Cause.ERROR, error: headline(error) } : unintended(headline(error));
 }
 
 function completion(result: unknown, bytesMax: number): Settlement {
   try {
     return { cause: Cause.DONE, result: pack(result, "result", bytesMax) };
   } catch (error) {
-    return { cause: Cause.FATAL, error: describe(error) }; // a retry would repeat the work and fail alike
+    return unintended(describe(error)); // a retry would repeat the work and fail alike
   }
 }
 

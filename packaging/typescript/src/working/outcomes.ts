@@ -3,7 +3,7 @@
 import { checkOptions } from "../arguments.js";
 import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
-import { BadRequest } from "../errors.js";
+import { BadRequest, TimeoutError } from "../errors.js";
 import { Cause, PARK_REASON_CHARS_MAX, PAUSE_ALL } from "../generated/constants.js";
 import type { SettleItem } from "../generated/messages.js";
 import { fitsName, show } from "../text.js";
@@ -90,6 +90,28 @@ export function isFinal(error: unknown): boolean {
   return error instanceof Fatal || finalErrors.has(error as object);
 }
 
+const intendedFailures = new WeakSet<object>();
+
+/** Mark the failure of a child that was cancelled or compensated, or whose code asked to end. */
+export function markIntended<E extends Error>(error: E): E {
+  intendedFailures.add(error);
+  return error;
+}
+
+/** Whether the task's code asked to end with this error. The only final TimeoutError is that of a wait or call. */
+export function isIntended(error: unknown): boolean {
+  const isTimeout = error instanceof TimeoutError && isFinal(error);
+  return error instanceof Fatal || isTimeout || intendedFailures.has(error as object);
+}
+
+/**
+ * A final failure that the code did not ask for. It parks a Python caller that has `on_exhausted="park"`.
+ * @internal
+ */
+export function unintended(error: string): Settlement {
+  return { cause: Cause.FATAL, error, isUnintended: true };
+}
+
 /**
  * An AggregateError means what its strongest member does.
  * @internal
@@ -101,7 +123,8 @@ export function settlementOf(error: unknown): Settlement {
     delayMs: Math.max(-1, ...requests.map((each) => each.delayMs)),
     pause: requests.find((each) => each.pause)?.pause,
   };
-  if (members.some(isFinal)) return { cause: Cause.FATAL, error: describe(error) };
+  if (members.some(isIntended)) return { cause: Cause.FATAL, error: describe(error) };
+  if (members.some(isFinal)) return unintended(describe(error));
   if (members.every((each) => each instanceof Snooze)) return { cause: Cause.SNOOZED, ...delay };
   return { cause: Cause.ERROR, error: describe(error), ...delay };
 }

@@ -1,7 +1,7 @@
 /** A worker's use of the object store. Only a lost object fails a task; any fault of the store parks it. */
 
 import { OffloadFailed } from "../errors.js";
-import { Cause, OFFLOADED_BYTES_MAX } from "../generated/constants.js";
+import { OFFLOADED_BYTES_MAX } from "../generated/constants.js";
 import { StoreFault } from "../offload/faults.js";
 import { nameFor, type Objects, type Offloader } from "../offload/offloader.js";
 import { mayHaveReferences } from "../values/references.js";
@@ -9,7 +9,7 @@ import { pause } from "../waiting.js";
 import type { Attempt } from "./attempt.js";
 import { EndRun } from "./durable/link.js";
 import { headline } from "./error-text.js";
-import { parked } from "./outcomes.js";
+import { parked, unintended } from "./outcomes.js";
 
 const [PAUSE_MS, PAUSE_MS_MAX] = [100, 2_000];
 /** How long a finished value is kept for a store that is unavailable: at most, and if its task allows no retry. */
@@ -107,8 +107,5 @@ export class Transfers {
 
 function endRun(error: unknown): never {
   const text = headline(error);
-  throw new EndRun(
-    error instanceof StoreFault ? parked(`${error.reason}\n${text}`) : { cause: Cause.FATAL, error: text },
-    true,
-  );
+  throw new EndRun(error instanceof StoreFault ? parked(`${error.reason}\n${text}`) : unintended(text), true);
 }

@@ -8,11 +8,11 @@ import httpx
 import pytest
 
 from tests.support.json_schemas import conforming
-from tests.support.parking import TRACEBACK, park, suspend
+from tests.support.parking import TRACEBACK, exhaust, park, suspend
 from tq import BadRequest, Client, ids
 from tq.app.handle import Handle
 from tq.json_views.tasks import CHANGED, TASK_PAGE
-from tq.messages import ListTasks
+from tq.messages import ListTasks, RetryMany
 from tq.messages.workflows import SIGNAL, SLEEP
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
@@ -136,3 +136,58 @@ def test_every_api_passes_on_the_step_to_retry_from(addresses, http, stub, admin
         stub.RetryTask(pb.RetryTaskRequest(task_id=task, from_step="quote"))
     with pytest.raises(BadRequest, match=refusal):
         Handle(SimpleNamespace(client=client), task).retry(from_step="quote")
+
+
+def test_tasks_that_wait_for_a_retry_are_counted_apart(addresses, http, stub, admin, client, name):
+    exhaust(addresses["tcp"], name, 2)
+    park(addresses["tcp"], name, ["why"])
+
+    assert (client.stats().parked_count, client.stats().exhausted_count) == (1, 2)
+    assert http.get("/stats").json()["exhausted_count"] == stub.GetStats(pb.GetStatsRequest()).exhausted_count
+    metrics = httpx.get(f"http://{addresses['rest']}/metrics").text
+    assert f'tq_parked_tasks{{task_type="{name}"}} 1.0' in metrics
+    assert f'tq_exhausted_tasks{{task_type="{name}"}} 2.0' in metrics
+    assert client.call(ListTasks(parked=True)).total == 3
+    assert admin.run("list", "--parked").out.count("tq-admin retry --parked") == 1
+
+
+@pytest.mark.parametrize("api", ["pages", "rest", "admin"])
+def test_every_api_retries_the_tasks_that_wait_for_it(addresses, http, admin, client, name, api):
+    retried = exhaust(addresses["tcp"], name, 3)
+    others = [*exhaust(addresses["tcp"], name + "b"), *park(addresses["tcp"], name + "c", ["why"])]
+
+    if api == "pages":
+        first = client.call(request := RetryMany(task_type=name, limit=2, parked=True))
+        done = first.done + client.call(request._replace(cursor=first.next_cursor)).done
+    elif api == "rest":
+        done = http.post("/tasks/bulk/retry", json={"filter": {"task_type": name}, "parked": True}).json()[
+            "done"
+        ]
+    else:
+        done = admin.document("retry", "--parked", "--type", name)["done"]
+
+    assert (done, {client.get_task(each).status for each in retried}) == (3, {"pending"})
+    assert all(client.get_task(each).is_parked for each in others)
+    kinds = [each["kind"] for each in http.get(f"/tasks/{retried[0]}/timeline").json()["events"]]
+    assert kinds[-3:] == ["blocked", "retried", "queued"]
+
+
+def test_a_retry_of_parked_tasks_is_checked(admin, client):
+    assert "give either an ID or --parked" in admin.run("retry").errors
+    assert "need an ID" in admin.run("retry", "--parked", "--restart").errors
+    with pytest.raises(BadRequest, match="cannot be combined with parked"):
+        client.call(RetryMany(fingerprint="00ff", parked=True))
+
+
+def test_every_api_cancels_without_compensation(addresses, http, stub, admin, client, name):
+    tasks = exhaust(addresses["tcp"], name, 6)
+
+    client.cancel_task(tasks[0], compensate=False)
+    http.delete(f"/tasks/{tasks[1]}", params={"compensate": "false"})
+    http.post("/tasks/bulk/cancel", json={"task_ids": [tasks[2]], "compensate": False})
+    stub.CancelTask(pb.CancelTaskRequest(task_id=tasks[3], compensate=False))
+    admin.document("cancel", tasks[4], "--no-compensate")
+    stub.CancelTask(pb.CancelTaskRequest(task_id=tasks[5]))
+
+    reasons = [client.get_task(each).state_reason for each in tasks]
+    assert reasons == ["cancelled while it waited, without compensation"] * 5 + ["cancelled while it waited"]

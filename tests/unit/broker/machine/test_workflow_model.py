@@ -10,13 +10,13 @@ from random import Random
 import msgpack
 import pytest
 
-from tests.unit.broker.machine.scenario import task_id
+from tests.unit.broker.machine.scenario import open_command, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq import limits
 from tq.broker.machine.commands import AddSignal, CancelTask, DeleteTasks, RetryTask, SettleTasks, Tick
 from tq.broker.machine.workflows import members, passes
 from tq.messages import SettleItem
-from tq.messages.workflows import CALL, CHAIN, DONE, SIGNAL, SLEEP, WAITING
+from tq.messages.workflows import CALL, CHAIN, DONE, SIGNAL, SLEEP, TASK, WAITING
 from tq.task import COMPLETED, Cause
 from tq.workflow import Call
 
@@ -48,9 +48,14 @@ class Broker(Workflows):
 
 
 class Run:
-    def __init__(self, seed):
+    def __init__(self, seed, *, parks=False):
+        """parks: the worker has `on_exhausted="park"`, and the only faults are unintended failures."""
         self.random = Random(seed)
         self.broker = Broker(capacity=4)
+        self.parks = parks
+        self.parkings = 0
+        if parks:
+            self.broker.apply(open_command(capacity=4)._replace(parking_types=("send",)))
         self.numbers = count(1)
         self.known = []
         self.completions = Counter()
@@ -76,7 +81,9 @@ class Run:
             outcome = self.durable_part(number)
             if outcome != DONE:
                 cause = Cause.SNOOZED if outcome == WAITING else Cause.FATAL
-                return SettleItem(task_id(number), broker.token(number), int(cause), delay_ms=0)
+                return SettleItem(
+                    task_id(number), broker.token(number), int(cause), delay_ms=0, is_unintended=self.parks
+                )
         token = broker.token(number)
         (previous,) = broker.arguments(number) or [None]
         return SettleItem(task_id(number), token, result=msgpack.packb([number, previous]))
@@ -95,6 +102,8 @@ class Run:
 
     def fault(self):
         target = task_id(self.random.choice(self.known))
+        if self.parks:
+            return RetryTask(target, -1, parked=True)
         return self.random.choice([CancelTask(target, True), RetryTask(target, -1), RetryTask(target, -1)])
 
     def entry(self, *, has_faults):
@@ -102,18 +111,31 @@ class Run:
         for number in broker.running():
             if number not in broker.running() or random.random() < 0.3:
                 continue
-            item = SettleItem(task_id(number), broker.token(number), int(Cause.FATAL))
+            item = SettleItem(
+                task_id(number), broker.token(number), int(Cause.FATAL), is_unintended=self.parks
+            )
             with suppress(Revoked):
                 item = item if has_faults and random.random() < 0.15 else self.work(number)
             commands.append(SettleTasks(b"w1", (item,)))
         commands += [self.fault() for _ in range(random.randint(0, 2) if has_faults else 0)]
         waiting = [task.task_id for task in broker.machine.state.live_tasks.values() if task.extras.is_owner]
         commands += [AddSignal(one, "wait", one, b"") for one in waiting if random.random() < 0.3]
+        parked = [task_id for each in broker.machine.state.exhausted.listed.values() for _, task_id in each]
+        commands += [RetryTask(one, -1, parked=True) for one in parked if random.random() < 0.2]
+        self.parkings += len(parked)
         random.shuffle(commands)
         broker.now_ms += 10
         outcome = broker.apply(Tick(), *commands)
         self.completions.update(task.task_id for task in outcome.ended if task.state == COMPLETED)
         broker.free_revoked_slots()
+        if self.parks:
+            begun = [
+                task for task in outcome.ended if task.extras.is_owner and task.extras.member.role == TASK
+            ]
+            assert all(
+                task.state == COMPLETED or not broker.owner(int.from_bytes(task.task_id)).reached
+                for task in begun
+            )
         if random.random() < 0.1:
             broker.node = broker.node.restart()
 
@@ -134,8 +156,8 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(passes, "ENTRY_WORK_MAX", 4)
 
 
-def start(seed):
-    run = Run(seed)
+def start(seed, *, parks=False):
+    run = Run(seed, parks=parks)
     run.broker.apply(*[part for root in run.roots for part in parts(root)])
     for _ in range(run.random.randrange(FAULTY_ENTRIES)):
         run.entry(has_faults=True)
@@ -164,3 +186,18 @@ def test_deleting_a_workflow_at_any_point_leaves_nothing(seed):
         run.entry(has_faults=True)
     run.run_to_rest()
     assert run.broker.is_empty()
+
+
+def test_a_task_that_has_begun_is_parked_and_retries_complete_it():
+    parkings = 0
+    for seed in SEEDS[:8]:
+        run = start(seed, parks=True)
+        run.run_to_rest()
+        run.broker.apply(*[RetryTask(root.task_id, -1) for root in run.roots])
+        run.run_to_rest()
+        for root in run.roots:
+            assert run.broker.result(int.from_bytes(root.task_id)) == expected(root)
+        assert set(run.completions.values()) <= {1}
+        assert run.broker.replay().machine.digest() == run.broker.machine.digest()
+        parkings += run.parkings
+    assert parkings

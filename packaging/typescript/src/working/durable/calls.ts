@@ -16,7 +16,7 @@ import { unpack } from "../../values/unpack.js";
 import { excuseFailure, excuseResult } from "../commands.js";
 import type { ChildOptions, SignalOptions } from "../context.js";
 import { headline } from "../error-text.js";
-import { CONTINUATION, markFinal, Stopped } from "../outcomes.js";
+import { CONTINUATION, markFinal, Stopped, markIntended } from "../outcomes.js";
 import { Children } from "./children.js";
 import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
@@ -182,7 +182,7 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
         ? new TimeoutError(`the ${op.toString()} did not end in time`)
         : await children.failure(step);
       run.failedCalls.set(error, op);
-      return failing(error);
+      return failing(step.isIntended ? markIntended(error) : error);
     };
     return run.waits.run({ op, signal: options.signal, open: submit, read });
   });

@@ -13,7 +13,7 @@ import { shorten } from "../../text.js";
 import { hasToJson, packExactly } from "../../values/pack.js";
 import { unpack } from "../../values/unpack.js";
 import { headline, originsOf } from "../error-text.js";
-import { isFinal, markFinal } from "../outcomes.js";
+import { isFinal, markFinal, isIntended, markIntended } from "../outcomes.js";
 import { type Link, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
@@ -41,6 +41,7 @@ interface SavedError {
   fields?: Record<string, unknown>;
   cause?: SavedError;
   isFinal?: boolean;
+  isIntended?: boolean;
 }
 
 interface Failure {
@@ -157,6 +158,7 @@ function toSaved(error: unknown, depth: number): SavedError {
     fields: { ...Object.fromEntries(own), name: error.name, message },
     cause: error.cause !== undefined && depth < CAUSES_MAX ? toSaved(error.cause, depth + 1) : undefined,
     isFinal: isFinal(error),
+    ...(isIntended(error) && { isIntended: true }),
   };
 }
 
@@ -169,6 +171,7 @@ function fromSaved(saved: SavedError): unknown {
     SHARED_PROTOTYPES.get(name) ?? BUILT_IN_PROTOTYPES.get(name) ?? Error.prototype,
   );
   Object.assign(error, saved.fields);
+  if (saved.isIntended) markIntended(error);
   return saved.isFinal ? markFinal(error) : error;
 }
 

@@ -6,7 +6,7 @@ import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
 import type { Attempt } from "../attempt.js";
 import { describe, headline } from "../error-text.js";
-import { parked, type Settlement, Stopped } from "../outcomes.js";
+import { parked, type Settlement, Stopped, unintended } from "../outcomes.js";
 import type { Transfers } from "../transfers.js";
 
 const TRY_MS = 5_000;
@@ -34,10 +34,7 @@ export class ForHandler extends Error {
 
 /** For a mistake that every retry would repeat. */
 export function refusal(what: { toString(): string }, error: unknown): EndRun {
-  return new EndRun({
-    cause: Cause.FATAL,
-    error: describe(error).replace(": ", () => `: ${what.toString()}: `),
-  });
+  return new EndRun(unintended(describe(error).replace(": ", () => `: ${what.toString()}: `)));
 }
 
 /** Decode a value. A failure parks the task, since other code may be able to read it. */

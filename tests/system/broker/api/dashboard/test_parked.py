@@ -2,8 +2,8 @@
 
 from playwright.sync_api import expect
 
-from tests.support.parking import park, suspend
-from tests.support.waiting import DEADLINE_S
+from tests.support.parking import exhaust, park, suspend
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq.messages.workflows import SIGNAL
 
 
@@ -32,3 +32,23 @@ def test_a_task_that_waits_for_a_signal_is_replayed(tab, site):
     tab.confirm()
 
     assert site.status(task) == "pending"
+
+
+def test_tasks_that_wait_for_a_retry_are_retried_or_cancelled(tab, site):
+    retried, cancelled, rest = exhaust(site.address, "refundable", 3)
+    tab.open(f"/tasks/{retried}", "task")
+    tab.find("retry").click()
+    tab.confirm()
+    tab.open(f"/tasks/{cancelled}", "task")
+    tab.find("cancel").click()
+    tab.page.get_by_label("Compensations").select_option("skip")
+    tab.confirm()
+    expect(tab.find("why")).to_contain_text("without compensation", timeout=DEADLINE_S * 1000)
+    tab.open("/parked", "parked")
+    assert "a retry" in tab.find("causes").inner_text()
+
+    tab.find("retry-parked").click()
+    tab.confirm()
+
+    wait_until(lambda: site.status(rest) == "pending")
+    assert site.status(retried) == "pending"

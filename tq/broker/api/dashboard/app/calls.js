@@ -104,8 +104,10 @@ export const task = (id, parts, signal) =>
 export const submit = (body) => call('POST', `${API}/tasks`, { body });
 
 /** `force` also cancels a running task. @param {string} id @param {boolean} force */
-export const cancel = (id, force) =>
-  call('DELETE', `${API}/tasks/${part(id)}`, { query: { force: force || null } });
+export const cancel = (id, force, compensate = true) =>
+  call('DELETE', `${API}/tasks/${part(id)}`, {
+    query: { force: force || null, compensate: compensate ? null : 'false' },
+  });
 
 /** Change a waiting task. @param {string} id @param {{priority?: number|string, run_now?: boolean}} body */
 export const update = (id, body) => call('PATCH', `${API}/tasks/${part(id)}`, { body });

@@ -38,7 +38,8 @@ const LEADERLESS = ['No leader', 'This node is up, but the cluster has no leader
 export function drawShell(shared, path) {
   // Every page needs read permission.
   const isLocked = shared.me !== null && !may(shared.me, 'read_tasks');
-  const showsParked = Boolean(shared.stats?.parked_count) || path === '/parked';
+  const showsParked =
+    Boolean(shared.stats?.parked_count || shared.stats?.exhausted_count) || path === '/parked';
   const links =
     isLocked || shared.unreachable !== null
       ? []
@@ -99,7 +100,8 @@ function countBeside(name, { stats }) {
   if (name === 'tasks') return compactCount(stats.pending_count + stats.in_progress_count);
   if (name === 'workers') return compactCount(stats.worker_count);
   if (name === 'queues') return compactCount(stats.queues.length);
-  if (name === 'parked') return stats.parked_count ? compactCount(stats.parked_count) : null;
+  const parked = (stats.parked_count ?? 0) + (stats.exhausted_count ?? 0);
+  if (name === 'parked') return parked ? compactCount(parked) : null;
   return name === 'dlq' && rootCauses(stats) > 0 ? compactCount(rootCauses(stats)) : null;
 }
 

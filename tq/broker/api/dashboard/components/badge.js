@@ -24,6 +24,10 @@ export function badge(status) {
 /** @param {import('../app/schemas.js').TaskShown} task */
 export const isParked = (task) => task.ended_at === null && task.state_reason.startsWith('parked:');
 
+/** Whether only a retry resumes it. @param {import('../app/schemas.js').TaskShown} task */
+export const isExhausted = (task) =>
+  isParked(task) && /; next try: only after a retry; run `[^`]*`$/.test(task.state_reason);
+
 /** A task's status, or that it is parked. @param {import('../app/schemas.js').TaskShown} task */
 export function taskBadge(task) {
   if (!isParked(task)) return badge(task.status);

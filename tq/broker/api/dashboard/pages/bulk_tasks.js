@@ -5,6 +5,7 @@ import { h } from '../app/dom.js';
 import { pluralize } from '../app/format.js';
 import { STEP_TASKS, startBulk } from '../components/bulk.js';
 import { showDialog } from '../components/dialog.js';
+import { COMPENSATIONS } from './task_actions.js';
 
 /** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
 /** @typedef {import('../app/types.js').BulkAction} BulkAction */
@@ -48,7 +49,7 @@ export async function actOnTasks(action, targets, after) {
     isDanger: action !== 'retry',
     test: `bulk-${action}`,
     body: h('p', null, explanation(action, targets)),
-    fields: action === 'retry' ? retryFields(targets.total) : [],
+    fields: action === 'retry' ? retryFields(targets.total) : action === 'cancel' ? [COMPENSATIONS] : [],
     ...(action === 'delete' && targets.ids === null ? { typed: String(targets.total) } : {}),
   });
   if (values === null) return false;
@@ -62,10 +63,28 @@ export async function actOnTasks(action, targets, after) {
     step: stepper(action, targets, {
       ...(retries === '' ? {} : { max_retries: Number(retries) }),
       ...(values['steps'] === 'restart' ? { restart: true } : {}),
+      ...(values['compensations'] === 'skip' ? { compensate: false } : {}),
     }),
     after,
   });
   return true;
+}
+
+/**
+ * Confirm and retry the matching tasks that are parked until a retry.
+ * @param {{task_type: string, queue: string}} filter
+ * @param {number} total
+ * @param {() => void} after
+ */
+export async function retryParked(filter, total, after) {
+  const values = await showDialog({
+    title: 'Retry the parked tasks?',
+    confirm: 'Retry the tasks',
+    body: h('p', null, 'All matching tasks that wait for a retry resume, and their failed steps run again.'),
+  });
+  if (values === null) return;
+  const step = stepper('retry', { ids: null, filter }, { parked: true });
+  startBulk({ title: 'Retrying parked tasks', done: 'retried', total, perSecond: null, step, after });
 }
 
 /** @param {number} total @returns {Field[]} */
@@ -121,7 +140,7 @@ function explanation(action, targets) {
 
 /**
  * @param {BulkAction} action
- * @param {Targets} targets
+ * @param {Pick<Targets, 'ids'|'filter'|'isByCause'>} targets
  * @param {object} options more fields of the request
  * @returns {import('../components/bulk.js').Job['step']}
  */

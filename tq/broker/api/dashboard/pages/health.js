@@ -122,6 +122,9 @@ function warningsFor(stats, workers) {
           ],
         ]
       : []),
+    ...(stats.exhausted_count
+      ? [[link('/parked', pluralize(stats.exhausted_count, 'failed task')), ', parked until a retry.']]
+      : []),
     ...closedKeys(stats),
     ...(left === null ? [] : [left]),
     ...(needingSlots > 0 ? [slotsAdvice(needingSlots, (text) => link('/workers', text))] : []),

@@ -5,7 +5,7 @@ import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { escapeName, truncate } from '../app/format.js';
 import { eventSocket } from '../app/live.js';
-import { isParked, taskBadge } from '../components/badge.js';
+import { isExhausted, isParked, taskBadge } from '../components/badge.js';
 import { icon } from '../components/icon.js';
 import { emptyState } from '../components/notice.js';
 import { fromBase64, payloadView, SMALL_BYTES } from '../components/payload.js';
@@ -261,10 +261,13 @@ function actions(view, { found, tree, steps }, state) {
       button('run-now', null, runNow, 'Run now'),
     maySubmit &&
       canReplay(status) &&
+      !isExhausted(found) &&
       (isParked(found) || isWaiting) &&
       button('replay', null, replay, 'Replay now'),
     maySubmit && canSetPriority(status) && button('set-priority', null, setPriority, 'Change priority'),
-    offersCancel && button('cancel', 'danger-quiet', cancel, 'Cancel'),
+    offersCancel &&
+      button('cancel', 'danger-quiet', () => cancel(view, found, state, steps !== null), 'Cancel'),
+    maySubmit && isExhausted(found) && button('retry', 'primary', retry, icon('retry'), 'Retry'),
     offersRetry && steps !== null && button('restart', isCompensated ? 'primary' : null, restart, 'Restart'),
     offersRetry && !isCompensated && button('retry', 'primary', retry, icon('retry'), 'Retry'),
     maySubmit && button('clone', null, () => clone(found), 'Clone'),

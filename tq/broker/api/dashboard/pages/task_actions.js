@@ -5,6 +5,7 @@ import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { escapeName, statusLabel, unescapeName } from '../app/format.js';
 import { packJson } from '../app/msgpack_write.js';
+import { isExhausted } from '../components/badge.js';
 import { showDialog } from '../components/dialog.js';
 import { isJson, toBase64 } from '../components/payload.js';
 import { newId, submitTask } from '../components/task_form.js';
@@ -24,6 +25,18 @@ const LITERALS = new Map([
   ['none', 'null'],
   ['null', 'null'],
 ]);
+
+/** @type {import('../components/dialog.js').Field} */
+export const COMPENSATIONS = {
+  name: 'compensations',
+  label: 'Compensations',
+  type: 'select',
+  options: [
+    ['run', 'Run them'],
+    ['skip', 'Skip them'],
+  ],
+  hint: 'This also applies to the children that are cancelled.',
+};
 
 /** Terminal statuses. */
 export const ENDED = new Set(['completed', 'dead_letter', 'cancelled', 'expired']);
@@ -131,8 +144,8 @@ export async function setPriority(view, task, state) {
   void view.reload();
 }
 
-/** @param {View} view @param {Task} task @param {DialogState} state */
-export async function cancel(view, task, state) {
+/** @param {View} view @param {Task} task @param {DialogState} state @param {boolean} hasSteps */
+export async function cancel(view, task, state, hasSteps) {
   const runs = task.status === 'in_progress';
   const body = h(
     'p',
@@ -141,8 +154,15 @@ export async function cancel(view, task, state) {
       ? 'The task is running. Its handler will be told to stop; side effects are not rolled back.'
       : 'The task will not run, or will be stopped if it has started. A cancelled task can be retried.',
   );
-  const act = () => calls.cancel(task.task_id, true);
-  const spec = { title: 'Cancel this task?', confirm: 'Cancel the task', isDanger: true, body, act };
+  /** @type {DialogSpec} */
+  const spec = {
+    title: 'Cancel this task?',
+    confirm: 'Cancel the task',
+    isDanger: true,
+    body,
+    fields: hasSteps ? [COMPENSATIONS] : [],
+    act: (input) => calls.cancel(task.task_id, true, input['compensations'] !== 'skip'),
+  };
   if ((await showDialogWhile(state, canCancel, spec)) === null) return;
   toast('Cancelled');
   void view.reload();
@@ -155,7 +175,8 @@ export async function cancelWorkflow(view, task, state) {
     confirm: 'Cancel the workflow',
     isDanger: true,
     body: h('p', null, 'Its unfinished members are cancelled, and running ones are told to stop.'),
-    act: () => calls.cancel(task.task_id, true),
+    fields: [COMPENSATIONS],
+    act: (input) => calls.cancel(task.task_id, true, input['compensations'] !== 'skip'),
   });
   if (values === null) return;
   toast('Cancelled');
@@ -189,7 +210,8 @@ async function retryOrRestart(view, task, state, done, spec) {
         throw error;
       refusal = error.message;
     });
-  if ((await showDialogWhile(state, canRetry, { ...spec, act })) === null) return;
+  const appliesTo = isExhausted(task) ? (/** @type {string} */ status) => status === 'blocked' : canRetry;
+  if ((await showDialogWhile(state, appliesTo, { ...spec, act })) === null) return;
   if (refusal === '') {
     toast(done);
     void view.reload();
