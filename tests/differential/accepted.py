@@ -91,7 +91,7 @@ ACCEPTED: tuple[Change, ...] = (
         documented="A subprocess that tasks share survives a stopped task",
     ),
     Change(
-        "a subprocess finishes a clean-up of over a second after SIGTERM",
+        "a subprocess finishes a clean-up of 2 s after SIGTERM",
         "SIGKILL followed after 0.3 s, so its locks stayed.",
         ("subprocess",),
         _lets_subprocess_clean_up,

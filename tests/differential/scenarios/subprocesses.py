@@ -23,7 +23,7 @@ class SubprocessScenario(Scenario):
         "terminate": it calls `terminate` and `wait` in a `finally` block.
         "share": it caches the subprocess with pipes to stdin and stdout, and a later task uses them.
         "late": it starts the subprocess in a `finally` block, and waits for it.
-    on_sigterm: what the subprocess does. Cleaning up takes over a second.
+    on_sigterm: what the subprocess does. Cleaning up takes 2 s.
     """
 
     family = "subprocesses"

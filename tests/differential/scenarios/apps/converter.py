@@ -13,8 +13,8 @@ TICK_S = 0.1
 WAITING_TICKS_MAX = 3_000
 LAST_TICKS = 100
 """Unlike a duration, a count stretches with the load."""
-CLEAN_UP_S = 1.2
-"""About as many times longer than 0.3 s as it is shorter than 4 s. Workers have allowed both."""
+CLEAN_UP_S = 2.0
+"""Workers have allowed 0.3 s and 4 s. This is far from both, so a late signal changes nothing."""
 
 
 def record(directory, event, value):
