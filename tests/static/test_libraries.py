@@ -50,7 +50,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/app/values/classes.py",
         "tq/app/steps/digests.py",
         "tq/app/steps/exceptions.py",
-        "tq/app/steps/signatures.py",
+        "tq/app/steps/fingerprints.py",
         "tq/worker/replay_check/histories.py",
         "tq/app/streams/references.py",
         "tq/broker/engine/versioning.py",
