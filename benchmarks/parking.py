@@ -24,6 +24,7 @@ from tq import messages as m
 from tq.broker.garbage import tune_collector
 from tq.messages.workflows import SIGNAL
 from tq.task import Cause
+from tq.telemetry.logs import get_logger
 
 STALL_MS_MAX = 100
 SLOTS = 1_000
@@ -143,6 +144,8 @@ async def measure(directory: Path, tasks: int) -> float:
     """Print each phase, and return the longest stall in milliseconds."""
     broker = Broker(directory, Sizes(*[0] * len(Sizes._fields)), SLOTS)
     await broker.start()
+    # The first log line imports the logging library, which a real broker does as it starts.
+    get_logger("benchmark").warning("started", f"parking {tasks:,} tasks")
     tune_collector()
     try:
         deploys, longest_ms = Deploys(broker, tasks), 0.0

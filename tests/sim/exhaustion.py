@@ -76,7 +76,7 @@ class ExhaustingWorker(ContinuingWorker):
         clients = self._clients
         if task.task_id not in clients.is_buggy:
             return (yield from super()._handle(task))
-        if task.failures:
+        if task.failures > 0:
             clients.violated("I40 ran without a retry", "", task.task_id.hex())
         yield SaveStep(StepRef(task.task_id, task.token, "first"))
         if not (clients.is_buggy[task.task_id] and self.parking_types):

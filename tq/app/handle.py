@@ -146,8 +146,8 @@ class Handle(Generic[R]):
     def cancel(self, *, force: bool = False, compensate: bool = True) -> None:
         """Cancel the task, with its unfinished members or children.
 
-        compensate: if false, neither its compensations nor those of its unfinished children run. That needs
-        cluster version 6, and raises Unsupported below it.
+        compensate: if false, neither its compensations nor those of its unfinished children run. A broker
+        that is too old for this raises Unsupported.
         Raises InvalidStatus if it has finished, or if a worker is running it and `force` is false.
         """
         self._app.client.cancel_task(self._id, force=force, compensate=compensate)
