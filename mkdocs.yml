@@ -90,5 +90,7 @@ nav:
       - Protocol: tq/protocol/DESIGN.md
       - Worker: tq/worker/DESIGN.md
       - Dashboard: tq/broker/api/dashboard/DESIGN.md
+      - StackDuck backend: tq/broker/stackduck/DESIGN.md
+      - Integrations: tq/integrations/DESIGN.md
       - TypeScript SDK: packaging/typescript/DESIGN.md
       - Chaos testing: tests/faults/cluster/DESIGN.md
