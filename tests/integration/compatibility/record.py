@@ -41,7 +41,7 @@ PUBLIC_OBJECTS = """
     tq.worker.context:TaskContext tq.broker.main:main tq.worker.main:main tq.admin.main:main
 """
 PUBLIC_SPECIAL_METHODS = ("__call__", "__enter__", "__aenter__", "__await__", "__iter__", "__or__")
-LOG_CALLS = r"\b(debug|info|warning|error|critical|warn|exception|emit|_emit)\)?$"
+LOG_CALLS = r"\b(debug|info|warning|error|critical|warn|exception|emit|_emit|_Warning)\)?$"
 
 save = partial(surface.save, LAST_RELEASE)
 

@@ -2,28 +2,36 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from tq.app.steps.verdicts import Code, Difference, Kind
+
+
+class _Warning(NamedTuple):
+    event: str
+    advice: str = ""
+
 
 _DECLARE = 'declare the change with ctx.patched or ctx.renamed; replay="strict" would park the task instead'
 _OWN_NAME = "if this is a new step, give it a name of its own"
 _WARNINGS = {
-    Kind.NEW_STEP: ("replay_mismatch", _DECLARE),
-    Kind.SKIPPED_BEFORE_RETRY: ("replay_mismatch", _DECLARE),
-    Kind.UNREACHED_AT_END: ("step_not_reached", _DECLARE),
-    Kind.OTHER_FUNCTION: ("step_function_changed", _OWN_NAME),
-    Kind.OTHER_FUNCTION_RENAMED: ("step_function_changed", _OWN_NAME),
-    Kind.OTHER_ARGUMENTS: ("step_arguments_changed", _DECLARE),
-    Kind.OTHER_ARGUMENTS_OF_HANDLER: ("step_arguments_changed", ""),
-    Kind.OTHER_VALUE: ("step_value_changed", "keep the earlier class until its tasks have ended"),
-    Kind.UNCERTAIN_VALUE: ("step_value_changed", ""),
-    Kind.OTHER_SIGNAL_SELECTED: ("replay_mismatch", _DECLARE),
-    Kind.OTHER_TASK_ARGUMENTS: ("task_arguments_changed", _DECLARE),
-    Kind.OTHER_TASK_OPTIONS: (
+    Kind.NEW_STEP: _Warning("replay_mismatch", _DECLARE),
+    Kind.SKIPPED_BEFORE_RETRY: _Warning("replay_mismatch", _DECLARE),
+    Kind.UNREACHED_AT_END: _Warning("step_not_reached", _DECLARE),
+    Kind.OTHER_FUNCTION: _Warning("step_function_changed", _OWN_NAME),
+    Kind.OTHER_FUNCTION_RENAMED: _Warning("step_function_changed", _OWN_NAME),
+    Kind.OTHER_ARGUMENTS: _Warning("step_arguments_changed", _DECLARE),
+    Kind.OTHER_ARGUMENTS_OF_HANDLER: _Warning("step_arguments_changed"),
+    Kind.OTHER_VALUE: _Warning("step_value_changed", "keep the earlier class until its tasks have ended"),
+    Kind.UNCERTAIN_VALUE: _Warning("step_value_changed"),
+    Kind.OTHER_SIGNAL_SELECTED: _Warning("replay_mismatch", _DECLARE),
+    Kind.OTHER_TASK_ARGUMENTS: _Warning("task_arguments_changed", _DECLARE),
+    Kind.OTHER_TASK_OPTIONS: _Warning(
         "task_options_changed",
         "serve that queue until such tasks have ended, and call ctx.extend for more time",
     ),
 }
-"""The log event and the advice for each difference that the table can warn of."""
+"""One for each difference that the table can warn of."""
 _NOT_ABOUT_CODE = (Kind.UNREADABLE_ARGUMENTS, Kind.MISCONFIGURED)
 _ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
 _VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
