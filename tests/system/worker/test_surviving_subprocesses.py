@@ -69,6 +69,13 @@ JOBS = """
             subprocess.run(f"touch cleaning; sleep 6; {WAIT}; touch cleaned", shell=True)
 
     @app.task
+    def clean_up_in_time():
+        try:
+            subprocess.run(f"touch hanging; {WAIT}", shell=True)
+        finally:
+            subprocess.run("sleep 1; touch cleaned", shell=True, timeout=100)  # this polls
+
+    @app.task
     def is_clean():
         return os.path.exists("cleaned")
 
@@ -133,6 +140,13 @@ def test_a_clean_up_runs_to_its_end_and_holds_the_limit_meanwhile(project, stop)
     (project.directory / "go").touch()
 
     assert project.result(follower) is True
+
+
+def test_a_task_whose_subprocess_was_killed_is_not_stopped_again_in_its_clean_up(project, stop):
+    project.start()
+    stop("clean_up_in_time")
+
+    wait_until((project.directory / "cleaned").exists)
 
 
 def test_without_tracking_nothing_is_patched_and_a_subprocess_runs_on(project, stop):

@@ -20,7 +20,7 @@ from tq.app.control import Stopped
 from tq.app.resources.waits import with_awaited_resource
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
-from tq.worker.commands import end_commands
+from tq.worker.commands import end_commands, has_raised_stopped
 from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.diagnostics.stacks import thread_stack
@@ -123,7 +123,8 @@ class ThreadExecutor:
         thread = attempt.runner
         if not isinstance(thread, HandlerThread) or not thread.is_running(attempt) or self._is_closed:
             return
-        self._loop.call_later(thread.interrupt(attempt), self._interrupt, attempt)
+        if not has_raised_stopped(attempt.context, thread.ident):  # a second one would hit its clean-up
+            self._loop.call_later(thread.interrupt(attempt), self._interrupt, attempt)
 
     def _on_finished(self, attempt: RunningAttempt, result: AttemptResult) -> None:
         if not attempt.ended:
