@@ -244,6 +244,8 @@ def state_of(status: str | State) -> int:
 def describe_status(task: TaskView | TaskInfo) -> str:
     """Say why a task has not ended, to follow the word "is"."""
     if task.state_reason.startswith(PARKED_PREFIX):
+        if task.state == State.BLOCKED:  # it awaits a retry, as its reason says
+            return task.state_reason
         return f"{task.state_reason}. It goes on when the deploy is rolled back or fixed"
     if task.state == State.RETRYING:
         headline = task.error.partition("\n")[0]

@@ -772,15 +772,13 @@ class Client:
     def _pool(self) -> ClientTransport:
         """Return the connection pool of the current event loop or process."""
         scope = current_scope()
-        pool = self._pools.get(scope)
-        if pool is not None:
+        if (pool := self._pools.get(scope)) is not None:
             return pool
         if self._is_closed:
             raise BadRequest("this client is closed; create a new one")
         # setdefault is atomic, so racing threads get the same pool.
         pool = self._pools.setdefault(scope, ClientTransport(self._options, self._rng))
         for closed_scope in [each for each in self._pools if is_scope_closed(each)]:  # type: ignore[arg-type]
-            stale = self._pools.pop(closed_scope, None)
-            if stale is not None:
+            if (stale := self._pools.pop(closed_scope, None)) is not None:
                 stale.abandon()
         return pool

@@ -7,6 +7,7 @@ from functools import lru_cache
 from itertools import islice
 
 from tq.broker.machine import isolation, parking
+from tq.broker.machine.exhaustion import FATAL_PREFIX
 from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, NO_CLOSURE, Closure, Key
 from tq.broker.machine.records import (
     ALONE,
@@ -71,7 +72,8 @@ def _why_parked(state: MachineState, task: LiveTask, mark: Parking) -> str:
 def _describe_parked(mark: Parking | Exhaustion, following: str) -> str:
     """The text before the last PARKED_SEPARATOR is the same for all tasks with one cause."""
     code = f"release {mark.release}" if mark.release else f"code {mark.code or 'unknown'}"
-    return f"{PARKED_PREFIX} {mark.reason} ({code}){PARKED_SEPARATOR}{following}"
+    cause = mark.reason.removeprefix(FATAL_PREFIX)  # the code raised no Fatal, or the task would have ended
+    return f"{PARKED_PREFIX} {cause} ({code}){PARKED_SEPARATOR}{following}"
 
 
 def _why_waiting(state: MachineState, task: LiveTask) -> str:

@@ -178,6 +178,7 @@ def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
         return InvalidStatus(
             f"task {to_text(task_id)} is {STATUS_OF_STATE[task.state]};"
             f" only dead-lettered{', parked' * bool(command.from_step)} and cancelled tasks can be retried"
+            "; if it or a child is parked, `tq-admin list --parked` says what resumes that task"
         )
     record = state.find_ended(task_id)
     if record is None:
