@@ -65,7 +65,8 @@ class Unavailable:
     __hash__ = None
 
 
-def pytest_sessionstart():
+def pytest_load_initial_conftests():
+    """A `conftest.py` may import a private name too."""
     for path, new_path in PRIVATE_NAMES.items():
         module_name, name = path.split(":")
         try:

@@ -69,6 +69,7 @@ def test_broker_that_ignores_the_namespace_is_not_used() -> None:
 def test_old_requests_are_sent_to_an_old_broker(old: Pair) -> None:
     requests = [case.value for case in CASES if case.is_request and OPERATIONS[type(case.value)].since == 1]
     requests = [each for each in requests if not getattr(each, "from_step", "")]
+    requests = [each for each in requests if getattr(each, "compensate", True)]
 
     sent = [RequestReceived(old.peer.send_request(request), request) for request in requests]
 
