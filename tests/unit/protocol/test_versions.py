@@ -70,6 +70,7 @@ def test_old_requests_are_sent_to_an_old_broker(old: Pair) -> None:
     requests = [case.value for case in CASES if case.is_request and OPERATIONS[type(case.value)].since == 1]
     requests = [each for each in requests if not getattr(each, "from_step", "")]
     requests = [each for each in requests if getattr(each, "compensate", True)]
+    requests = [each for each in requests if not getattr(each, "parked", False)]
 
     sent = [RequestReceived(old.peer.send_request(request), request) for request in requests]
 
