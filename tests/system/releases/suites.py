@@ -205,6 +205,6 @@ SUITES = {
     "0.5.0": Suite(
         "tests/integration",
         "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
-        tests_min=1_226,
+        tests_min=1_563,
     ),
 }
