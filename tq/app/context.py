@@ -313,7 +313,8 @@ class TaskContext:
         stream: what the child emits also appears in this task's stream. The child must be one task.
 
         Raises TaskFailed if the child fails. At `timeout`, tq cancels the child and raises TimeoutError. If
-        you do not catch these errors, this task is dead-lettered without a retry.
+        you do not catch these errors, this task is dead-lettered without a retry, unless `on_exhausted`
+        parks it.
         """
         steps = self._durable()
         return cast("R", steps.perform(CALL, name, steps.call, workflow, timeout, compensate, stream))

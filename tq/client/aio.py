@@ -583,7 +583,7 @@ class AsyncClient:
     ) -> int:
         """Replay waiting durable tasks now, so that they pick up a new release. Return the count.
 
-        Existing deadlines do not move. Only tasks that are parked, or wait for a sleep, signal or call, are
+        Existing deadlines do not move. Only tasks that wait for other code, a sleep, a signal or a call are
         replayed. Each request of 500 tasks has its own `call_timeout`. After OutcomeUnknown, call this again.
 
         task_ids: up to 1,000 tasks to replay, in place of all that match `task_type` and `queue`.

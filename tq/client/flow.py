@@ -90,7 +90,8 @@ class Breaker:
     """A circuit breaker: stops starting a key's tasks after `failures` errors or timeouts in a row.
 
     Failures are counted across all workers. After each `cooldown`, one task runs as a probe. If the probe
-    succeeds, the other tasks start again. A failed probe uses no retry.
+    succeeds, the other tasks start again. A failed probe uses no retry, unless the breaker has been tripped
+    for a day.
     key, name: see `Concurrency`.
     """
 
