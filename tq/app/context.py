@@ -570,7 +570,7 @@ class TaskContext:
 
     @property
     def is_out_of_retries(self) -> bool:
-        """Whether an error or a timeout would now dead-letter the task.
+        """Whether an error or a timeout would now dead-letter the task, or park it under `on_exhausted`.
 
         Each newly saved step resets the count of failures.
         """
