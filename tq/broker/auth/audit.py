@@ -129,6 +129,8 @@ def target_of(request: Request) -> dict[str, object]:
                 target["count"] = len(value)
         elif name == "state" and value:
             target[name] = State(value).name.lower()
+        elif name == "compensate" and value:
+            continue  # an ordinary cancel is logged as it was before this field existed
         elif isinstance(value, str | int) and (value or value != request._field_defaults.get(name)):
             target[name] = value
     return target
