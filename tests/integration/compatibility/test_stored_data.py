@@ -21,8 +21,7 @@ from tests.integration.compatibility.broker import (
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.release import RELEASES, releases_since, unpack
-from tests.support.waiting import async_wait_until
-from tq import AsyncClient, Client, Restarted, TaskFailed, messages, verbs
+from tq import AsyncClient, Client, Restarted, TaskFailed, ids, messages, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
@@ -261,34 +260,34 @@ def test_saved_histories_are_replayed(recorded: Path, version: str, verdict: str
 @since_0_5_0
 async def test_an_abandoned_attempt_still_holds_its_key(recorded: Path) -> None:
     clock = ManualClock(RECORDED_AT_MS)
-    async with serving(recorded / "stopped", clock) as at, AsyncClient(at["tcp"]) as client:
-        await client.call(messages.Register(b"a-new-session...", "new", ("two-stuck",), ("stuck",), 0))
-        assert not (await client.call(messages.Claim(10))).tasks
+    async with serving(recorded / "stopped", clock) as at:
+        assert await claim(at["tcp"], "stuck") == set()
         clock.advance(11 * 60_000)
-        claimed = await async_wait_until(lambda: claim_one(client))
-        assert claimed.task_id == b"two-behind......"
+        assert await claim(at["tcp"], "stuck", at_least=1) == {b"two-behind"}
 
 
-async def claim_one(client: AsyncClient) -> messages.Delivery | None:
-    return next(iter((await client.call(messages.Claim(1))).tasks), None)
+async def claim(address: str, task_type: str, at_least: int = 0) -> set[bytes]:
+    """Take tasks in a new session, because a jump of the clock ends the earlier ones for their silence."""
+    async with AsyncClient(address) as client, asyncio.timeout(120):
+        await client.call(
+            messages.Register(ids.new_id(), f"claims-{at_least}", (f"two-{task_type}",), (task_type,), 0)
+        )
+        claimed: set[bytes] = set()
+        while True:
+            claimed |= {task.task_id.rstrip(b".") for task in (await client.call(messages.Claim(10))).tasks}
+            if len(claimed) >= at_least:
+                return claimed
 
 
 @since_0_3_0
 @pytest.mark.parametrize("namespace", ["default", NAMESPACE])
 async def test_closed_keys_hold_their_tasks_until_their_time(recorded: Path, namespace: str) -> None:
     clock = ManualClock(RECORDED_AT_MS)
-    async with serving(recorded / "stopped", clock) as at, AsyncClient(address_of(at, namespace)) as client:
-
-        async def claim() -> set[bytes]:
-            return {task.task_id.rstrip(b".") for task in (await client.call(messages.Claim(10))).tasks}
-
-        await client.call(messages.Register(b"a-new-session...", "new", ("two-closed",), ("closed",), 0))
-        assert await claim() == {b"two-key-opened2"}
+    async with serving(recorded / "stopped", clock) as at:
+        address = address_of(at, namespace)
+        assert await claim(address, "closed") == {b"two-key-opened2"}
         clock.advance(3_600_000)
-        claimed = set()
-        async with asyncio.timeout(120):
-            while len(claimed) < 5:
-                claimed |= await claim()
+        claimed = await claim(address, "closed", at_least=5)
         assert claimed == {b"two-key-" + key for key in b"broken2 costly2 opened1 paused1 paused2".split()}
 
 
