@@ -49,7 +49,7 @@ MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/p
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup uv node typescript typescript-package tools tracers h2load chromium servers seaweedfs azurite demo $(AREAS) test-all test-long test-changed coverage coverage-html test-ranges test-celery interop bench-stackduck protoc buildah bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
+.PHONY: help setup uv node typescript typescript-package tools tracers h2load chromium servers seaweedfs azurite demo $(AREAS) test-all test-coverage test-long test-changed coverage coverage-html test-ranges test-celery interop bench-stackduck protoc buildah bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -162,8 +162,11 @@ test-guides: bytecode chromium servers  ## installation, the production guide, d
 test-pythons: bytecode uv  ## the code that reads CPython's frames or patches its library on Python 3.11 to 3.14, and installation on later ones
 	@$(PYTEST_AREA)
 
-test-all:  ## all seven of the above and the coverage gates, even after one fails, with their durations; CI runs this
-	@COVERAGE=1 MAKE=$(MAKE) sh scripts/run_targets.sh $(AREAS) coverage
+test-all:  ## all seven of the above, even after one fails, with their durations; CI runs this
+	@MAKE=$(MAKE) sh scripts/run_targets.sh $(AREAS)
+
+test-coverage:  ## make test and test-integrations with coverage, which doubles their CPU time, and then the coverage gates
+	@COVERAGE=1 MAKE=$(MAKE) sh scripts/run_targets.sh test test-integrations coverage
 
 test-long: bytecode servers typescript  ## the slow campaigns that test-all leaves out
 	@$(PYTEST_AREA)

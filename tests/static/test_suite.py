@@ -39,11 +39,11 @@ def test_every_path_of_an_area_exists():
     assert [str(path) for path in paths if not (ROOT / path).exists()] == []
 
 
-def test_ci_runs_every_area_but_the_long_one_and_then_the_coverage_gates():
+def test_ci_runs_every_area_but_the_long_one():
     makefile = text_of(ROOT / "Makefile")
 
     assert re.findall(r"^make (\S+)", text_of(ROOT / ".ci/run"), re.MULTILINE) == ["test-all"]
-    assert re.search(r"^test-all:.*\n.*run_targets.sh \$\(AREAS\) coverage$", makefile, re.MULTILINE)
+    assert re.search(r"^test-all:.*\n.*run_targets.sh \$\(AREAS\)$", makefile, re.MULTILINE)
     assert [*re.search(r"^AREAS := (.*)$", makefile, re.MULTILINE)[1].split(), LONG.target] == TARGETS
 
 
