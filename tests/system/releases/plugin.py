@@ -2,6 +2,7 @@
 
 import gc
 import json
+import os
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -11,8 +12,11 @@ from types import ModuleType
 import pytest
 
 import tq
+from tq.messages import SettleItem
+from tq.worker.attempt import AttemptResult
 
 REPORT = "report.json"
+RELEASE_VARIABLE = "TESTED_RELEASE"
 PRIVATE_NAMES = {
     "tq.app.serialization:is_unknown_class": "tq.app.values.serialization:is_unknown_class",
     "tq.app.serialization:pack_result": "tq.app.values.serialization:pack_result",
@@ -88,8 +92,17 @@ def pytest_runtest_setup(item):
     """A starting broker collects garbage, and 0.1.0's scenarios make it scan all of pytest each time."""
     if "/scenarios/" in item.nodeid:
         gc.freeze()
+    if os.environ[RELEASE_VARIABLE] != "0.4.0":
+        return
     if item.module.__name__.endswith(".test_offload"):
         _adapt_directory(item.module.Directory)
+    if item.module.__name__.endswith(".test_step_model"):
+        import_module("tests.model.execution").SettleItem = _settle_item
+
+
+def _settle_item(task_id, token, *result):
+    """0.4.0's model passes the fields of a private tuple by position, and that tuple has grown since."""
+    return SettleItem(task_id, token, **AttemptResult(*result)._asdict())
 
 
 def _adapt_directory(cls):

@@ -16,8 +16,9 @@ from tests.system.releases.suites import SUITES, Difference, Suite
 RUN_SECONDS_MAX = 1_500
 
 
-def run_suite(directory, suite):
+def run_suite(directory, release):
     """Run the tests that were extracted to `directory`, and return the report of `plugin`."""
+    suite = SUITES[release]
     (directory / "tq").symlink_to(ROOT / "tq")
     shutil.copy(plugin.__file__, directory / "release_plugin.py")
     paths = [f"{suite.directory}/{path}" for path in suite.paths.split()]
@@ -30,7 +31,8 @@ def run_suite(directory, suite):
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *options, *paths],
         cwd=directory,
-        env=environment | {"PYTHONPATH": str(directory), "GIT_DIR": history},
+        env=environment
+        | {"PYTHONPATH": str(directory), "GIT_DIR": history, plugin.RELEASE_VARIABLE: release},
         capture_output=True,
         text=True,
         timeout=RUN_SECONDS_MAX,
@@ -64,7 +66,7 @@ def surprises(suite, outcomes):
 def test_a_releases_own_tests_pass(release, tmp_path_factory):
     directory = extract_release(tmp_path_factory.mktemp("release"), release, (".", ":!tq")).path
 
-    report = run_suite(directory, SUITES[release])
+    report = run_suite(directory, release)
 
     assert report["package"] == str((ROOT / "tq").resolve())
     found = surprises(SUITES[release], report["outcomes"])
@@ -82,5 +84,7 @@ def test_a_releases_own_tests_pass(release, tmp_path_factory):
     ],
 )
 def test_only_the_listed_differences_are_accepted(outcomes, expected):
-    suite = Suite("t", "", tests_min=2, differences=(Difference("known", "KeyError", "a reason"),))
+    suite = Suite(
+        "t", "", tests_min=2, differences=(Difference("known", "KeyError", "a reason", "a quotation"),)
+    )
     assert surprises(suite, outcomes) == expected
