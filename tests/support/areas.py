@@ -74,6 +74,7 @@ AREAS = (
     Area(
         "test-integrations",
         (
+            "system/releases/test_released_tests.py",
             *("system/integrations/celery", "system/integrations/rustq", "system/integrations/django"),
             *("system/releases", "faults/rustq", "system/broker/stackduck", "system/integrations"),
             *("system/proxies", "system/worker/test_connection_limit.py"),
