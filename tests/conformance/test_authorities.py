@@ -10,7 +10,7 @@ from tests.integration.broker.auth.certificates import Authority
 from tests.support.brokers import start_broker
 
 SEND = """
-    const app = new tq.App(JSON.parse(process.env.OPTIONS ?? "{}"));
+    const app = new tq.App(JSON.parse(process.env.APP_OPTIONS ?? "{}"));
     return app.external("add").send().then(() => "sent", (error) => error.name);
 """
 
@@ -32,7 +32,7 @@ def address(authorities, tmp_path_factory):
     ("variables", "expected"),
     [
         ({"SSL_CERT_FILE": "ours"}, "sent"),
-        ({"SSL_CERT_FILE": "ours", "TQ_TLS": "", "OPTIONS": '{"tls": true}'}, "sent"),
+        ({"SSL_CERT_FILE": "ours", "TQ_TLS": "", "APP_OPTIONS": '{"tls": true}'}, "sent"),
         ({"SSL_CERT_FILE": "ours", "NODE_OPTIONS": "--use-openssl-ca"}, "sent"),
         ({"SSL_CERT_FILE": "other", "NODE_EXTRA_CA_CERTS": "ours"}, "sent"),
         ({"SSL_CERT_FILE": "other"}, "AuthenticationFailed"),
