@@ -11,7 +11,7 @@ from tests.system.e2e.newcomer import Newcomer, blocks_of
 from tq import Client
 
 BLOCKS = [block.text for block in blocks_of("docs/deploying-changes.md")]
-FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, RENAMED, SAVE, RUN_NOW, FROM_STEP = BLOCKS
+FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, _ASKED_ONCE, RENAMED, SAVE, RUN_NOW, FROM_STEP = BLOCKS
 HEAD, _, _ = FIRST.partition('        ctx.step(f"charge')
 
 

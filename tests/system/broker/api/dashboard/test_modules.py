@@ -334,6 +334,7 @@ def test_the_document_holds_no_script_and_no_style_of_its_own() -> None:
 
 def test_no_file_exceeds_the_line_limit() -> None:
     files = [path for ending in ("js", "css", "html") for path in DASHBOARD.rglob(f"*.{ending}")]
+    files = [path for path in files if path.name != "schemas.js"]  # it is generated
 
     long = {path.name: lines for path in files if (lines := path.read_text().count("\n")) > FILE_LINES_MAX}
 

@@ -122,6 +122,10 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         # Nor can it describe the rules between a workflow's members, or which tasks take signals.
         '[[operations]]\ninclude-name = ["POST /api/v1/workflows", "POST /api/v1/tasks/{task_id}/signals"]\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 409]\n'
+        # Nor which steps a task has saved, or which filters exclude `parked`.
+        '[[operations]]\ninclude-name = ["POST /api/v1/tasks/{task_id}/retry",'
+        ' "POST /api/v1/tasks/bulk/retry"]\n'
+        'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 409]\n'
         # Nor that chains and groups emit nothing. The stream of a task that no worker runs never ends.
         '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/emitted"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404]\n'
