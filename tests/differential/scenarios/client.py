@@ -16,7 +16,7 @@ from tests.differential.scenarios.families import FAMILIES
 from tests.differential.scenarios.site import Installation, Site
 
 STARTING_WORKERS_MAX = 2
-"""Starting a worker is most of the work. Many at once would delay the scenarios that are under way."""
+"""Starting a worker is most of the work. Many at once would delay the scenarios that are running."""
 
 
 def play(site: Site) -> dict[str, Any]:

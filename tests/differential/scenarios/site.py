@@ -143,7 +143,7 @@ class Site:
 
 
 def fate_of(handle: Any) -> str | None:
-    """Return the status of a task that has ended, or PARKED. Return None if the task is still under way."""
+    """Return the status of a task that has ended, or PARKED. Return None if the task is unfinished."""
     info = handle.info()
     if info.has_ended:
         return info.status
