@@ -371,3 +371,70 @@ def test_the_option_is_checked_and_is_no_send_option(shop):
         App(on_exhausted="pause")
     with pytest.raises(BadRequest, match="no such option"):
         shop.refund.options(on_exhausted="park")
+
+
+async def note_each(ctx, branches, effects):
+    """Saves a step for the other branch before it looks at the failed one."""
+    tasks = [asyncio.ensure_future(each) for each in branches]
+    await asyncio.wait(tasks)
+    await ctx.astep("note", effects, "note")
+    return [task.result() for task in tasks]
+
+
+async def release_after_peeking(ctx, branches, effects):
+    done, _ = await asyncio.wait([asyncio.ensure_future(each) for each in branches])
+    if errors := [task.exception() for task in done if task.exception()]:
+        await ctx.astep("release", effects, "release")
+        raise errors[0]
+
+
+async def release_in_handler(ctx, branches, effects):
+    try:
+        await asyncio.gather(*branches)
+    except TaskFailed:
+        await ctx.astep("release", effects, "release")
+        raise
+
+
+async def release_in_new_branches(ctx, branches, effects):
+    try:
+        await asyncio.gather(*branches)
+    except TaskFailed:
+        await asyncio.gather(ctx.astep("release", effects, "release"))
+        raise
+
+
+def deploy_bug_in_children(tq_app, shop, effects, code, children):
+    """Park an order whose children have a bug, roll back, and retry once."""
+    bugs = ["typo"]
+    ship = shop.task(lambda: throw(NameError()) if bugs else effects("ship"), max_retries=0)
+
+    async def order():
+        ctx = current()
+        await code(ctx, [ctx.acall(f"ship {number}", ship.si()) for number in range(children)], effects)
+
+    handle = shop.task(order).send()
+    tq_app.drain()
+    bugs.clear()
+    handle.retry()
+    tq_app.drain()
+    return handle
+
+
+@pytest.mark.parametrize("children", [1, 2])
+def test_a_retry_resumes_the_children_that_failed_unseen(tq_app, shop, effects, children):
+    handle = deploy_bug_in_children(tq_app, shop, effects, note_each, children)
+    assert handle.status() == "completed"
+    assert effects == ["note", *["ship"] * children]
+
+
+@pytest.mark.parametrize("code", [release_after_peeking, release_in_handler, release_in_new_branches])
+def test_a_retry_keeps_a_failure_that_a_step_has_handled(tq_app, shop, effects, warnings, code):
+    handle = deploy_bug_in_children(tq_app, shop, effects, code, 1)
+    assert effects == ["release"]
+    assert (
+        "step 'release' handled its failure; retry from the step 'ship 0'" in warnings("call_failure_kept")[0]
+    )
+    handle.retry(from_step="ship 0")
+    tq_app.finish(handle)
+    assert effects == ["release", "ship"]

@@ -143,3 +143,9 @@ def test_a_resumed_step_keeps_the_order_of_its_own_values_and_those_of_a_step_in
     body = (Statement("nest", blocks=(inside,)), Statement("sleep"))
     program = Generator(0).program()._replace(body=body, is_blocking=False)
     assert (finding := Search().check(program, 0)) is None, str(finding)
+
+
+@pytest.mark.parametrize("seed", [7640, 15271, 27705])
+def test_a_retry_resumes_a_child_that_failed_under_asyncio_wait(seed):
+    search = Search(faults_max=1, mutants=1, has_bugs=True)
+    assert search.check(combine(Generator(seed).program(), seed, can_restart=True), seed) is None

@@ -310,3 +310,47 @@ def test_the_self_check_says_what_a_changed_internal_breaks(runner, monkeypatch,
     assert [problem.partition(",")[0] for problem in runner.run(self_check())] == [
         f"tq cannot {each}" for each in lost
     ]
+
+
+def test_an_exception_is_unread_until_code_asks_for_it(runner):
+    async def fail():
+        raise LookupError
+
+    async def main():
+        await asyncio.wait([task := asyncio.ensure_future(fail())])
+        before = asyncio_internals.has_unread_exception(task)
+        task.exception()
+        return before, asyncio_internals.has_unread_exception(task)
+
+    assert runner.run(main()) == (True, False)
+
+
+@pytest.mark.parametrize("is_raised", [False, True])
+def test_a_raise_statement_shows_in_the_traceback(runner, is_raised):
+    async def main():
+        await asyncio.wait([task := asyncio.ensure_future(asyncio.sleep("no number"))])
+        try:
+            if is_raised:
+                raise task.exception()
+            task.result()
+        except TypeError:
+            raise
+
+    with pytest.raises(TypeError) as caught:
+        runner.run(main())
+    assert asyncio_internals.was_raised_by_code(caught.value) is is_raised
+
+
+def test_a_branch_sees_the_exception_that_its_awaiter_is_handling(runner):
+    async def look():
+        return asyncio_internals.exceptions_above(asyncio.current_task())
+
+    async def main():
+        (before,) = await asyncio.gather(look())
+        try:
+            raise LookupError
+        except LookupError:
+            (inside,) = await asyncio.gather(look())
+        return before, set(map(type, inside))
+
+    assert runner.run(main()) == ([], {LookupError})
