@@ -14,6 +14,9 @@ STRATEGIES = ("exponential", "fixed", "linear", "custom")
 DELAY_MS_MAX = 365 * 24 * 3600 * 1000
 """One year. A longer delay is most likely a unit mistake."""
 CUSTOM_DELAYS_MAX = 100
+DEFAULT_CAP_S = 3600
+DEFAULT_CAP_MS = DEFAULT_CAP_S * 1000
+"""Senders compare it by identity, to tell an omitted cap from a given one of an hour."""
 
 DelayMs: TypeAlias = Annotated[int, Bounds(0, DELAY_MS_MAX)]
 
@@ -24,14 +27,14 @@ class RetryPolicy(NamedTuple):
     strategy: EXPONENTIAL is base * factor^(n-1), FIXED is base, LINEAR is base * n, and CUSTOM is the n-th of
     `delays_ms`, repeating the last.
     factor_permille: 2000 doubles the delay each time.
-    cap_ms: maximum delay, including jitter.
+    cap_ms: maximum delay, including jitter. If you omit it, FIXED and CUSTOM delays are sent as written.
     jitter_permille: 100 spreads a delay over 90 % to 110 %.
     """
 
     strategy: Annotated[int, Bounds(0, len(STRATEGIES) - 1)] = EXPONENTIAL
     base_ms: DelayMs = 5_000
     factor_permille: Annotated[int, Bounds(1000, FACTOR_PERMILLE_MAX)] = 2_000
-    cap_ms: DelayMs = 3_600_000
+    cap_ms: DelayMs = DEFAULT_CAP_MS
     jitter_permille: Annotated[int, Bounds(0, 1000)] = 100
     delays_ms: Annotated[tuple[DelayMs, ...], Bounds(0, CUSTOM_DELAYS_MAX)] = ()
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Protocol, TypeAlias
 from uuid import UUID
 
@@ -11,6 +13,7 @@ from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flo
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.parsing import Duration, Timestamp, duration_ms, parse_priority, to_epoch_ms
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
+from tq.retry_defaults import overridden_values, with_written_delays
 from tq.task import (
     DEFAULT_MAX_RETRIES,
     DEFAULT_PRIORITY,
@@ -39,6 +42,8 @@ PriorityLike: TypeAlias = int | str
 """0-255 (so a `Priority` too), or "high", "normal", "low"."""
 RetryLike: TypeAlias = RetryPolicy | HasPolicy | Sequence[Duration]
 """A policy, an object that provides one, or a list of delays."""
+
+WARNINGS_REMEMBERED_MAX = 1_024
 
 _RANGES_MS = {name: (option.shortest_ms, option.high) for name, option in OPTIONS.items()}
 _RANGES_MS["retry"] = 0, DELAY_MS_MAX  # of each delay in a list
@@ -188,7 +193,7 @@ def task_spec(
         0 if delay is None else _option_ms(delay, "delay"),
         DEFAULT_TIMEOUT_MS if timeout is None else _option_ms(timeout, "timeout"),
         max_retries,
-        None if retry is None else _policy(retry),
+        None if retry is None else _checked_policy(retry, task_type, max_retries),
         _dependencies(dependencies) if dependencies else (),
         0 if expires_at is None else to_epoch_ms(expires_at, "expires_at"),
         _unique_key(unique_key) if unique_key else "",
@@ -229,6 +234,18 @@ def _option_ms(value: Duration, name: str) -> int:
     if not low_ms <= ms <= high_ms:
         raise BadRequest(f"{name} is {value!r}; it must be from {low_ms} ms to {high_ms // 86_400_000} days")
     return ms
+
+
+def _checked_policy(retry: RetryLike, task_type: str, max_retries: int) -> RetryPolicy:
+    policy = with_written_delays(_policy(retry))
+    for text in overridden_values(policy, max_retries, cap_name="cap"):
+        _warn_once(task_type, text)
+    return policy
+
+
+@lru_cache(maxsize=WARNINGS_REMEMBERED_MAX)
+def _warn_once(task_type: str, text: str) -> None:
+    logging.getLogger("tq.client").warning("%s: %s", task_type, text)
 
 
 def _policy(retry: RetryLike) -> RetryPolicy:

@@ -107,6 +107,26 @@ def test_an_option_that_does_not_exist_is_named() -> None:
 
 
 @pytest.mark.parametrize(
+    ("decorator", "arguments", "own", "others"),
+    [
+        ("task", (), {"kind", "name", "retry_on"}, {"size"}),
+        ("handler", ("t",), {"kind", "retry_on"}, {"name"}),
+        ("batch", (), {"size", "wait", "retry_on"}, {"tz"}),
+        ("cron", ("* * * * *",), {"tz", "overlap"}, {"size"}),
+        ("every", ("1m",), {"missed"}, {"tz"}),
+        ("external", (), {"name"}, {"kind", "retry_on"}),
+    ],
+)
+def test_a_decorator_lists_its_own_options(decorator, arguments, own, others) -> None:
+    with pytest.raises(BadRequest, match="on_failure: no such option") as caught:
+        getattr(App(), decorator)(*arguments, on_failure=print)
+
+    listed = set(caught.value.text.partition("valid options: ")[2].split(", "))
+    assert own | {"queue", "expires"} <= listed
+    assert not listed & (others | {"delay", "task_id"})
+
+
+@pytest.mark.parametrize(
     ("options", "message"),
     [
         ({"priority": 256}, "priority is 256"),

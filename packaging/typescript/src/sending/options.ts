@@ -8,7 +8,7 @@ import { BadRequest } from "../errors.js";
 import { CONVERT, LIMITS_OFF, Priority } from "../generated/constants.js";
 import type { RetryPolicy, TaskSpec } from "../generated/messages.js";
 import { idFromText } from "../ids.js";
-import { show } from "../text.js";
+import { show, warnOnce } from "../text.js";
 import { type FlowOptions, flowSpec } from "./flow.js";
 import type { Keys } from "./keys.js";
 
@@ -17,6 +17,7 @@ export interface Retry {
   strategy?: "exponential" | "fixed" | "linear" | "custom";
   base?: Duration;
   factor?: number;
+  /** The longest delay. The default of one hour applies only to the exponential and linear strategies. */
   cap?: Duration;
   /** From 0 to 1. With 0.1, a delay varies between 90 % and 110 % of its value. */
   jitter?: number;
@@ -72,6 +73,9 @@ export const CALL_OPTIONS = [
 ];
 const STRATEGIES = ["exponential", "fixed", "linear", "custom"];
 const RETRIES_MAX = 1_000;
+const DELAY_MS_MAX = 365 * 24 * 3_600_000;
+/** What the broker uses for an option that is left out. */
+const DEFAULTS = { maxRetries: 3, capMs: 3_600_000, jitterPermille: 100 };
 /** Stands for an id that is generated at each send. */
 export const NO_ID = new Uint8Array();
 
@@ -111,7 +115,7 @@ export function taskSpec(options: CallOptions, payload: Uint8Array, keys: Keys):
     delayMs: optionalMs("delay"),
     timeoutMs: optionalMs("timeout"),
     maxRetries: maxRetries === undefined ? undefined : checkInteger(maxRetries, "maxRetries", 0, RETRIES_MAX),
-    retry: options.retry && retryPolicy(options.retry),
+    retry: options.retry && retryPolicy(options.retry, keys.taskType, maxRetries),
     dependencies: options.dependencies?.map((each) =>
       idFromText(typeof each === "object" ? each.id : each, "a dependency"),
     ),
@@ -147,13 +151,14 @@ function priorityOf(priority: number | string): number {
   );
 }
 
-function retryPolicy(retry: Retry): RetryPolicy {
+function retryPolicy(retry: Retry, taskType: string, maxRetries: number | undefined): RetryPolicy {
   checkOptions(retry, ["strategy", "base", "factor", "cap", "jitter", "delays"], "retry");
   const { base, factor, cap, jitter, delays } = retry;
-  const strategy = STRATEGIES.indexOf(delays?.length ? "custom" : (retry.strategy ?? "exponential"));
+  const name = delays?.length ? "custom" : (retry.strategy ?? "exponential");
+  const strategy = STRATEGIES.indexOf(name);
   if (strategy < 0)
     throw new BadRequest(`retry: ${show(retry.strategy)} is not one of ${STRATEGIES.join(", ")}`);
-  return {
+  const policy: RetryPolicy = {
     strategy,
     baseMs: base === undefined ? undefined : durationMs(base, "retry.base"),
     factorPermille: factor === undefined ? undefined : Math.round(factor * 1000),
@@ -161,4 +166,26 @@ function retryPolicy(retry: Retry): RetryPolicy {
     jitterPermille: jitter === undefined ? undefined : Math.round(jitter * 1000),
     delaysMs: delays?.map((delay) => durationMs(delay, "retry.delays")),
   };
+  if (maxRetries === undefined && delays && delays.length > DEFAULTS.maxRetries) {
+    warnOnce(
+      `${taskType}: retry lists ${delays.length} delays, but maxRetries is ${DEFAULTS.maxRetries}, so the later ones are never used; set maxRetries to ${delays.length}`,
+    );
+  }
+  if (cap !== undefined) return policy;
+  const baseMs = policy.baseMs ?? 0;
+  if (name === "fixed") return withRoomFor(policy, baseMs);
+  if (name === "custom") return withRoomFor(policy, Math.max(0, ...(policy.delaysMs ?? [])));
+  if (baseMs > DEFAULTS.capMs) {
+    warnOnce(
+      `${taskType}: retry starts at ${Math.round(baseMs / 1000)} s, but the default cap limits every delay to one hour; set cap`,
+    );
+  }
+  return policy;
+}
+
+/** Raise the default cap above a delay that is written out, with its jitter. */
+function withRoomFor(policy: RetryPolicy, delayMs: number): RetryPolicy {
+  const jitterMs = Math.floor((delayMs * (policy.jitterPermille ?? DEFAULTS.jitterPermille)) / 1000);
+  const capMs = Math.min(delayMs + jitterMs, DELAY_MS_MAX);
+  return capMs > DEFAULTS.capMs ? { ...policy, capMs } : policy;
 }

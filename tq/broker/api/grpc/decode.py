@@ -11,6 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from tq import ids
 from tq.bounds import OptionKind
 from tq.broker.api.errors import renamed
+from tq.broker.api.retry_policies import completed_policy
 from tq.errors import BadRequest, TqError
 from tq.limits import (
     BATCH_ITEMS_MAX,
@@ -223,7 +224,10 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problem
         if (getattr(task, name) if is_duration else fields[position]) and not rule.allows(fields):
             problems.add(place + name, rule.problem(rule.other.seconds_name))
             fields[position] = rule.option.default  # or `check_tasks` would report it again
-    return tuple.__new__(TaskSpec, fields)
+    spec = tuple.__new__(TaskSpec, fields)
+    if spec.retry is None:
+        return spec
+    return spec._replace(retry=completed_policy(spec.retry, spec.task_type, spec.max_retries))
 
 
 def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec | None:

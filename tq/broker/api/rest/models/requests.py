@@ -68,7 +68,6 @@ def _policy_rules(schema: dict[str, Any]) -> None:
     properties = schema["properties"]
     properties["base_seconds"]["default"] = DEFAULT_RETRY.base_ms / 1000
     properties["factor"]["default"] = DEFAULT_RETRY.factor_permille / 1000
-    properties["cap_seconds"]["default"] = DEFAULT_RETRY.cap_ms / 1000
     properties["jitter"]["default"] = DEFAULT_RETRY.jitter_permille / 1000
     others = [None, *(strategy for strategy in get_args(Strategy) if strategy != "custom")]
     schema["anyOf"] = [
@@ -90,7 +89,10 @@ class RetryPolicyBody(StrictBody):
     factor: Annotated[Factor, OR_NULL, Field(description="Backoff multiplier.")] = (
         DEFAULT_RETRY.factor_permille
     )
-    cap_seconds: Annotated[Delay, OR_NULL, Field(description="Maximum delay.")] = DEFAULT_RETRY.cap_ms
+    cap_seconds: Annotated[
+        Delay | None,
+        Field(description="Maximum delay. If omitted, exponential and linear delays stop growing at 3600."),
+    ] = None
     jitter: Annotated[
         Jitter, OR_NULL, Field(description="0.1 randomizes each delay by up to 10 % either way.")
     ] = DEFAULT_RETRY.jitter_permille
