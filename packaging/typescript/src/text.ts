@@ -5,6 +5,9 @@ import { inspect } from "node:util";
 import { NAME_CHARS_MAX } from "./generated/constants.js";
 
 const UNPRINTABLE = /[\p{C}\p{Z}](?<! )/u;
+/** What the broker refuses in a name: control characters and lone surrogates. */
+const CONTROL = /[\p{Cc}\p{Cs}]/gu;
+const SHORT_ESCAPES: Record<string, string | undefined> = { "\t": "\\t", "\n": "\\n", "\r": "\\r" };
 const WARNINGS_MAX = 1_000;
 const warned = new Set<string>();
 
@@ -21,8 +24,19 @@ export function shorten(text: string, length: number): string {
 
 /** Whether the text is printable, as Python defines that, and short enough for a name or key. */
 export function fitsName(text: string): boolean {
-  const isShort = text.length <= NAME_CHARS_MAX || Array.from(text).length <= NAME_CHARS_MAX;
-  return isShort && !UNPRINTABLE.test(text);
+  return isShortName(text) && !UNPRINTABLE.test(text);
+}
+
+export function isShortName(text: string): boolean {
+  return text.length <= NAME_CHARS_MAX || Array.from(text).length <= NAME_CHARS_MAX;
+}
+
+/** Write each control character as in a string literal, exactly as Python does in a step's name. */
+export function escapeControls(text: string): string {
+  return text.replace(CONTROL, (character) => {
+    const code = character.charCodeAt(0).toString(16);
+    return SHORT_ESCAPES[character] ?? (code.length > 2 ? `\\u${code}` : `\\x${code.padStart(2, "0")}`);
+  });
 }
 
 /** Report suspect use of the API through Node's `warning` event, once per text. */

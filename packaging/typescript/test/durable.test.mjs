@@ -200,6 +200,17 @@ test("tq's own errors never reach the handler", async (t) => {
     await assert.rejects(resultOf(run, { text }), { cause: "fatal", message: RegExp(text) });
 });
 
+test("a control character in a step's name is escaped as in Python", async (t) => {
+  const name = "a\u00a0b\t\r\n\0\x1b\x85\ud800";
+  const { saves, fails } = serve(t, {
+    saves: (_, ctx) => ctx.step(name, () => "saved"),
+    fails: (_, ctx) => ctx.step(name, () => new WeakMap()),
+  });
+  assert.equal(await resultOf(saves), "saved");
+  const quoted = String.raw`b\t\r\n\x00\x1b\x85\ud800`;
+  await assert.rejects(resultOf(fails), (error) => error.message.includes(quoted));
+});
+
 test("an uncaught timeout or failed child is not retried, and a manual retry resumes the child", async (t) => {
   let isBroken = true;
   const tasks = serve(t, {

@@ -423,6 +423,29 @@ def test_a_long_name_is_shortened(tq_app, deploys, effects):
     assert effects == ["a", "b"]
 
 
+@pytest.mark.parametrize(
+    ("name", "saved"),
+    [
+        ("mail a\tb\r\n", r"mail a\tb\r\n"),
+        ("\x00\x1b\x85\ud800", r"\x00\x1b\x85\ud800"),
+        ("a\u00a0b \\ \u200d", "a\u00a0b \\ \u200d"),  # the broker accepts these, so saved steps have them
+        ("\n\u00a0" * 200, "\\n\u00a0" * 34 + "\\~"),
+    ],
+    ids=["white space", "controls", "unchanged", "long"],
+)
+def test_a_control_character_in_a_name_is_escaped(tq_app, deploys, effects, name, saved):
+    def code(ctx):
+        ctx.step(name, effects, "mail")
+        ctx.sleep(name, 1)
+
+    handle = deploys.start(code)
+    names = [step.name for step in tq_app.client.list_steps(handle.id)]
+    tq_app.finish(handle)
+
+    assert [each[: len(saved)] for each in names] == [saved, saved]
+    assert effects == ["mail"]
+
+
 def test_the_steps_that_handled_a_withdrawn_failure_need_not_be_reached(tq_app, deploys, effects, warnings):
     def code(ctx):
         try:

@@ -439,7 +439,7 @@ async def nothing():
         (lambda ctx: ctx.step("big", bytes, limits.STEP_BYTES_MAX), "step 'big': .* limit is 1,048,576"),
         (lambda ctx: ctx.step("odd", object), r"step 'odd': cannot serialize the result \(object\)"),
         (lambda ctx: ctx.wait_for_signal("x" * 256), "255"),
-        (lambda ctx: ctx.step("a\nb", pytest.fail), "name"),
+        (lambda ctx: ctx.wait_for_signal("a\nb"), "no control characters"),
         (lambda ctx: ctx.step("", pytest.fail), "name"),
         (lambda ctx: ctx.sleep(5, "1h"), "the first argument is the step's name"),
         (lambda ctx: ctx.step("called", 5), "needs a function"),
