@@ -48,7 +48,9 @@ from tq.testing.finished_tasks import Sent as Sent
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext, ProgressReports
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
+from tq.testing.real_time import with_real_time
 from tq.testing.reports import describe_call, describe_tasks, describe_value
+from tq.testing.waits import DrainTurns
 from tq.worker.attempt import FAILURES, AttemptResult, as_stored, failed_steps_of
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
@@ -92,6 +94,7 @@ class AppUnderTest:
         self._namespace = SingleNamespace()
         broker.namespace_refusal = REFUSAL
         self._progress = ProgressReports()
+        self._turns = DrainTurns()
         self._failures: list[TaskFailed] = []
         """One for each failed attempt, also of the drains that waiting tasks run."""
         self._clients: dict[Encryption | None, Client] = {}
@@ -119,7 +122,9 @@ class AppUnderTest:
 
     def _client_with(self, encryption: Encryption | None) -> Client:
         if encryption not in self._clients:
-            client = DrainingClient(self.address, self.drain, self._namespace.name, self._progress)
+            client = DrainingClient(
+                self.address, self.drain, self._namespace.name, self._progress, self._turns
+            )
             self._clients[encryption] = give_keys(client, encryption)
         return self._clients[encryption]
 
@@ -167,7 +172,9 @@ class AppUnderTest:
         self._connect(app)
         clients = self._async_clients.setdefault(asyncio.get_running_loop(), {})
         if app.encryption not in clients:
-            client = AsyncDrainingClient(self.address, self.adrain, self._namespace.name, self._progress)
+            client = AsyncDrainingClient(
+                self.address, self.adrain, self._namespace.name, self._progress, self._turns
+            )
             clients[app.encryption] = give_keys(client, app.encryption)
         return clients[app.encryption]
 
@@ -307,7 +314,7 @@ class AppUnderTest:
         def must_raise() -> bool:
             return raise_on_failure and len(self._failures) > earlier
 
-        async with AsyncExitStack() as hooks:
+        async with self._turns.for_drain(), AsyncExitStack() as hooks:
             claimer = Claimer(self._compensated_failures)
             await claimer.open(self.address)
             try:
@@ -358,7 +365,7 @@ class AppUnderTest:
     def _drain_blocking(self, raise_on_failure: bool) -> list[Sent]:
         """Stop the loop while a sync handler runs, so that it can start its own as it could in a worker."""
         with asyncio.Runner() as runner:
-            loop = runner.get_loop()
+            loop = with_real_time(runner.get_loop())
             waiting: list[tuple[Callable[[], AttemptResult], asyncio.Future[AttemptResult]]] = []
 
             async def call_sync(call: Callable[[], AttemptResult]) -> AttemptResult:

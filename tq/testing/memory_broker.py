@@ -26,6 +26,7 @@ from tq.clock import ManualClock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 from tq.messages import CreateNamespace, Reply
 from tq.parsing import Duration, duration_ms
+from tq.testing.real_time import with_real_time
 
 START_SECONDS = 10.0
 CALL_SECONDS = 60.0
@@ -51,7 +52,7 @@ class MemoryBroker:
         """Called in the caller's thread before the clock moves."""
         self.namespace_refusal = ""
         """If set, a caller who names a namespace other than `default` gets a BadRequest with this text."""
-        self._loop = asyncio.new_event_loop()
+        self._loop = with_real_time(asyncio.new_event_loop())
         self._thread = threading.Thread(target=self._run, name="tq-memory-broker", daemon=True)
         self._is_ready = threading.Event()
         self._failure: BaseException | None = None
