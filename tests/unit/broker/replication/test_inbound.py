@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.manual_core import ManualCore
+from tests.sim.memory_journal import MemoryJournal
 from tests.unit.broker.replication.single_core import ONES, THREE, SingleCore
 from tests.unit.broker.replication.virtual_cluster import TIMES
+from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.inbound import BrokenCluster
 from tq.broker.replication.raft.membership import Configuration, MemberSpec, pack_configuration
 from tq.broker.replication.raft.messages import (
@@ -81,6 +84,17 @@ def test_same_term_and_another_content_stops_the_node() -> None:
     node = SingleCore(ONES)
     with pytest.raises(BrokenCluster, match="checksum"):
         node.hear("b", Append(1, 1, 5, 1, node.journal.last.crc ^ 1, 0, ()))
+
+
+def test_a_restored_node_stops_instead_of_acknowledging_entries_that_its_leader_lacks() -> None:
+    """Only this node was restored. Its acknowledgement would stop every leader of the others."""
+    journal = MemoryJournal()
+    journal.reset(EntryId(1_000_005, 1, 0))
+    journal.set_term(1, "")
+    journal.sync()
+    node = ManualCore("a", "bc", journal=journal, applied=journal.base.index)
+    with pytest.raises(BrokenCluster, match="restored to entry 1000005"):
+        node.hear("b", Append(2, 1, 7, 2, 99, 7, ()))
 
 
 def test_two_leaders_of_one_term_stop_the_node() -> None:
