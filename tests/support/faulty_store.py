@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl, urlsplit
 
 from obstore.store import S3Store
 
@@ -60,6 +61,8 @@ class _Handler(BaseHTTPRequestHandler):
         return self._reply(200)
 
     def do_GET(self):
+        if "list-type" in (query := dict(parse_qsl(urlsplit(self.path).query))):
+            return self._reply(status) if (status := self._refusal()) else self._list(query)
         if status := self._refusal() or (self.path not in self.server.objects and 404):
             return self._reply(status)
         data = self.server.objects[self.path]
@@ -72,6 +75,19 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_HEAD(self):
         self.do_GET()
+
+    def _list(self, query):
+        """Answer ListObjectsV2 in one page."""
+        prefix, delimiter, items = query.get("prefix", ""), query.get("delimiter"), set()
+        for path, data in list(self.server.objects.items()):
+            if not (key := path.removeprefix("/bucket/")).startswith(prefix):
+                continue
+            if delimiter and (end := key.find(delimiter, len(prefix))) >= 0:
+                items.add(f"<CommonPrefixes><Prefix>{key[: end + 1]}</Prefix></CommonPrefixes>")
+            else:
+                facts = f"<Size>{len(data)}</Size><LastModified>2030-01-01T00:00:00Z</LastModified>"
+                items.add(f"<Contents><Key>{key}</Key>{facts}</Contents>")
+        return self._reply(200, f"<ListBucketResult>{''.join(sorted(items))}</ListBucketResult>".encode())
 
     def log_message(self, *_):
         pass

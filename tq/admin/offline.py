@@ -13,6 +13,7 @@ import subprocess
 import sys
 from base64 import b64decode
 from collections.abc import Callable, Generator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -50,7 +51,15 @@ class Rebuilt(NamedTuple):
     last_index: int
     version: int
     time_ms: int
+    store_index: int
     skipped: list[str]
+
+
+class RestorePoint(NamedTuple):
+    """Selects a state of a continuous backup. None stands for the latest."""
+
+    until_ms: int | None = None
+    generation: int | None = None
 
 
 class Exported(NamedTuple):
@@ -107,19 +116,36 @@ def list_spans(url: str) -> list[Span]:
     return [Span(*each) for each in _run("times", url)["spans"]]
 
 
-def rebuild(source: str, directory: Path, until_ms: int | None) -> Rebuilt:
+def rebuild(source: str, directory: Path, point: RestorePoint, *, ends_leases: bool = False) -> Rebuilt:
     """Create a store in `directory` from a continuous backup's URL or a data directory.
 
+    ends_leases: see `end_leases`. The leases of a data directory stay, since it has lost no write.
     Raises OfflineFailed, and then leaves no store.
     """
-    arguments = (source, str(directory / STORE), "" if until_ms is None else str(max(until_ms, 0)))
+    numbers = ("" if each is None else str(max(each, 0)) for each in point)
+    arguments = ("restore" if ends_leases else "rebuild", source, str(directory / STORE), *numbers)
     try:
-        with progress("reading", None) as advance:
-            result = _run("rebuild", *arguments, on_progress=lambda event: advance(event["bytes"]))
+        with ExitStack() as bar:
+            advance = bar.enter_context(progress("reading", None))
+
+            def on_progress(event: dict[str, Any]) -> None:
+                nonlocal advance
+                if "total" in event:
+                    bar.close()
+                    advance = bar.enter_context(progress("reading", event["total"]))
+                else:
+                    advance(event["bytes"])
+
+            result = _run(*arguments, on_progress=on_progress)
     except BaseException:
         shutil.rmtree(directory / STORE, ignore_errors=True)
         raise
     return Rebuilt(*(result[name] for name in Rebuilt._fields))
+
+
+def end_leases(directory: Path) -> int:
+    """Requeue the running tasks in the copy of a backup, and return its new index. Raises OfflineFailed."""
+    return int(_run("end-leases", str(directory / STORE))["store_index"])
 
 
 def finish_restore(data_dir: Path, log_index: int, version: int, *, is_node: bool) -> None:

@@ -45,8 +45,8 @@ Minutes = Annotated[
 
 def _time_ms(text: str) -> int:
     """Parse a time, local unless it has a zone, or a duration before now."""
-    with suppress(BadRequest, ValueError, OverflowError):
-        return max(round(parsing.parse_timestamp(text, "time", allow_naive=True).timestamp() * 1000), 1)
+    if (moment := values.find_time(text)) is not None:
+        return max(round(moment.timestamp() * 1000), 1)
     with suppress(BadRequest):
         return max(SystemClock().now_ms() - parsing.duration_ms(text, "time"), 1)
     raise typer.BadParameter(f"{text!r} is neither a duration such as 2h nor an ISO 8601 time")

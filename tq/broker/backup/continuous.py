@@ -7,7 +7,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from tq.broker.backup.archive import Archive
+from tq.broker.backup.archive import Archive, DirectoryMissing
+from tq.broker.backup.conflicts import Conflicts
 from tq.broker.backup.ownership import Ownership, UrlInUse
 from tq.broker.backup.source import BackupSource
 from tq.broker.backup.writer import GenerationWriter, StoreChanged
@@ -32,6 +33,14 @@ LOG_REPEAT_MS = 60_000
 FINISH_S = 2.0
 """How long a standalone broker's shutdown waits for its last upload."""
 MARKS_MAX = 1_000
+DIRECTORY_MISSING = (
+    "the directory that this cluster has backed up to is missing; mount it, or create it if you have"
+    " deleted it"
+)
+PRUNING_FAILS = (
+    "old backups cannot be deleted, so the backup store keeps growing; look for backup_failed in this node's"
+    " log, and allow the brokers to delete objects"
+)
 
 
 class Lag:
@@ -65,11 +74,15 @@ class ContinuousBackup:
         self._source = source
         self._clock = clock
         self._has_room = has_room
-        self._ownership = Ownership(Archive(settings.url, create=True), QUIET_INTERVALS * self._interval_s)
+        self._url = settings.url
+        self._used_url = ""
+        self._archive = Archive(settings.url)
+        self._ownership = Ownership(self._archive, QUIET_INTERVALS * self._interval_s)
         self._writer: GenerationWriter | None = None
         self._lag = Lag()
         self._newest_base_ms = self._failures = self._logs_again_ms = 0
         self._refusal = ""
+        self._pruning_fails = False
         source.keep_journal(has_room=True)
 
     def samples(self) -> BackupSamples:
@@ -81,19 +94,25 @@ class ContinuousBackup:
             self._failures,
             self._lag.seconds(self._clock.monotonic_ms()),
             self._interval_s,
+            0 if self._writer is None else len(self._writer.conflicts.others),
         )
 
     def add_to(self, health: Health) -> Health:
-        lag_s = self._lag.seconds(self._clock.monotonic_ms())
-        if not self._refusal and lag_s <= LATE_INTERVALS * self._interval_s + LATE_SLACK_S:
-            return health
-        cause = self._refusal or "look for backup_failed in the leader's log"
-        return impaired(health, f"the last {lag_s:,.0f} s of writes are in no backup; {cause}")
+        lag_s, problems = self._lag.seconds(self._clock.monotonic_ms()), []
+        if self._refusal or lag_s > LATE_INTERVALS * self._interval_s + LATE_SLACK_S:
+            cause = self._refusal or "look for backup_failed in the leader's log"
+            problems.append(f"the last {lag_s:,.0f} s of writes are in no backup; {cause}")
+        if self._writer is not None and self._writer.conflicts.problem:
+            problems.append(self._writer.conflicts.problem)
+        if self._writer is not None and self._pruning_fails:
+            problems.append(PRUNING_FAILS)
+        return impaired(health, *problems)
 
     async def run(self) -> None:
         """Runs until cancelled."""
         source, has_generation = self._source, False
         await source.discard_checkpoints()
+        self._used_url = await in_thread(source.read_used_url)
         leading: asyncio.Task[None] | None = None
         async with asyncio.TaskGroup() as group:
             while True:
@@ -105,6 +124,7 @@ class ContinuousBackup:
                 if source.backed_up_index and not has_generation:
                     has_generation = True
                     await in_thread(source.forget_restore)
+                    group.create_task(self._learn_used_url())
                 source.keep_journal(has_room=self._has_room())
                 self._lag.update(source.applied_index, source.backed_up_index, self._clock.monotonic_ms())
                 await asyncio.sleep(POLL_S)
@@ -127,20 +147,45 @@ class ContinuousBackup:
             except* UrlInUse as refusals:
                 self._writer, self._refusal = None, str(refusals.exceptions[0])
                 self._report(refusals.exceptions[0])
+            except* DirectoryMissing as missing:
+                self._writer, self._refusal = None, DIRECTORY_MISSING
+                self._report(missing.exceptions[0])
             except* (TqError, OSError) as errors:
                 self._report(errors.exceptions[0])
             await asyncio.sleep(self._interval_s)
 
     async def _open_writer(self) -> GenerationWriter:
+        if self._used_url != self._url:
+            await in_thread(self._archive.create_directory)
         generation, head = await self._ownership.claim(self._source.claimant())
+        await self._save_used_url()
+        conflicts = Conflicts(self._archive, generation.number, self._source.log_time_ms)
+        await conflicts.refresh(will_write=False)
         listing = await in_thread(generation.listing)
         bases, is_whole = listing.bases, await in_thread(generation.can_restore, listing, head.last_index)
-        writer = GenerationWriter(generation, head, self._source)
+        writer = GenerationWriter(generation, head, self._source, conflicts)
         if head.last_index and not is_whole:
             writer.begin_anew("the backup store has lost objects")
         self._writer, self._refusal, self._newest_base_ms = writer, "", bases[-1].time_ms if bases else 0
         _log.info("backup_started", f"this node uploads generation {generation.number} of the backup")
         return writer
+
+    async def _learn_used_url(self) -> None:
+        """A follower hears that the leader has uploaded, but not where to.
+
+        While the nodes are restarted with a changed URL, the leader may still use the previous one. So the
+        changed URL counts as used only once its directory exists.
+        """
+        while self._used_url != self._url:
+            with suppress(OSError):
+                if not self._used_url or not await in_thread(self._archive.lacks_directory):
+                    await self._save_used_url()
+            await asyncio.sleep(self._interval_s)
+
+    async def _save_used_url(self) -> None:
+        if self._used_url != self._url:
+            self._used_url = self._url
+            await in_thread(self._source.save_used_url, self._url)
 
     async def _upload_log(self, writer: GenerationWriter) -> None:
         loop = asyncio.get_running_loop()
@@ -148,7 +193,7 @@ class ContinuousBackup:
             due_s = loop.time() + self._interval_s
             try:
                 await writer.upload_log()
-            except (UrlInUse, StoreChanged):
+            except (DirectoryMissing, StoreChanged):
                 raise
             except (TqError, OSError) as error:
                 self._report(error)
@@ -157,23 +202,37 @@ class ContinuousBackup:
     async def _upload_bases(self, writer: GenerationWriter) -> None:
         """Each attempt reads the whole store, so those that get past the listing back off."""
         settings, retry_s = self._settings, self._interval_s
+        retry_s_max = max(BASE_RETRY_S_MAX, self._interval_s)
         while True:
             age_ms = self._source.log_time_ms() - self._newest_base_ms
-            if not writer.needs_base and age_ms < settings.interval_seconds * 1000:
+            is_due = writer.needs_base or age_ms >= settings.interval_seconds * 1000
+            if not (is_due or self._pruning_fails):
                 await asyncio.sleep(POLL_S)
                 continue
             try:
-                await writer.check_store()
-                listing = await in_thread(writer.generation.listing)
-                retry_s = min(2 * retry_s, max(BASE_RETRY_S_MAX, self._interval_s))
-                self._newest_base_ms = (await writer.upload_base(listing)).time_ms
+                if is_due:
+                    await writer.check_store()
+                    listing = await in_thread(writer.generation.listing)
+                    retry_s = min(2 * retry_s, retry_s_max)
+                    self._newest_base_ms = (await writer.upload_base(listing)).time_ms
+                    retry_s = self._interval_s
+                else:
+                    retry_s = min(2 * retry_s, retry_s_max)
+                await self._prune(writer)
                 retry_s = self._interval_s
-                await in_thread(writer.generation.prune, settings.keep)
-            except (UrlInUse, StoreChanged):
+            except (DirectoryMissing, StoreChanged):
                 raise
             except (TqError, OSError) as error:
                 self._report(error)
                 await asyncio.sleep(retry_s)
+
+    async def _prune(self, writer: GenerationWriter) -> None:
+        try:
+            await in_thread(writer.generation.prune, self._settings.keep)
+        except (TqError, OSError):
+            self._pruning_fails = True
+            raise
+        self._pruning_fails = False
 
     def _report(self, error: BaseException) -> None:
         self._failures += 1

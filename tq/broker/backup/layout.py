@@ -4,6 +4,7 @@
     GENERATION/bases/INDEX-TIME.json     a backup's manifest, which also names the object of each file
     GENERATION/files/INDEX-TIME/NAME     the files that this base backup was the first to have
     GENERATION/log/FIRST-LAST-TIME       the journal's records, each after its length in four bytes
+    conflict-OLDER-NEWER-TIME            empty; the older generation was written after the newer one began
 
 A JSON object holds its `content` and that content's `crc32`.
 Times are log time in Unix milliseconds. Numbers are padded, so that names sort in their order.
@@ -20,6 +21,7 @@ GENERATION = re.compile(r"\d{6}")
 _BASE = re.compile(r"bases/(\d{20})-(\d+)\.json")
 _FILE = re.compile(r"files/(\d{20})-(\d+)/.+")
 _SEGMENT = re.compile(r"log/(\d{20})-(\d{20})-(\d+)")
+_CONFLICT = re.compile(r"conflict-(\d{6})-(\d{6})-(\d+)")
 _LENGTH_BYTES = 4
 
 
@@ -62,6 +64,21 @@ class Segment(NamedTuple):
         return f"log/{self.first_index:020}-{self.last_index:020}-{self.time_ms}"
 
 
+class Conflict(NamedTuple):
+    """Two generations that hold different histories of the time from `since_ms` on.
+
+    The cluster of the older one records it, so no clocks of two clusters are compared to find it.
+    """
+
+    older: int
+    newer: int
+    since_ms: int
+
+    @property
+    def name(self) -> str:
+        return f"conflict-{generation_name(self.older)}-{generation_name(self.newer)}-{self.since_ms}"
+
+
 class Span(NamedTuple):
     """A period of which every moment can be restored."""
 
@@ -92,6 +109,15 @@ class Listing:
             spans[-1] = Span(spans[-1].first_ms, last_ms, spans[-1].bases + 1)
         return spans
 
+    def segments_after(self, index: int) -> list[Segment]:
+        """Return the segments to replay after an entry, without those that earlier ones cover."""
+        needed = []
+        for segment in self.segments:
+            if segment.last_index > index:
+                needed.append(segment)
+                index = segment.last_index
+        return needed
+
     def reaches(self, index: int) -> bool:
         """Whether the newest base backup and the log after it have every entry up to this one."""
         reached = self.bases[-1].last_index if self.bases else -1
@@ -116,6 +142,10 @@ class Listing:
 
 def generation_name(generation: int) -> str:
     return f"{generation:06}"
+
+
+def conflicts_among(names: Iterable[str]) -> list[Conflict]:
+    return sorted(Conflict(*numbers) for _, numbers in _matching(_CONFLICT, names))
 
 
 def pack_records(records: Iterable[bytes]) -> bytes:

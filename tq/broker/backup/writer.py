@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 from tq.broker.backup.archive import Generation, Manifest, ObjectDamaged
+from tq.broker.backup.conflicts import Conflicts
 from tq.broker.backup.layout import HEAD, Base, Head, Listing
-from tq.broker.backup.ownership import superseded
 from tq.broker.backup.source import BackupSource
 from tq.errors import BrokerUnavailable
 from tq.object_stores import in_thread
@@ -23,29 +23,41 @@ class StoreChanged(BrokerUnavailable):
 class GenerationWriter:
     """Its methods raise TqError or OSError, and can be repeated. They upload only what is committed."""
 
-    def __init__(self, generation: Generation, head: Head, source: BackupSource) -> None:
+    def __init__(
+        self, generation: Generation, head: Head, source: BackupSource, conflicts: Conflicts
+    ) -> None:
         self.generation = generation
+        self.conflicts = conflicts
         self._source = source
         self._head = head
+        self._uploaded = head.last_index, head.last_crc
+        """The index and checksum of the last entry in the store. The head follows once an interval."""
         self._head_lock = asyncio.Lock()
         self.needs_base = not head.last_index
         """The log cannot go on from what the store has."""
         source.backed_up_index = head.last_index
 
     async def upload_log(self) -> None:
-        """Upload the entries that have been applied by now. With none, it makes no request."""
+        """Upload the entries that have been applied by now.
+
+        With none, it makes no request, except to see whether a conflict has been resolved.
+        """
         upto = self._source.applied_index
         if self.needs_base or self._head.last_index >= upto:
+            if self.conflicts.others:
+                await self.conflicts.refresh(will_write=False)
             return
         await self.check_store()
-        while not self.needs_base and self._head.last_index < upto:
-            found = await self._source.read_segment(self._head.last_index, upto)
+        while (after := self._uploaded[0]) < upto:
+            found = await self._source.read_segment(after, upto)
             if found is None:
                 self.begin_anew("the journal no longer has the entries that the backup store lacks")
                 return
             segment, data, crc = found
             await in_thread(self.generation.write, segment.name, data)
-            await self._advance(segment.last_index, crc)
+            self._uploaded = segment.last_index, crc
+        # Only once, because GCS and R2 allow one write a second to a name.
+        await self._advance_head()
 
     def begin_anew(self, cause: str) -> None:
         self.needs_base = True
@@ -54,12 +66,11 @@ class GenerationWriter:
         )
 
     async def check_store(self) -> None:
-        """Raise StoreChanged, as when it was emptied or is not mounted, or UrlInUse."""
+        """Call it before a write. Raises StoreChanged, as when the store was emptied."""
+        await self.conflicts.refresh(will_write=True)
         async with self._head_lock:
             if await in_thread(self.generation.find_head) != self._head:
                 raise StoreChanged(f"the object {self.generation.path(HEAD)} has changed or is missing")
-        if await in_thread(self.generation.successor.find_head) is not None:
-            raise superseded(self.generation.successor)
 
     async def upload_base(self, listing: Listing) -> Base:
         """Take a base backup. It counts once its manifest is written."""
@@ -72,7 +83,8 @@ class GenerationWriter:
         await self.check_store()
         await in_thread(self.generation.write_manifest, base, manifest)
         if self.needs_base:
-            await self._advance(base.last_index, crc or 0)
+            self._uploaded = base.last_index, crc or 0
+            await self._advance_head()
             self.needs_base = False
         name = self.generation.path(base.name)
         _log.info("backed_up", f"wrote {name}", index=base.last_index, bytes=uploaded)
@@ -100,9 +112,9 @@ class GenerationWriter:
         whole = (each for each in files if listing.sizes.get(each["object"]) == each["bytes"])
         return {each["sha256"]: each["object"] for each in whole}
 
-    async def _advance(self, index: int, crc: int) -> None:
+    async def _advance_head(self) -> None:
         """Shielded: the write outlives a cancel, and `check_store` must then expect the new head."""
-        await asyncio.shield(self._write_head(Head(self._source.members(), index, crc)))
+        await asyncio.shield(self._write_head(Head(self._source.members(), *self._uploaded)))
 
     async def _write_head(self, head: Head) -> None:
         async with self._head_lock:

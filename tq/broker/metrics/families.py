@@ -225,6 +225,11 @@ def of_backups(measures: BackupSamples) -> Iterator[Metric]:
         yield _gauge(
             "tq_backup_log_interval_seconds", "Time between uploads of the log.", measures.log_interval_s
         )
+        yield _gauge(
+            "tq_backup_conflicts",
+            "Generations that other clusters have written at the same time, reported by the leader.",
+            measures.conflicts,
+        )
     yield _gauge("tq_backup_interval_seconds", "Time between scheduled backups.", measures.interval_ms / MS)
     yield _counter("tq_backup_failures", "Scheduled backups that failed.", measures.failures)
 

@@ -182,6 +182,7 @@ class BackupSamples(NamedTuple):
     failures: int
     lag_s: float | None = None
     log_interval_s: float = 0.0
+    conflicts: int = 0
 
 
 def no_time() -> int:

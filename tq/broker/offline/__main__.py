@@ -8,11 +8,16 @@
     raise-format DIR VERSION   record the format of a restored store
     export DIR NAMESPACE QUEUE list what one namespace of a backup holds; an empty QUEUE means all
     times URL                  list the periods that a continuous backup can restore
-    rebuild SOURCE STORE UNTIL create a store from a continuous backup's URL, as of UNTIL in Unix milliseconds
+    rebuild SOURCE STORE UNTIL [GENERATION]
+                               create a store from a continuous backup's URL, as of UNTIL in Unix milliseconds
                                or else last, or from a data directory
+    restore SOURCE STORE UNTIL [GENERATION]
+                               the same, and end the leases if SOURCE is a continuous backup
+    end-leases STORE           end the leases in a copy of a backup's store
 
 `tq-admin` runs this instead of importing the broker. The output is JSON lines; the last `event` is verified,
-digested, begun, raised, exported, listed, rebuilt or refused. Exits 0, 1 if refused, or 2 on a usage error.
+digested, begun, raised, exported, listed, rebuilt, ended or refused. Exits 0, 1 if refused, or 2 on a usage
+error.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ from tq.broker.backup.archive import Archive
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.export import export_namespace
 from tq.broker.offline.rebuild import from_archive, from_directory
+from tq.broker.offline.replay import replaying
 from tq.broker.offline.verify import verify_directory
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.journal.rocks import Journal
@@ -61,12 +67,26 @@ def times(url: str) -> None:
     _emit("listed", spans=[(each.number, *span) for each in generations for span in each.listing().spans()])
 
 
-def rebuild(source: str, store: Path, until_ms: int | None) -> None:
+def rebuild(source: str, store: Path, until: str = "", generation: str = "", *, ends_leases: bool) -> None:
     if is_url(source):
-        rebuilt = from_archive(source, store, until_ms, lambda size: _emit("progress", bytes=size))
-    else:
+        rebuilt = from_archive(
+            source,
+            store,
+            int(until) if until else None,
+            lambda size: _emit("progress", bytes=size),
+            on_total=lambda size: _emit("progress", total=size),
+            number=int(generation) if generation else None,
+            ends_leases=ends_leases,
+        )
+    else:  # a stopped broker has lost nothing, so its workers may go on
         rebuilt = from_directory(Path(source), store)
     _emit("rebuilt", **rebuilt._asdict())
+
+
+def end_leases(store: Path) -> None:
+    with replaying(store) as replay:
+        index = replay.end_leases()
+    _emit("ended", store_index=index)
 
 
 def begin_behind(path: str, index: int, *, is_node: bool) -> None:
@@ -94,8 +114,10 @@ def main(arguments: Sequence[str]) -> int:
                 export(path, namespace, queue)
             case ["times", url]:
                 times(url)
-            case ["rebuild", source, store, until] if not until or until.isdecimal():
-                rebuild(source, Path(store), int(until) if until else None)
+            case ["rebuild" | "restore" as command, source, store, *numbers] if _are_numbers(numbers):
+                rebuild(source, Path(store), *numbers, ends_leases=command == "restore")
+            case ["end-leases", store]:
+                end_leases(Path(store))
             case ["begin-behind", path, index, *kind] if index.isdecimal() and kind in ([], ["cluster"]):
                 begin_behind(path, int(index), is_node=bool(kind))
             case ["raise-format", path, version] if version.isdecimal():
@@ -109,6 +131,11 @@ def main(arguments: Sequence[str]) -> int:
         _emit("refused", text=str(error), is_corrupt=isinstance(error, StoreDamaged))
         return 1
     return 0
+
+
+def _are_numbers(arguments: Sequence[str]) -> bool:
+    """Whether these are UNTIL and an optional GENERATION. Either may be empty."""
+    return len(arguments) in (1, 2) and all(each.isdecimal() for each in arguments if each)
 
 
 def _emit(event: str, **fields: object) -> None:

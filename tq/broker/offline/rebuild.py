@@ -2,75 +2,47 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
 from rocksdict import Cache
 
-from tq.broker.backup.archive import Archive, Generation, ObjectDamaged
-from tq.broker.backup.layout import Base, Listing, unpack_records
-from tq.broker.engine.commit.applier import Applier
-from tq.broker.engine.commit.codec import entry_time_ms, unpack_entry
+from tq.broker.backup.archive import Generation, Manifest, ObjectDamaged, open_for_restore
+from tq.broker.backup.layout import Base, Listing, Segment, unpack_records
+from tq.broker.engine.commit.codec import entry_time_ms
+from tq.broker.offline.generations import choose_generation
+from tq.broker.offline.read_ahead import read_ahead
+from tq.broker.offline.replay import Replay, replaying
 from tq.broker.offline.verify import CACHE_BYTES, verify_directory
 from tq.broker.replication.journal import records
 from tq.broker.replication.journal import rocks as journal
 from tq.broker.rocksdb import rows
 from tq.broker.rocksdb.integrity import open_verified
 from tq.broker.storage import data_dir
-from tq.broker.storage.disk import DiskThread
-from tq.broker.storage.rocks import RocksStore
-from tq.errors import BadRequest, StoreDamaged, Unsupported
-from tq.object_stores import sync_paths
+from tq.errors import StoreDamaged, Unsupported
 from tq.telemetry.logs import iso_time
 
 
 class Rebuilt(NamedTuple):
     """The state after the entry `last_index`, which was current at `time_ms`.
 
+    store_index: the entry after which a new log must go on. It is higher if the leases were ended.
     skipped: why newer base backups could not be used. The state is complete without them.
     """
 
     last_index: int
     version: int
     time_ms: int
+    store_index: int
     skipped: tuple[str, ...] = ()
 
 
-class _Replay:
-    """Applies entries to an open store, as a broker does at its start."""
-
-    def __init__(self, applier: Applier) -> None:
-        self._applier = applier
-        self._state = applier.default.machine.state
-        self.last_index = applier.recover()
-
-    def apply(self, entry: records.Entry) -> None:
-        if records.is_command_entry(entry.data):
-            self._applier.apply(entry.index, *unpack_entry(entry.data))
-        self.last_index = entry.index
-
-    def result(self) -> Rebuilt:
-        return Rebuilt(self._state.index, self._state.version, self._state.clock_ms)
-
-
-@contextmanager
-def _replaying(target: Path) -> Iterator[_Replay]:
-    """An applier that is not live writes by itself, so neither the loop nor the thread ever runs."""
-
-    def stop(error: BaseException) -> None:
-        raise error
-
-    with (
-        closing(asyncio.new_event_loop()) as loop,
-        closing(RocksStore.open(str(target), create=False)) as store,
-    ):
-        yield _Replay(Applier(store, DiskThread(loop, stop), loop, on_synced=lambda _: None, on_fatal=stop))
-    sync_paths(*target.iterdir(), target)
+def _result_of(replay: Replay) -> Rebuilt:
+    return Rebuilt(replay.state.index, replay.state.version, replay.state.clock_ms, replay.state.index)
 
 
 def from_directory(source: Path, target: Path) -> Rebuilt:
@@ -81,35 +53,48 @@ def from_directory(source: Path, target: Path) -> Rebuilt:
         shutil.copytree(source / data_dir.STORE_NAME, target)
         path = str(source / data_dir.JOURNAL_NAME)
         with (
-            _replaying(target) as replay,
+            replaying(target) as replay,
             open_verified(path, journal.FAMILIES, Cache(CACHE_BYTES)) as rdict,
             closing(rdict.get_column_family(journal.ENTRIES)) as entries,
         ):
             for _, record in rows.ascending(entries, records.entry_key(replay.last_index + 1)):
                 replay.apply(records.unpack_entry(record, None, replay.last_index + 1)[1])
-            return replay.result()
+            return _result_of(replay)
 
 
-def from_archive(url: str, target: Path, until_ms: int | None, on_bytes: Callable[[int], None]) -> Rebuilt:
+def from_archive(
+    url: str,
+    target: Path,
+    until_ms: int | None,
+    on_bytes: Callable[[int], None],
+    *,
+    on_total: Callable[[int], None] = lambda size: None,
+    number: int | None = None,
+    ends_leases: bool = False,
+) -> Rebuilt:
     """Create the store `target` as it was at a time, or last. Raises TqError or OSError.
 
-    on_bytes: receives the size of each download.
+    on_bytes: receives the size of each download. on_total: receives their sum beforehand, and again if the
+    restore starts over with an older base backup. number: that of the generation, if the operator chose one.
     """
-    generation, listing, earlier = _choose_generation(Archive(url), until_ms)
+    generation, listing, earlier = choose_generation(open_for_restore(url), until_ms, number)
     skipped = []
     for base in reversed(listing.bases):
         if until_ms is not None and base.time_ms > until_ms:
             continue
         try:
-            _download(generation, base, target, on_bytes)
+            manifest = generation.manifest(base)
+            on_total(_bytes_to_read(manifest, listing, base, until_ms))
+            _download(generation, manifest, target, on_bytes)
         except ObjectDamaged as error:
             skipped.append(error.text)
             shutil.rmtree(target, ignore_errors=True)
             continue
-        with _replaying(target) as replay:
-            entries = _entries(generation, listing, replay.last_index, on_bytes)
-            time_ms = _replay_until(replay, entries, base.time_ms, until_ms)
-            return replay.result()._replace(time_ms=time_ms, skipped=tuple(skipped))
+        with replaying(target) as replay:
+            with closing(_entries(generation, listing, replay.last_index, on_bytes)) as entries:
+                time_ms = _replay_until(replay, entries, base.time_ms, until_ms)
+            rebuilt = _result_of(replay)._replace(time_ms=time_ms, skipped=tuple(skipped))
+            return rebuilt._replace(store_index=replay.end_leases()) if ends_leases else rebuilt
     cause = skipped[0] if skipped else f"the objects under {generation.path('bases/')} are missing"
     spans = [span for each in earlier for span in each.listing().spans()]
     raise ObjectDamaged(
@@ -117,25 +102,18 @@ def from_archive(url: str, target: Path, until_ms: int | None, on_bytes: Callabl
     )
 
 
-def _choose_generation(
-    archive: Archive, until_ms: int | None
-) -> tuple[Generation, Listing, list[Generation]]:
-    """Return that of the cluster which was running at the time, its objects, and those before it."""
-    generations, earliest_ms = archive.generations(), None
-    while generations:
-        generation = generations.pop()
-        listing = generation.listing()
-        if listing.bases and until_ms is not None and listing.bases[0].time_ms > until_ms:
-            earliest_ms = listing.bases[0].time_ms
-        elif listing.bases or listing.segments or ((head := generation.find_head()) and head.last_index):
-            return generation, listing, generations
-    if earliest_ms is None:
-        raise BadRequest("there is no continuous backup at that address, or it has no base backup yet")
-    raise BadRequest(f"the earliest time that can be restored is {iso_time(earliest_ms)}")
+def _bytes_to_read(manifest: Manifest, listing: Listing, base: Base, until_ms: int | None) -> int:
+    total: int = sum(file["bytes"] for file in manifest["files"])
+    for segment in listing.segments_after(base.last_index):
+        total += listing.sizes[segment.name]
+        if until_ms is not None and segment.time_ms > until_ms:
+            break
+    return total
 
 
-def _download(generation: Generation, base: Base, target: Path, on_bytes: Callable[[int], None]) -> None:
-    manifest = generation.manifest(base)
+def _download(
+    generation: Generation, manifest: Manifest, target: Path, on_bytes: Callable[[int], None]
+) -> None:
     if manifest["format"] > data_dir.FORMAT_MAX:
         raise Unsupported("the backup was written by a newer tq; use the tq-admin of that version")
     target.mkdir(parents=True)
@@ -154,28 +132,26 @@ def _download(generation: Generation, base: Base, target: Path, on_bytes: Callab
 
 def _entries(
     generation: Generation, listing: Listing, after: int, on_bytes: Callable[[int], None]
-) -> Iterator[records.Entry]:
+) -> Generator[records.Entry, None, None]:
     """Yield the verified entries after an index. Raises ObjectDamaged at the first that cannot be had."""
-    previous = None
-    for segment in listing.segments:
-        if segment.last_index <= after:
-            continue
-        if segment.first_index > after + 1:
-            raise _missing(generation, after + 1, segment.first_index - 1)
-        data = generation.read(segment.name)
-        on_bytes(len(data))
-        found = unpack_records(data)
-        for index in range(segment.first_index, segment.last_index + 1):
-            record = next(found, b"")
-            if index > after:
-                try:
-                    previous, entry = records.unpack_entry(record, previous, index)
-                except StoreDamaged as error:
-                    raise ObjectDamaged(
-                        f"the object {generation.path(segment.name)} is corrupt: {error.text}"
-                    ) from None
-                yield entry
-        after = segment.last_index
+    segments, previous = listing.segments_after(after), None
+    objects = ((each.name, listing.sizes[each.name]) for each in segments)
+    with closing(read_ahead(generation.read, objects)) as contents:
+        for segment in segments:
+            if segment.first_index > after + 1:
+                raise _missing(generation, after + 1, segment.first_index - 1)
+            data = next(contents)
+            on_bytes(len(data))
+            found = unpack_records(data)
+            for index in range(segment.first_index, segment.last_index + 1):
+                record = next(found, b"")
+                if index > after:
+                    try:
+                        previous, entry = records.unpack_entry(record, previous, index)
+                    except StoreDamaged as error:
+                        raise _corrupt(generation, segment, error) from None
+                    yield entry
+            after = segment.last_index
     # Read last. If the cluster is still uploading, the head may name a segment that came after the listing.
     newest = max(generation.head().last_index, *(base.last_index for base in listing.bases))
     if newest > after and not any(
@@ -184,12 +160,16 @@ def _entries(
         raise _missing(generation, after + 1, newest)
 
 
+def _corrupt(generation: Generation, segment: Segment, error: StoreDamaged) -> ObjectDamaged:
+    return ObjectDamaged(f"the object {generation.path(segment.name)} is corrupt: {error.text}")
+
+
 def _missing(generation: Generation, first: int, last: int) -> ObjectDamaged:
     return ObjectDamaged(f"no object under {generation.path('log/')} has the entries {first} to {last}")
 
 
 def _replay_until(
-    replay: _Replay, entries: Iterator[records.Entry], time_ms: int, until_ms: int | None
+    replay: Replay, entries: Iterator[records.Entry], time_ms: int, until_ms: int | None
 ) -> int:
     """Return the time of the state. time_ms: that of the base backup."""
     try:

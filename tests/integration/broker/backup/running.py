@@ -10,7 +10,7 @@ from tests.integration.broker.api.rest.serving import get, running
 from tests.support.waiting import async_wait_until
 from tq import ids
 from tq.admin import offline
-from tq.broker.backup.archive import Archive
+from tq.broker.backup.archive import Archive, Generation
 from tq.broker.offline.export import export_namespace
 from tq.broker.offline.rebuild import from_archive
 
@@ -25,7 +25,7 @@ async def backing_up(home, store, **settings):
 
 
 def generation(store, number=1):
-    return Archive(store.as_uri()).generations()[number - 1]
+    return Generation(Archive(store.as_uri()), number)
 
 
 async def applied_index(broker):
@@ -54,19 +54,38 @@ def tasks_in(directory):
     return {ids.to_text(item.task_id) for item in items if item.task_id}
 
 
-def restored_tasks(store, until_ms=None):
+def restored_tasks(store, until_ms=None, number=None):
     """Return the ids of the tasks in a restore, and its report."""
     with tempfile.TemporaryDirectory() as directory:
-        rebuilt = from_archive(store.as_uri(), Path(directory, "store"), until_ms, lambda size: None)
+        target = Path(directory, "store")
+        rebuilt = from_archive(store.as_uri(), target, until_ms, lambda size: None, number=number)
         return tasks_in(Path(directory)), rebuilt
 
 
-async def restore(store, home, until_ms=None):
+async def restored(store, until_ms=None, number=None):
+    return (await asyncio.to_thread(restored_tasks, store, until_ms, number))[0]
+
+
+async def metric(broker, name):
+    lines = (await broker.http.get("/metrics")).text.splitlines()
+    (line,) = (line for line in lines if line.startswith(name))
+    return float(line.split()[-1])
+
+
+async def healthy(broker):
+    async def has_no_problem():
+        return not (await broker.http.get("/api/v1/health")).json()["problems"]
+
+    await async_wait_until(has_no_problem, every=0.02)
+
+
+async def restore(store, home, until_ms=None, number=None):
     """Make the data directory of `backing_up`, as `tq-admin restore` does."""
 
     def work():
         shutil.rmtree(home, ignore_errors=True)
-        rebuilt = from_archive(store.as_uri(), home / "data" / "store", until_ms, lambda size: None)
-        offline.finish_restore(home / "data", rebuilt.last_index, rebuilt.version, is_node=False)
+        target, options = home / "data" / "store", {"number": number, "ends_leases": True}
+        rebuilt = from_archive(store.as_uri(), target, until_ms, lambda size: None, **options)
+        offline.finish_restore(home / "data", rebuilt.store_index, rebuilt.version, is_node=False)
 
     await asyncio.to_thread(work)

@@ -9,16 +9,18 @@ import pytest
 from tests.integration.broker.backup.running import (
     backing_up,
     generation,
+    healthy,
+    metric,
     problem,
     restore,
-    restored_tasks,
+    restored,
     uploaded,
 )
 from tests.support.admin import Admin
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq import AsyncClient
-from tq.broker.backup import continuous
+from tq.broker.backup import continuous, source
 from tq.broker.backup.archive import Archive, Generation, ObjectDamaged
 from tq.broker.engine.commit import applier
 from tq.broker.replication.journal import cache
@@ -30,18 +32,12 @@ def store(tmp_path):
     return tmp_path / "store"
 
 
-async def restored(store, until_ms=None):
-    return (await asyncio.to_thread(restored_tasks, store, until_ms))[0]
-
-
 def objects(store):
     return {path: path.read_bytes() for path in store.rglob("*") if path.is_file()}
 
 
 async def lags_by(broker, seconds):
-    lines = (await broker.http.get("/metrics")).text.splitlines()
-    (lag,) = (line for line in lines if line.startswith("tq_backup_lag_seconds"))
-    return float(lag.split()[-1]) >= seconds
+    return await metric(broker, "tq_backup_lag_seconds") >= seconds
 
 
 class Outage:
@@ -150,6 +146,83 @@ async def test_a_mount_that_was_absent_gets_the_entries_that_it_missed(tmp_path,
     assert await restored(store) == sent
 
 
+async def test_a_directory_that_is_missing_at_a_start_is_an_outage_until_it_is_mounted(tmp_path, store):
+    async with backing_up(tmp_path, store) as broker:
+        sent = {await broker.submit()}
+        await uploaded(broker, store)
+    store.rename(tmp_path / "share")
+    async with backing_up(tmp_path, store) as broker:
+        sent.add(await broker.submit())
+        await problem(broker, "is missing; mount it, or create it")
+        assert not store.exists()
+        (tmp_path / "share").rename(store)
+        await uploaded(broker, store)
+        await healthy(broker)
+    assert await restored(store) == sent
+    assert len(generation(store).listing().bases) == 1
+
+
+async def test_a_directory_that_disappears_is_an_outage_until_it_is_created(tmp_path, store):
+    async with backing_up(tmp_path, store) as broker:
+        await uploaded(broker, store)
+        store.rename(tmp_path / "share")
+        task_id = await broker.submit()
+        await problem(broker, "is missing; mount it, or create it")
+        assert not store.exists()
+        store.mkdir()
+        await uploaded(broker, store)
+    assert await restored(store) == {task_id}
+
+
+async def test_a_first_start_and_a_changed_url_create_the_directory(tmp_path):
+    sent = set()
+    for store in (tmp_path / "one" / "tq", tmp_path / "two words" / "tq"):
+        async with backing_up(tmp_path, store) as broker:
+            sent.add(await broker.submit())
+            await uploaded(broker, store)
+        assert await restored(store) == sent
+
+
+async def test_the_head_is_written_once_for_all_the_segments_of_an_upload(
+    tmp_path, store, outage, monkeypatch
+):
+    monkeypatch.setattr(source, "SEGMENT_BYTES", 1)
+    monkeypatch.setattr(source, "READ_ENTRIES_MAX", 1)
+    write, written = Archive.write, []
+
+    def record(archive, path, *arguments, **options):
+        write(archive, path, *arguments, **options)
+        written.append(path.split("/")[1])
+
+    async with backing_up(tmp_path, store) as broker:
+        await uploaded(broker, store)
+    monkeypatch.setattr(Archive, "write", record)
+    outage.is_on = True
+    async with backing_up(tmp_path, store) as broker:
+        sent = {await broker.submit() for _ in range(5)}
+        outage.is_on = False
+        await uploaded(broker, store)
+    assert written.index("head.json") >= 5
+    assert await restored(store) == sent
+
+
+async def test_health_names_a_store_that_forbids_deletes_until_it_allows_them(tmp_path, store, monkeypatch):
+    def forbid(generation, keep):
+        raise PermissionError("deletes are forbidden")
+
+    monkeypatch.setattr(continuous, "BASE_RETRY_S_MAX", 0.1)
+    monkeypatch.setattr(Generation, "prune", forbid)  # root may delete from any directory
+    async with backing_up(tmp_path, store) as broker:
+        assert (await problem(broker, "old backups cannot be deleted"))["status"] == "degraded"
+
+        async def has_failed_again():
+            return await metric(broker, "tq_backup_failures_total") > 3
+
+        await async_wait_until(has_failed_again, every=0.05)
+        monkeypatch.undo()
+        await healthy(broker)
+
+
 @pytest.mark.parametrize("part", ["files", "bases", "log"])
 async def test_a_start_takes_a_base_backup_if_objects_are_missing(part, tmp_path, store):
     async with backing_up(tmp_path, store) as broker:
@@ -241,14 +314,6 @@ async def test_a_restored_broker_begins_a_generation_and_leaves_the_old_one_unch
     assert objects(store / "000001") == before
     assert await restored(store) == {kept, later}
     assert await restored(store, last_ms) == {kept, undone}
-
-    async with backing_up(tmp_path / "first", store) as broker:
-        await problem(broker, "a restored cluster has taken over")
-        assert objects(store / "000001") == before
-        shutil.rmtree(store / "000002")
-        last = await broker.submit()
-        await uploaded(broker, store)
-    assert await restored(store) == {kept, undone, last}
 
 
 async def test_other_clusters_are_refused_the_url_and_go_on_serving(tmp_path, store):

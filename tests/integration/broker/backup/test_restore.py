@@ -3,19 +3,27 @@
 import asyncio
 import re
 import shutil
-from datetime import datetime
+from datetime import datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
 
+from lab.ports import ReservedPort
 from tests.integration.broker.api.rest.serving import get
 from tests.integration.broker.backup.running import backing_up, generation, restored_tasks, tasks_in, uploaded
 from tests.support.admin import Admin
+from tests.support.faulty_store import FaultyStore
 from tests.support.waiting import async_wait_until
-from tq.broker.backup.archive import ObjectDamaged
+from tq.broker.backup.archive import Archive, Generation, ObjectDamaged, open_for_restore
 from tq.broker.offline.digests import digest_directory
-from tq.errors import BadRequest
+from tq.broker.offline.leases import SKIPPED_INDEXES
+from tq.broker.offline.rebuild import from_archive
+from tq.broker.tables import Table
+from tq.errors import BadRequest, BrokerUnavailable
+from tq.object_stores import REQUEST_RETRIES_MAX
 from tq.telemetry.logs import iso_time
+
+S3_URL = "s3://bucket/tq"
 
 
 def to_ms(text):
@@ -55,8 +63,11 @@ def sent_by(history, time_ms):
 
 def test_the_latest_state_is_that_of_the_stopped_broker(history, tmp_path):
     report = Admin().document("restore", history.store.as_uri(), "--data-dir", str(tmp_path))
-    assert digest_directory(tmp_path) == digest_directory(history.data)
-    assert report["index"] == digest_directory(tmp_path).index
+    found, stopped = digest_directory(tmp_path), digest_directory(history.data)
+    assert (report["index"], found.index) == (stopped.index, stopped.index + SKIPPED_INDEXES)
+    assert {name for name in stopped.tables if found.tables[name] != stopped.tables[name]} == {
+        Table.META.value
+    }
     assert tasks_in(tmp_path) == set(history.created)
 
 
@@ -134,3 +145,82 @@ def test_a_failed_restore_creates_nothing_and_verify_names_the_object(history, t
     assert "with --until" in restored.errors
     assert newest in verified.out
     assert list(data.glob("*")) == []
+
+
+def test_the_progress_reaches_the_total_that_was_announced(history, tmp_path):
+    totals, sizes = [], []
+    from_archive(history.store.as_uri(), tmp_path / "store", None, sizes.append, on_total=totals.append)
+    assert totals == [sum(sizes)]
+
+
+@pytest.fixture
+def s3(history, monkeypatch):
+    """The history, served as `S3_URL`."""
+    with FaultyStore() as server:
+        for name, value in server.client_env.items():
+            monkeypatch.setenv(name, value)
+        for path in (each for each in history.store.rglob("*") if each.is_file()):
+            name = f"/bucket/tq/{path.relative_to(history.store)}"
+            server.objects[name], server.written_at[name] = path.read_bytes(), 0
+        yield server
+
+
+def restore_from_s3(directory):
+    from_archive(S3_URL, directory / "store", None, lambda size: None)
+    return tasks_in(directory)
+
+
+@pytest.mark.parametrize(("status", "first"), [(503, 1), (429, 4)])
+def test_a_restore_outlasts_more_errors_than_an_upload_would(status, first, s3, history, tmp_path):
+    failing = range(first, first + REQUEST_RETRIES_MAX + 2)
+    s3.gate = lambda method: s3.refusals.update(GET=status if s3.requests["GET"] in failing else None)
+    assert restore_from_s3(tmp_path) == set(history.created)
+
+
+def test_a_wrong_key_and_a_missing_object_are_not_requested_again(s3, tmp_path):
+    s3.refusals["GET"] = 403
+    with pytest.raises(BrokerUnavailable, match="cannot list the backup store"):
+        restore_from_s3(tmp_path)
+    assert s3.requests["GET"] == 1
+
+    s3.refusals.clear()
+    with pytest.raises(ObjectDamaged, match="absent is missing"):
+        Generation(Archive(S3_URL, is_patient=True), 1).read("absent")
+    assert s3.requests["GET"] == 2
+
+
+def test_a_wrong_endpoint_gets_only_the_usual_retries(s3, monkeypatch):
+    with ReservedPort() as closed:
+        for name in (name for name, value in s3.client_env.items() if value == s3.endpoint):
+            monkeypatch.setenv(name, f"http://127.0.0.1:{closed.number}")
+        with pytest.raises(BrokerUnavailable, match=f"after {REQUEST_RETRIES_MAX} retries"):
+            open_for_restore(S3_URL)
+
+
+def test_only_a_restore_waits_long_for_the_store(s3):
+    patient, usual = open_for_restore(S3_URL).store, Archive(S3_URL).store
+    assert patient.retry_config["retry_timeout"] > timedelta(minutes=1)
+    assert patient.client_options["timeout"] == "1800s"
+    assert (usual.retry_config["max_retries"], usual.client_options) == (REQUEST_RETRIES_MAX, None)
+
+
+def test_a_store_without_conditional_writes_is_named_as_the_cause(s3):
+    s3.refusals["PUT"] = 501
+    with pytest.raises(BrokerUnavailable, match="supports conditional writes"):
+        Archive(S3_URL).write("name", b"", may_replace=False)
+
+
+def test_until_takes_a_duration_except_on_the_nodes_of_a_cluster(history, tmp_path):
+    url = history.store.as_uri()
+    assert "the earliest time that can be restored" in Admin().run("verify", url, "--until", "1d").errors
+    refused = Admin().run("restore", url, f"--data-dir={tmp_path}", "--cluster", "--until=10m", COLUMNS="500")
+    assert refused.exit_code == 2
+    assert re.search(r"pass --until \S+Z on every node", refused.errors)
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"), [("2030-01-31 09.30", "a fraction but no seconds"), ("0930", "not an ISO 8601 time")]
+)
+def test_until_refuses_a_time_that_it_would_misread(text, cause, history):
+    refused = Admin().run("verify", history.store.as_uri(), "--until", text, COLUMNS="500")
+    assert (refused.exit_code, cause in refused.errors) == (2, True)
