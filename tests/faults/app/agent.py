@@ -65,6 +65,7 @@ class AgentUsers:
     def __init__(self, deployment, access, rng):
         self._directory = deployment.directory / "agent"
         self._directory.mkdir()
+        self._gate = deployment.cluster.gates.streams
         self._app = tq.App(
             access.address,
             api_key=access.web_key,
@@ -113,7 +114,8 @@ class AgentUsers:
             conversation = Conversation(self._directory / f"{next(self._numbers)}.jsonl", rng.random() < 0.6)
             self._conversations.append(conversation)
             try:
-                self._converse(conversation)
+                with self._gate.enter():
+                    self._converse(conversation)
             except (tq.TqError, TimeoutError) as error:
                 conversation.error = repr(error)
 

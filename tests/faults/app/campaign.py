@@ -36,6 +36,7 @@ from tests.faults.app.judge import (
 )
 from tests.faults.app.large_values import LargeValues
 from tests.faults.app.releases import AUDITS
+from tests.faults.app.restores import RESTORE, SURVIVED, Restores
 
 EXTRA_FAULTS_MAX = 24
 """For missing evidence. It is a count and not a time, so that a slow machine gets as many chances."""
@@ -53,6 +54,7 @@ CAUSES = {
     "analyses in staging while production was paused": "vendor overloaded",
     RESUMED: "all workers killed during a charge",
     RETRIED: "typo below a wait rolled back and retried",
+    SURVIVED: RESTORE,
     "calls during an outage": "vendor down",
     "charges that were repeated with their key": "all workers killed during a charge",
 }
@@ -101,16 +103,19 @@ def run(
             return deployment
 
         live, copy = deploy("production", cluster.production, WORKERS), deploy("staging", cluster.staging, 1)
-        customers = stack.enter_context(closing(Customers(live.url, live.operator, rng)))
+        customers = stack.enter_context(closing(Customers(live.url, live.operator, cluster.gates, rng)))
         testers = stack.enter_context(
-            closing(Customers(copy.url, copy.operator, rng, TESTERS, customers.orders))
+            closing(Customers(copy.url, copy.operator, cluster.gates, rng, TESTERS, customers.orders))
         )
         sender = stack.enter_context(closing(live.make_app()))
-        large_values = stack.enter_context(closing(LargeValues(sender, live.objects, random.Random(seed))))
+        restores = Restores(cluster, (live, copy), sender)
+        large_values = stack.enter_context(
+            closing(LargeValues(sender, live.objects, cluster.gates.requests, random.Random(seed)))
+        )
         production = _Environment(live, customers, DIGEST_INTERVAL)
         staging = _Environment(copy, testers, STAGING_DIGEST_INTERVAL)
         agents = stack.enter_context(closing(AgentUsers(live, cluster.production, rng)))
-        campaign = _Campaign(production, staging, agents, rng, report)
+        campaign = _Campaign(production, staging, agents, restores, rng, report)
         violations = []
         try:
             campaign.inject_faults(seconds)
@@ -119,7 +124,7 @@ def run(
         except ProcessFailed as error:
             violations.append(str(error))
         violations += [*production.judge(), *(f"in staging, {each}" for each in staging.judge())]
-        violations += agents.judge()
+        violations += agents.judge() + restores.judge()
         words = {word for order in (*customers.orders, *testers.orders) for word in order.index}
         if readable := words & cluster.find_words(WORD_CHARS):
             violations.append(
@@ -178,6 +183,7 @@ class _Environment:
                 ledger=list(self.deployment.vendor.ledger),
                 orders=list(self.customers.orders),
                 retried=set(self.deployment.retried),
+                lost=self.deployment.lost,
                 workers_started=self.deployment.workers_started,
             )
 
@@ -190,17 +196,19 @@ class _Campaign:
         production: _Environment,
         staging: _Environment,
         agents: AgentUsers,
+        restores: Restores,
         rng: random.Random,
         report: Callable[[str], None],
     ) -> None:
         self._environments, self._agents = (production, staging), agents
         self._deployment, self._rng, self._report = production.deployment, rng, report
-        self._faults = Counter(dict.fromkeys(FAULTS, 0))
+        self._restores, self._injectors = restores, FAULTS | {RESTORE: restores.inject}
+        self._faults = Counter(dict.fromkeys(self._injectors, 0))
 
     def inject_faults(self, seconds: float) -> None:
         """Inject all faults in shuffled rounds, at least one, and then those whose evidence is missing."""
         end = time.monotonic() + seconds
-        rounds = (name for _ in count() for name in self._rng.sample(list(FAULTS), len(FAULTS)))
+        rounds = (name for _ in count() for name in self._rng.sample(list(self._faults), len(self._faults)))
         self._wait_for_progress()
         while time.monotonic() < end or not all(self._faults.values()):
             self._inject(next(rounds))
@@ -226,11 +234,11 @@ class _Campaign:
     def evidence(self) -> dict[str, int]:
         production, staging = (each.read_history() for each in self._environments)
         found = {**self._faults, **count_evidence(production), **count_staging_evidence(production, staging)}
-        return found | self._agents.count_evidence()
+        return found | self._agents.count_evidence() | self._restores.evidence()
 
     def _inject(self, name: str) -> None:
         self._report(name)
-        FAULTS[name](self._deployment, self._rng)
+        self._injectors[name](self._deployment, self._rng)
         self._faults[name] += 1
         self._wait_for_progress()
 

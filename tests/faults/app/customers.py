@@ -15,6 +15,7 @@ from uuid import UUID
 import httpx
 
 from examples.document_pipeline.database import OPEN, Status
+from tests.faults.app.gates import Gates
 from tests.faults.app.judge import CLOCK_TOLERANCE, Order
 from tests.faults.app.limits import PAGE_CHARS_MAX, TENANTS
 from tq import BrokerUnavailable, Client, InvalidStatus, OutcomeUnknown, QueueFull, TaskNotFound
@@ -46,11 +47,12 @@ class Customers:
         self,
         url: str,
         operator: Client,
+        gates: Gates,
         rng: random.Random,
         count: int = CUSTOMERS,
         originals: Sequence[Order] = (),
     ) -> None:
-        self._operator = operator
+        self._operator, self._gates = operator, gates
         self._originals, self._copied, self._lock = originals, set[UUID](), threading.Lock()
         self.orders: list[Order] = []
         self.problems: list[str] = []
@@ -164,6 +166,7 @@ class Customers:
 
     def _read_events(self, path: str, last_id: str) -> Iterator[dict[str, str]]:
         with (
+            self._gates.streams.enter(),
             suppress(httpx.TransportError),
             self._http.stream("GET", path, headers={"Last-Event-ID": last_id}) as response,
         ):
@@ -193,7 +196,8 @@ class Customers:
                 if not self._request("GET", path).raise_for_status().json()["restarts"]:
                     if has_completed:
                         return
-                    self._operator.retry_task(str(order.id), restart=True)
+                    with self._gates.requests.enter():
+                        self._operator.retry_task(str(order.id), restart=True)
                 order.is_restarted, order.told, order.reviewed_at = True, None, None
                 return
             except (BrokerUnavailable, OutcomeUnknown, QueueFull, InvalidStatus, TaskNotFound):
@@ -210,7 +214,8 @@ class Customers:
         """Repeat the request until its outcome is known."""
         while True:
             try:
-                response = self._http.request(method, path, json=body)
+                with self._gates.requests.enter():
+                    response = self._http.request(method, path, json=body)
                 if response.status_code != httpx.codes.SERVICE_UNAVAILABLE:
                     return response
             except httpx.TransportError:

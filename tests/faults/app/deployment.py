@@ -11,11 +11,12 @@ from uuid import UUID
 from sqlalchemy import create_engine, func, select
 
 from examples.document_pipeline.app import OFFLOAD_ABOVE_BYTES
-from examples.document_pipeline.database import Base, outbox
+from examples.document_pipeline.database import Base, Document, outbox
 from examples.document_pipeline.fake_vendor import FakeVendor
 from lab.ports import ReservedPort
 from lab.processes import Process, program, start_worker
 from tests.faults.app.cluster import Access, Cluster
+from tests.faults.app.judge import Lost
 from tests.faults.app.releases import AUDITS, write_release
 from tests.support.paths import ROOT
 from tq import App, Encryption, Offload
@@ -69,6 +70,7 @@ class Deployment:
         self.workers_started = 0
         self.retried: set[UUID] = set()
         """The documents whose tasks a typo has parked, and an operator has retried."""
+        self.lost = Lost()
         stack.callback(lambda: [worker.kill() for worker in self.workers])
         self._release_number = 0
         self.release()
@@ -122,6 +124,17 @@ class Deployment:
     def count_outbox_rows(self) -> int:
         with self.engine.connect() as connection:
             return connection.scalar(select(func.count()).select_from(outbox.table))
+
+    def read_effects(self) -> tuple[int, set[int]]:
+        """Return the length of the ledger, and the previews that the database names."""
+        with self.engine.connect() as connection:
+            return len(self.vendor.ledger), set(connection.scalars(select(Document.preview))) - {None}
+
+    def note_lost_since(self, effects: tuple[int, set[int]]) -> None:
+        """Tell the judge that a restore has lost what happened since this call of `read_effects`."""
+        receipts, previews = self.read_effects()
+        self.lost.receipts.update(range(effects[0], receipts))
+        self.lost.previews.update(previews - effects[1])
 
     def count_unfinished(self) -> int:
         """Count the tasks in the outbox, and then those in the broker, where they move to."""

@@ -58,6 +58,18 @@ class Order:
 
 
 @dataclass
+class Lost:
+    """What the application did in the periods that restores have lost. tq has forgotten these effects.
+
+    So a charge among `receipts` may be followed by one at the other processor, or stay without a refund. A
+    preview that a draft got in such a period may never be deleted. Every other rule holds as usual.
+    """
+
+    receipts: set[int] = field(default_factory=set)
+    previews: set[int] = field(default_factory=set)
+
+
+@dataclass
 class History:
     """`audited` has each document's status when a patch of the newest release was false for it.
 
@@ -76,6 +88,7 @@ class History:
     digests: set[datetime] = field(default_factory=set)
     audited: list[Status] = field(default_factory=list)
     retried: set[UUID] = field(default_factory=set)
+    lost: Lost = field(default_factory=Lost)
 
 
 def find_violations(history: History) -> list[str]:
@@ -86,11 +99,12 @@ def find_violations(history: History) -> list[str]:
     for order in history.orders:
         entries = payments.pop(str(order.id), [])
         if (document := history.documents.get(order.id)) is not None:
-            problems = [*_check_money(order, document, entries), *_check_outcome(order, document, entries)]
+            problems = [*_check_money(order, document, entries, history.lost)]
+            problems += _check_outcome(order, document, entries)
             if order.id in history.retried:
                 problems += _check_retried(order, document, entries)
             problems += _check_summary(order, summaries)
-            if left := (order.previews | {document.preview}) - deleted - {None}:
+            if left := (order.previews | {document.preview}) - deleted - history.lost.previews - {None}:
                 problems.append(f"still has the previews {sorted(left)}")
             found += [f"document {order.id} ({document.status}) {problem}" for problem in problems]
         elif order.is_accepted or entries:
@@ -166,18 +180,22 @@ def count_staging_evidence(production: History, staging: History) -> dict[str, i
     }
 
 
-def _check_money(order: Order, document: Document, entries: Sequence[Entry]) -> Iterator[str]:
+def _check_money(order: Order, document: Document, entries: Sequence[Entry], lost: Lost) -> Iterator[str]:
     """Each restart has a key of its own. Only the last run can keep its charge."""
     last_key = payment_key(order.id, document.restarts)
     for key in sorted({last_key, *(entry.key for entry in entries)}):
         status = document.status if key == last_key else Status.ABORTED
-        yield from _check_key(order, document, status, [entry for entry in entries if entry.key == key])
+        yield from _check_key(order, document, status, [entry for entry in entries if entry.key == key], lost)
 
 
-def _check_key(order: Order, document: Document, status: Status, entries: Sequence[Entry]) -> Iterator[str]:
+def _check_key(
+    order: Order, document: Document, status: Status, entries: Sequence[Entry], lost: Lost
+) -> Iterator[str]:
     charges, refunds = _having("charged", entries), _having("refunded", entries)
     charged = [(entry.processor, entry.cents) for entry in charges]
-    if len(charges) > 1:
+    refunded = [(entry.processor, entry.cents) for entry in refunds]
+    forgotten = [(entry.processor, entry.cents) for entry in charges if entry.receipt in lost.receipts]
+    if sum(entry.receipt not in lost.receipts for entry in charges[:-1]):
         yield f"was charged {len(charges)} times: {charged}"
     if any(entry.cents != len(order.pages) * CENTS_PER_PAGE for entry in charges):
         yield f"has {len(order.pages)} pages and was charged {charged}"
@@ -186,7 +204,7 @@ def _check_key(order: Order, document: Document, status: Status, entries: Sequen
             yield "is published and was refunded"
         if document.processor not in [entry.processor for entry in charges]:
             yield f"is published without a charge by its processor, {document.processor}"
-    elif status not in OPEN and sorted(charged) != sorted((e.processor, e.cents) for e in refunds):
+    elif status not in OPEN and Counter(charged) - Counter(forgotten) - Counter(refunded):
         yield f"was charged {charged} and not refunded"
 
 

@@ -12,6 +12,7 @@ from uuid import UUID
 import tq
 from examples.document_pipeline.app import OFFLOAD_ABOVE_BYTES
 from lab.processes import wait_until
+from tests.faults.app.gates import Gate
 from tq.app.task_function import Sender
 
 VALUE_BYTES = OFFLOAD_ABOVE_BYTES + 1
@@ -41,8 +42,9 @@ class _Closed(Exception):
 class LargeValues:
     """Sends one value after another, from now until `finish`. `store` is the directory of the objects."""
 
-    def __init__(self, app: tq.App, store: Path, rng: random.Random) -> None:
+    def __init__(self, app: tq.App, store: Path, gate: Gate, rng: random.Random) -> None:
         self._task, self._store, self._rng = declare(app), store, rng
+        self._gate = gate
         self._verified, self._problems = 0, list[str]()
         self._leaving, self._closed = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -82,7 +84,8 @@ class LargeValues:
                 return
 
     def _check(self, task_id: str, value: bytes) -> None:
-        handle = self._repeat(lambda: self._task.options(task_id=task_id).send(value))
+        with self._gate.enter():
+            handle = self._repeat(lambda: self._task.options(task_id=task_id).send(value))
         if self._repeat(lambda: handle.result(POLL_SECONDS)) == value + value[::-1]:
             self._verified += 1
         else:

@@ -8,7 +8,15 @@ import pytest
 
 from examples.document_pipeline.database import Analysis, Document, Status
 from examples.document_pipeline.fake_vendor import Entry
-from tests.faults.app.judge import DIGEST_INTERVAL, RETRIED, History, Order, count_evidence, find_violations
+from tests.faults.app.judge import (
+    DIGEST_INTERVAL,
+    RETRIED,
+    History,
+    Lost,
+    Order,
+    count_evidence,
+    find_violations,
+)
 from tests.faults.app.limits import TENANTS
 
 ID = UUID(int=1)
@@ -197,6 +205,19 @@ def test_a_refund_after_a_bad_deploy_is_a_violation_and_no_evidence():
 
     assert any("refunded because of a bad deploy" in each for each in find_violations(history))
     assert count_evidence(history)[RETRIED] == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "inside", "outside"),
+    [
+        ("charged 2 times", Lost(receipts={0, 1}), Lost(receipts={0, 2})),
+        ("not refunded", Lost(receipts={0}), Lost(receipts={1})),
+        ("has the previews [0]", Lost(previews={0}), Lost(receipts={0}, previews={1})),
+    ],
+)
+def test_a_restore_excuses_only_the_effects_that_it_has_lost(text, inside, outside):
+    assert find_violations(replace(WRONG[text], lost=inside)) == []
+    assert len(find_violations(replace(WRONG[text], lost=outside))) == 1
 
 
 def test_an_idle_run_has_no_evidence():
