@@ -11,7 +11,7 @@ from redis.asyncio import Redis
 
 from lab.servers import RabbitServer, RedisServer
 from tests.support.waiting import DEADLINE_S, async_wait_until
-from tq.integrations.rustq import AsyncQueue, AsyncWorker, JobStatus, WorkerOptions
+from tq.integrations.rustq import AsyncQueue, AsyncWorker, JobOptions, JobStatus, WorkerOptions
 from tq.integrations.rustq.redis_storage import RedisStorage
 
 
@@ -74,6 +74,13 @@ async def ended(queue: AsyncQueue, job_id: str, status: JobStatus = JobStatus.CO
         return await queue.get_job_status(job_id) is status
 
     await async_wait_until(is_so, what=f"{job_id} {status}")
+
+
+async def add_lost_delayed_job(queue: AsyncQueue, channel: aio_pika.abc.AbstractChannel, data: object) -> str:
+    """Add a job of the type `work`, and delete the delay queue that has its message."""
+    job_id = await queue.add("work", data, JobOptions(delay="200ms"))
+    await channel.queue_delete(f"{queue.name}.tq.delay.200")
+    return job_id
 
 
 class Seen:

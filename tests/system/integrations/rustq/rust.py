@@ -136,12 +136,19 @@ async def store_job(redis: Redis, body: bytes) -> None:
     await redis.sadd("job:types", job.job_type)
 
 
-async def add(redis: Redis, channel: AbstractChannel, queue: str, job_type: str, data: object) -> str:
-    """The document is stored first, and does not name its queue."""
-    now = int(time.time())
-    job = read(PRODUCED)._replace(
-        id=str(uuid.uuid4()), job_type=job_type, payload=_json(data), created_at=now, updated_at=now
+def new_job(job_type: str, data: object, created_at: int) -> RustJob:
+    return read(PRODUCED)._replace(
+        id=str(uuid.uuid4()),
+        job_type=job_type,
+        payload=_json(data),
+        created_at=created_at,
+        updated_at=created_at,
     )
+
+
+async def add(redis: Redis, channel: AbstractChannel, queue: str, job_type: str, data: object) -> str:
+    """The document is stored first, and does not name its queue. It stays if publishing fails."""
+    job = new_job(job_type, data, int(time.time()))
     await store_job(redis, write(job))
     await push(channel, queue, write(job))
     return job.id

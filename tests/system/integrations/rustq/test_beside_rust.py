@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
+from redis.asyncio import Redis
 
 from lab.servers import RedisServer
+from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tests.system.integrations.rustq import rust
 from tests.system.integrations.rustq.places import Deployment, FirstStorage, Seen, ended, serving
@@ -19,6 +22,7 @@ from tq.integrations.rustq.rabbitmq import recovery
 from tq.integrations.rustq.rabbitmq.recovery import Recovery
 
 ONE_SLOT = WorkerOptions(concurrency=1)
+DAY_S = 86_400
 CHECKS = 8
 """Together they take longer than the `impatient` CONFIRM_MS."""
 
@@ -329,6 +333,32 @@ async def with_a_rust_worker_that_is_back_first(site: Site, checks: Checks):
     assert sorted(python.data + in_rust.data) == list(range(7))
 
 
+async def with_documents_that_the_restart_did_not_orphan(site: Site, checks: Checks):
+    python, now_s = Seen(), int(time.time())
+    # Its time of creation is after the disconnection, however late the worker notices that.
+    refused = rust.new_job(site.name, "refused", now_s)._replace(created_at=now_s + DAY_S)
+    purged = rust.new_job(site.name, "purged", now_s - 90 * DAY_S)
+    recent = rust.new_job(site.name, "recent", now_s - 6 * DAY_S)
+    retried = rust.new_job(site.name, "retried", now_s - 90 * DAY_S)._replace(retry_count=1, updated_at=now_s)
+    async with site.python(python), Redis.from_url(site.place.redis_url) as redis:
+        await site.completed(await site.add(["first"]))
+        await checks.passed(site)
+        for job in (refused, purged, recent, retried):
+            await rust.store_job(redis, rust.write(job))
+        with logged("warning") as log:
+            yield
+            await site.completed([recent.id, retried.id])
+            await checks.passed(site)
+        assert sorted(python.data) == ["first", "recent", "retried"]
+        named = [set(line["task_ids"]) for line in log.lines("left_pending")]
+        assert {refused.id, purged.id} in named
+
+        async with site.place.stores() as (_, channel):
+            await channel.queue_delete(site.name)
+        await site.completed([refused.id, purged.id])
+    assert sorted(python.data) == ["first", "purged", "recent", "refused", "retried"]
+
+
 async def test_every_job_runs_once_after_a_restart_of_rabbitmq(
     deployment: Deployment, checks: Checks
 ) -> None:
@@ -339,6 +369,7 @@ async def test_every_job_runs_once_after_a_restart_of_rabbitmq(
         with_no_worker_connected,
         in_a_retry_queue_of_rust,
         with_a_rust_worker_that_is_back_first,
+        with_documents_that_the_restart_did_not_orphan,
     )
     async with AsyncExitStack() as stack:
         runs = [each(Site(deployment, f"-{each.__name__}"), checks) for each in scenarios]

@@ -10,39 +10,14 @@ import pytest
 
 from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.rustq import rust
-from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
+from tests.system.integrations.rustq.places import Deployment, Seen, add_lost_delayed_job, ended, serving
+from tests.system.integrations.rustq.watched import Watched
 from tq.integrations.rustq import End, JobOptions, JobStatus, WorkerOptions
 from tq.integrations.rustq.rabbitmq import losses, recovery
 from tq.integrations.rustq.rabbitmq import worker as deployment_worker
 from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
 from tq.integrations.rustq.rabbitmq.consumer import Subscription
 from tq.integrations.rustq.redis_storage import RedisStorage
-
-LOOKS = 8
-
-
-class Watched(RedisStorage):
-    """Notes each look for overdue jobs when it begins, which is when the one before is over."""
-
-    def __init__(self, url: str) -> None:
-        super().__init__(url)
-        self.is_due = False
-        self.looking = None
-        self._looks = 0
-        self._is_enough = asyncio.Event()
-
-    async def take_overdue(self, queue: str, again_ms: int, limit: int) -> Sequence[str]:
-        self.looking = asyncio.current_task()
-        self._looks += self.is_due
-        if self._looks > LOOKS:
-            self._is_enough.set()
-        found = await super().take_overdue(queue, again_ms, limit)
-        self.is_due = self.is_due or bool(found)
-        return found
-
-    async def looked(self) -> None:
-        """Return when there were LOOKS looks since the first job was overdue."""
-        await asyncio.wait_for(self._is_enough.wait(), DEADLINE_S)
 
 
 async def test_a_delayed_job_whose_message_was_lost_on_its_way_runs_all_the_same(
@@ -190,11 +165,9 @@ async def test_a_new_worker_does_not_republish_what_a_rust_worker_holds(
         assert await queue.get_job_status(job_id) is JobStatus.PENDING
 
 
-async def test_delayed_jobs_in_a_long_backlog_are_not_republished(
-    deployment: Deployment, impatient: None, monkeypatch: pytest.MonkeyPatch
+async def test_a_backlog_is_not_read_and_a_lost_delayed_job_returns_once_after_it(
+    deployment: Deployment, impatient: None
 ) -> None:
-    monkeypatch.setattr(recovery, "BACKLOG_MS", 1)
-
     storage = Watched(deployment.redis_url)
     async with deployment.queue(storage=storage) as queue, deployment.stores() as (_, channel):
         started, go = Seen(), asyncio.Event()
@@ -206,16 +179,19 @@ async def test_delayed_jobs_in_a_long_backlog_are_not_republished(
         async with serving(queue, WorkerOptions(concurrency=1), work=work) as worker:
             await queue.add("work", 0)
             await started.count(1)
-            ids = await queue.add_many("work", range(1, 4), JobOptions(delay="10ms"))
+            await storage.checked()  # a new queue counts as deleted, and its first check may read it
+            ids = await queue.add_many("work", range(1, 4))
+            ids += await queue.add_many("work", range(4, 6), JobOptions(delay="10ms"))
+            ids.append(await add_lost_delayed_job(queue, channel, 6))
             await storage.looked()
-            main = await channel.declare_queue(deployment.name, passive=True)
-            waiting = main.declaration_result.message_count or 0
+            waiting = await (await channel.declare_queue(deployment.name, passive=True)).get()
+            await waiting.nack()
             go.set()
             for job_id in ids:
                 await ended(queue, job_id)
-        assert waiting <= len(ids)
-        assert sorted(started.data) == [0, 1, 2, 3]  # type: ignore[type-var]
-        assert worker.get_metrics().completed == 4
+        assert not waiting.redelivered
+        assert sorted(started.data) == list(range(7))  # type: ignore[type-var]
+        assert worker.get_metrics().completed == 7
 
 
 async def test_a_job_that_was_queued_twice_and_fails_for_good_runs_once(deployment: Deployment) -> None:

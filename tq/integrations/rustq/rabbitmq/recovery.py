@@ -8,6 +8,10 @@ CONFIRM_MS apart, find its message in none of these places:
 - With a tq worker. Workers record in the store which jobs they have prefetched or are running.
 - With a Rust worker. That is inferred; see `Recovery._not_with_rust`.
 
+Running a job cannot be undone, so recovery acts only on a known loss, and otherwise leaves the job Pending.
+An overdue job is looked for only while its queue is empty, since a quorum queue drops a message that is read
+too often. `_is_lost_by_restart` has the limits after a restart.
+
 One worker checks at a time.
 """
 
@@ -41,10 +45,9 @@ RECHECK_MS = 10_000
 OVERDUE_MAX = 200
 """Overdue jobs taken per check."""
 OVERDUE_SUSPECTS_MAX = 10_000
-BACKLOG_MS = 600_000
-"""While its queue has a backlog, an overdue job is assumed to be in it for this long."""
-BACKLOG_READ_MS = 60_000
-"""Interval between searches of a backlog for overdue jobs."""
+ABANDONED_MS = 7 * 24 * 3_600_000
+"""A job from Rust that has been due for this long was probably purged, or lost before."""
+LEFT_NAMED_MAX = 10
 HELD_MS = 2_000_000
 """How long a Rust worker may hold a job: just over RabbitMQ's 30-minute acknowledgement timeout."""
 STALLED_MS = 30_000
@@ -54,6 +57,11 @@ COPY = {REDELIVERED: 1}
 """Marks a possible duplicate. Without it, a message for a Failed job would run, as a requeued dead letter
 does.
 """
+_LEFT_PENDING = (
+    "RabbitMQ has restarted; jobs that Rust added after this worker was disconnected, or that have been due "
+    "for over seven days, are not republished; to run those that stay Pending, delete the queue while a "
+    "worker is connected"
+)
 
 
 class _Unfinished(NamedTuple):
@@ -63,6 +71,7 @@ class _Unfinished(NamedTuple):
         owner: The job's rustq queue, or an empty string if unknown.
         queue: The priority queue of its message.
         is_persistent: Whether tq, rather than rustq, published the current attempt.
+        created_ms: Rounded down to a second.
         arrival_ms: When the message should have reached `queue`.
     """
 
@@ -73,6 +82,7 @@ class _Unfinished(NamedTuple):
     queue: str
     retry_count: int
     is_persistent: bool
+    created_ms: int
     published_ms: int
     arrival_ms: int
     is_held: bool
@@ -119,7 +129,6 @@ class Recovery:
         self._suspects: dict[str, _Suspect] = {}
         self._running_in_rust: set[str] = set()
         self._rust_progress_ms = 0
-        self._next_backlog_ms = 0
 
     async def check(self) -> None:
         """Advance recovery by one step. A failed step is repeated by the next call. Not reentrant."""
@@ -160,13 +169,19 @@ class Recovery:
         ready_before = await self._ready(self._names.by_priority)
         expected: Counter[str] = Counter()
         found: dict[str, _Unfinished] = {}
+        left: list[str] = []
         async for job in self._scan(JobStatus.PENDING, JobStatus.PROCESSING):
             if job.is_persistent and job.arrival_ms > max(job.published_ms, self._clock.now_ms()):
                 continue  # It is in a delay queue, and is reported if it becomes overdue.
             expected[job.queue] += 1
             if (job.owner or job.job_type in loss.job_types) and (loss.is_deletion or not job.is_persistent):
-                found[job.id] = job
+                if loss.is_deletion or _is_lost_by_restart(job, loss, self._clock.now_ms()):
+                    found[job.id] = job
+                elif not job.is_held:
+                    left.append(job.id)
         ready = await self._ready(self._names.by_priority)
+        if left:
+            log.warning("left_pending", _LEFT_PENDING, jobs=len(left), task_ids=left[:LEFT_NAMED_MAX])
         now_ms = self._rust_progress_ms = self._clock.monotonic_ms()
         for job in found.values():
             # A first worker need not read a queue that has a message for every job.
@@ -180,13 +195,9 @@ class Recovery:
         jobs = [job for job, _ in await self._read([each for each in ids if each not in self._suspects])]
         ready = await self._ready({job.queue for job in jobs})
         now_ms = self._clock.monotonic_ms()
-        may_read_backlog = now_ms >= self._next_backlog_ms
         for job in jobs:
-            if ready[job.queue]:
-                if not may_read_backlog or self._clock.now_ms() - job.arrival_ms <= BACKLOG_MS:
-                    continue
-                self._next_backlog_ms = now_ms + BACKLOG_READ_MS
-            self._suspects[job.id] = _Suspect(job, now_ms, is_overdue=True)
+            if not ready[job.queue]:
+                self._suspects[job.id] = _Suspect(job, now_ms, is_overdue=True)
 
     # ------------------------------------------------------------ looking for their messages
 
@@ -196,6 +207,8 @@ class Recovery:
         missing: set[str] = set()
         for queue in self._names.by_priority:
             suspects = [each for each in unheld if each.job.queue == queue]
+            if any(each.is_overdue for each in suspects) and (await self._counts(queue)).ready:
+                suspects = [each for each in suspects if not each.is_overdue]
             if suspects and queue == self._names.main:
                 suspects = await self._not_with_rust(suspects)
             missing |= await self._not_in_queue(queue, {each.job.id for each in suspects})
@@ -392,10 +405,22 @@ class Recovery:
             queue=self._names.for_priority(job.additions.priority),
             retry_count=job.retry_count,
             is_persistent=is_traced or bool(job.additions.queue),  # rustq drops the `tq` key.
+            created_ms=job.created_at * 1000,
             published_ms=published_ms,
             arrival_ms=max(published_ms, due_ms(job) + rounding_ms),
             is_held=is_held_here or trace.is_held,
         )
+
+
+def _is_lost_by_restart(job: _Unfinished, loss: Loss, now_ms: int) -> bool:
+    """Whether a job whose transient message is missing had one in this queue when RabbitMQ restarted.
+
+    rustq keeps a Pending document for ever, even if publishing fails, and does not record the queue.
+    """
+    if job.owner:
+        return True
+    is_added_later = 0 < loss.restarted_ms < job.created_ms
+    return not is_added_later and now_ms - job.arrival_ms <= ABANDONED_MS
 
 
 def _is_gone(job: _Unfinished, loss: Loss) -> bool:
