@@ -243,3 +243,10 @@ async def test_marking_removes_the_queue_entry_of_a_job_that_failed_while_redis_
         )
         assert (await mark(broker, job_id)).existed
         assert await deployment.queue() == []
+
+
+@pytest.mark.parametrize(("scan_s", "interval_s"), [(0.01, 1), (0.25, 2.5), (4, 7), (60, 63)])
+def test_a_slow_scan_delays_the_next_by_a_few_seconds_at_most(scan_s, interval_s, monkeypatch):
+    monkeypatch.undo()
+
+    assert dead_letters.scan_interval_s(scan_s) == interval_s

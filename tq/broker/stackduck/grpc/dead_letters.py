@@ -34,7 +34,9 @@ STREAM_LETTERS_MAX = 10_000
 REDELIVER_S = 30.0
 SCAN_INTERVAL_S = 1.0
 SCAN_BACKOFF_FACTOR = 10
-"""A stream's scans for new letters are at least this many times their own duration apart."""
+"""A stream's scans for new letters start this many times their own duration apart."""
+SCAN_PAUSE_S_MAX = 3.0
+"""A scan that the store has stalled delays the next one by no more than this."""
 _CURSOR = re.compile(r"(\d{1,2})\.(\d{1,18})", re.ASCII)
 """The position in the job types, and the backend's cursor within that type."""
 
@@ -161,7 +163,7 @@ class _Stream:
         while self._error is None:
             began_s = now_s()
             unmarked = await self._scan()
-            pause_s = max(SCAN_INTERVAL_S, SCAN_BACKOFF_FACTOR * (now_s() - began_s))
+            interval_s = scan_interval_s(now_s() - began_s)
             for failure in self._redelivery.due(unmarked, now_s()):
                 if self._ended.is_set():
                     break
@@ -169,7 +171,7 @@ class _Stream:
                     await context.write(letter.SerializeToString())
                     self._redelivery.record_sent(failure, now_s())
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(began_s + pause_s):
+                async with asyncio.timeout_at(began_s + interval_s):
                     await self._ended.wait()
         raise self._error
 
@@ -179,6 +181,11 @@ class _Stream:
         for task_type in self._task_types:
             unmarked += (await self._access.page(task_type, share))[0]
         return unmarked
+
+
+def scan_interval_s(scan_s: float) -> float:
+    """Return the time from the start of a scan that took this long to the start of the next."""
+    return min(max(SCAN_INTERVAL_S, SCAN_BACKOFF_FACTOR * scan_s), scan_s + SCAN_PAUSE_S_MAX)
 
 
 def _task_types_of(job_types: Sequence[str]) -> tuple[str, ...]:
