@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import socket
 import sys
@@ -159,6 +160,36 @@ async def test_tasks_on_a_blocked_loop_are_requeued() -> None:
         assert outcome.cause == Cause.RELEASED
         assert "blocked by async.block_async" in outcome.error
         assert outcome.delay_ms == 0
+
+
+@pytest.mark.parametrize(("is_own_subtask", "cause"), [(False, Cause.RELEASED), (True, Cause.TIMEOUT)])
+async def test_a_timeout_on_a_blocked_loop_uses_no_retry_if_another_task_is_the_cause(
+    is_own_subtask: bool, cause: Cause
+) -> None:
+    app, clock = App(), ShiftedClock()
+    is_waiting, is_blocked, may_leave = threading.Event(), threading.Event(), threading.Event()
+
+    @app.task(name="blocker")
+    async def blocker() -> None:
+        is_blocked.set()
+        may_leave.wait(DEADLINE_S)
+
+    @app.task(name="patient")
+    async def patient() -> None:
+        is_waiting.set()
+        await (asyncio.create_task(blocker()) if is_own_subtask else asyncio.Event().wait())
+
+    async with running_worker(app, WorkerOptions(concurrency=2), clock=clock) as it:
+        key = it.broker.submit("patient", NO_ARGUMENTS, timeout_ms=3_600_000)
+        await async_wait_until(is_waiting.is_set)
+        if not is_own_subtask:
+            it.broker.submit("blocker", NO_ARGUMENTS, timeout_ms=36_000_000)
+        await async_wait_until(is_blocked.is_set)
+        clock.ahead_ms = 3_600_000
+        outcome = await it.broker.settlement(key)
+        may_leave.set()
+
+    assert outcome.cause == cause
 
 
 async def test_heartbeats_go_on_while_a_handler_blocks_its_loop() -> None:
