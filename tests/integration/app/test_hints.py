@@ -111,3 +111,17 @@ def test_a_batch_that_is_reordered_in_place_warns_if_the_order_matters(
 
     assert [tq_app.finish(each) for each in handles] == results
     assert ["sorted(items)" in hint for hint in hints()] == [True] * is_warned
+
+
+def test_a_task_that_a_startup_hook_registers_is_reported(tq_app, app, hints):
+    @app.on_startup
+    def import_more_tasks():
+        app.task(name="late")(lambda: None)
+        app.external(name="elsewhere")(lambda: None)
+
+    tq_app.serve(app)
+    tq_app.drain()
+    app.task(name="between drains")(lambda: None)
+
+    (hint,) = hints()
+    assert hint.startswith("late is registered after the App has started, so a worker does not serve it")
