@@ -7,8 +7,10 @@ from uuid import uuid4
 import pytest
 
 from tq import App, Retry, Task, ids
+from tq.app.hints import warn_once
 from tq.broker.api.grpc.decode import submit_of
 from tq.broker.api.rest.models.convert import read_task
+from tq.integrations.rustq import JobOptions
 from tq.proto import taskqueue_pb2 as pb
 from tq.retry import DEFAULT_RETRY, delay_ms
 
@@ -110,3 +112,14 @@ def test_a_task_warns_when_it_is_declared(name, warnings):
     App().task(name=name, retry=Retry(base="2h"))(lambda: None)
 
     assert len(warnings()) == 1
+
+
+def test_rustq_attempts_beyond_the_default_retries_are_reported(caplog):
+    warn_once.cache_clear()
+
+    given = [JobOptions(attempts=5), JobOptions(attempts=4), JobOptions(attempts=9, max_retries=5)]
+
+    assert [each.retries for each in given] == [3, 3, 5]
+    assert caplog.messages == [
+        "attempts is 5, but max_retries is 3, which allows only 4; set max_retries to 4"
+    ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from tq.app.hints import warn_once
 from tq.client.task import PriorityLike, priority_number
 from tq.errors import BadRequest
 from tq.integrations.rustq.backoff import DEFAULT_BACKOFF, DELAY_MS_CAP, BackoffStrategy
@@ -44,6 +45,11 @@ class JobOptions:
         retries = _check_int(self.max_retries, "max_retries", 0, RETRIES_MAX)
         if self.attempts is not None:
             retries = min(retries, _check_int(self.attempts, "attempts", 1, RETRIES_MAX + 1) - 1)
+            if self.max_retries == DEFAULT_RETRIES < self.attempts - 1:
+                warn_once(
+                    f"attempts is {self.attempts}, but max_retries is {DEFAULT_RETRIES}, which allows only "
+                    f"{DEFAULT_RETRIES + 1}; set max_retries to {self.attempts - 1}"
+                )
         if not isinstance(self.backoff, BackoffStrategy):
             raise BadRequest(f"backoff is {self.backoff!r}; use a strategy such as BackoffStrategy.fixed(5)")
         _set(self, "retries", retries)

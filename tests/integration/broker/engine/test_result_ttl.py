@@ -11,6 +11,7 @@ from tests.integration.broker.engine.retention import (
     pass_time,
     until_kept,
 )
+from tests.support.logged import logged
 from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
@@ -55,6 +56,19 @@ async def test_results_expire_in_chunks_after_a_restart(monkeypatch):
         assert len(await kept(engine)) == 5
         await pass_time(engine, 2 * MINUTE_MS)
         await until_kept(engine, set())
+
+
+async def test_a_unique_ttl_that_the_retention_would_cut_short_is_reported_once():
+    month = {"unique_ttl_ms": 30 * DAY_MS}
+    with logged("warning") as log:
+        async with running_engine(settings=WEEK) as engine:
+            await engine.submit(
+                spec(task_type="kept", unique_key="a", result_ttl_ms=MINUTE_MS, **month),
+                spec(task_type="short", unique_key="b", unique_ttl_ms=7 * DAY_MS),
+                *(spec(task_type="cut", unique_key=key, **month) for key in "cd"),
+            )
+
+    assert [line["task_type"] for line in log.lines("unique_ttl_overridden")] == ["cut"]
 
 
 async def test_task_is_kept_as_long_as_its_unique_key(engine):
