@@ -107,6 +107,15 @@ def test_saved_histories_stay_encrypted_and_need_no_broker(version, handles, tmp
     assert "no such task" in check(App("nowhere.invalid:1"), source=tmp_path).lines()[1]
 
 
+def test_one_file_can_be_checked_and_hidden_files_are_skipped(version, handles, tmp_path):
+    check(version()[0], save=tmp_path)
+    one = tmp_path / f"{handles[1].id}.history"
+    one.with_name(f"._{one.name}").write_bytes(b"\x00\x05\x16\x07")
+    changed = version("bill")[0]
+
+    assert (check(changed, source=one).mismatches, check(changed, source=tmp_path).mismatches) == (1, 5)
+
+
 @pytest.mark.parametrize("content", [None, b"", b"\x81\xa6format\x02", b"\x81\xa6format\x01", b"text"])
 def test_a_missing_or_damaged_history_does_not_pass(version, tmp_path, content):
     if content is not None:

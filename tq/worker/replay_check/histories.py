@@ -150,10 +150,12 @@ def save(history: History, directory: Path) -> None:
     partial.replace(path)
 
 
-def load_all(directory: Path) -> Iterator[History]:
-    """Raises BadRequest if there are none, or if a file cannot be read."""
-    if not (paths := sorted(directory.glob(f"**/*{SUFFIX}"))):
-        raise BadRequest(f"{directory} has no {SUFFIX} files; write some with --check-replay --save DIR")
+def load_all(source: Path) -> Iterator[History]:
+    """Read one file, or those in a directory. Raises BadRequest if there are none, or one cannot be read."""
+    # macOS puts a hidden `._` file beside each one that it copies or archives.
+    visible = (path for path in source.glob(f"**/*{SUFFIX}") if not path.name.startswith("."))
+    if not (paths := [source] if source.is_file() else sorted(visible)):
+        raise BadRequest(f"{source} has no {SUFFIX} files; write some with --check-replay --save DIR")
     for path in paths:
         try:
             yield _load(path)
