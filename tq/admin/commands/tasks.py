@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -309,7 +310,16 @@ def reschedule(
     target = values.time_or_shift(when, is_earlier=earlier)
     if isinstance(target, datetime):
         print_message(f"tq-admin: scheduling for {target.isoformat()}")
-    _change(context, task_id, lambda client, name: client.reschedule(name, target))
+
+    def move(client: Client, name: str) -> str:
+        new_status = client.reschedule(name, target)
+        if not isinstance(target, datetime):  # `0930` is a number of seconds, so show what it came to
+            with suppress(TqError):  # the task has moved, whether or not it can be read
+                if due := client.get_task(name).schedule_at:
+                    print_message(f"tq-admin: scheduled for {due.astimezone().isoformat(timespec='seconds')}")
+        return new_status
+
+    _change(context, task_id, move)
 
 
 def _task(task: TaskView) -> Result:

@@ -55,6 +55,15 @@ def test_every_api_moves_a_task_to_a_time_and_by_a_duration(addresses, http, adm
             assert hours_after_noon(client, task) == hours
 
 
+@pytest.mark.parametrize("when", ["0930", "20270131", "2h"])
+def test_a_shift_prints_the_new_time(admin, client, when):
+    task = client.submit_task("report", b"", schedule_at=NOON)
+
+    printed = admin.run("reschedule", task, when).errors.removeprefix("tq-admin: scheduled for ")
+
+    assert NOON < datetime.fromisoformat(printed.strip()) == client.get_task(task).schedule_at
+
+
 def test_mistakes_are_explained(admin, client):
     task = client.submit_task("report", b"")
     for when in (NOON, "1h"):
