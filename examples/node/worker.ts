@@ -5,7 +5,8 @@ import { App } from "tq-sdk";
 
 import { declare, type Line } from "./tasks.js";
 
-const app = new App({ replay: "strict" }); // a deploy that does not fit a waiting order parks it
+// A bad deploy only parks a waiting order: roll back, and retry.
+const app = new App({ replay: "strict", onExhausted: "park" });
 const { price } = declare(app);
 
 app.use(async (call, ctx) => {

@@ -37,6 +37,6 @@ export { chain, group, Workflow, type WorkflowOptions } from "./sending/workflow
 export type { TlsOptions } from "./transport/settings.js";
 export type { Saved } from "./values/saved.js";
 export type { Schema } from "./values/schemas.js";
-export type { Context, Handler, Middleware, WorkOptions } from "./working/context.js";
+export type { Context, Handler, Middleware, ProbeOptions, WorkOptions } from "./working/context.js";
 export type { Logger } from "./working/log.js";
 export { Fatal, RetryLater, Snooze, Stopped } from "./working/outcomes.js";

@@ -94,6 +94,58 @@ test("Fatal in a replay is meant, so it fails the task", async (t) => {
   await until(() => effects.includes("undo charge"));
 });
 
+test("a schema runs in every replay, so it can transform the input and give a waiting task a new default", async (t) => {
+  const { deploy } = deployment(t, "strict");
+  const run = ({ input, ctx }) => ctx.waitForSignal("go").then(() => [input.url.hostname, input.scale]);
+  const input = z.object({ url: z.string().transform((text) => new URL(text)) });
+  const handle = await (await deploy("v1", run, { input })).send({ url: "tq://shop" });
+  await reaches(handle, "blocked");
+  await deploy("v2", run, { input: input.extend({ scale: z.number().default(2) }) });
+  await handle.signal("go");
+  assert.deepEqual(await handle.result(), ["shop", 2]);
+});
+
+test("a schema that refuses its input later parks the task, and the reason says that nothing was deployed", async (t) => {
+  const { deploy, logged } = deployment(t);
+  let isOpen = true;
+  const input = z.object({ n: z.number().refine(() => isOpen) });
+  const handle = await (await deploy("v1", order, { input })).send({ n: 1 });
+  await reaches(handle, "blocked");
+  isOpen = false;
+  await handle.signal("go");
+  await logged(/^task_parked.*cannot read the saved input.*the code is unchanged/);
+});
+
+test("a step that is renamed under ctx.patched is not repeated by strict code after a rollback", async (t) => {
+  const { deploy, upgrade, effects, logged } = deployment(t, "strict");
+  const run = (nameOf) => async (tools) => {
+    await tools.step(await nameOf(tools.ctx));
+    await tools.ctx.waitForSignal("go");
+  };
+  const renamed = run(async (ctx) => ((await ctx.patched("card")) ? "charge card" : "charge"));
+  const handle = await upgrade(
+    renamed,
+    run(() => "charge"),
+  );
+  await logged(/^task_parked/);
+  await deploy("v1", renamed);
+  await handle.result();
+  assert.deepEqual(effects, ["charge card"]);
+});
+
+test("a replay that throws on code that looks unchanged asks for a release, if it has none", async (t) => {
+  for (const release of ["", "v1"]) {
+    const { deploy, log } = deployment(t);
+    let sibling = order;
+    const handle = await (await deploy(release, (tools) => sibling(tools))).send({});
+    await reaches(handle, "blocked");
+    sibling = () => null.typo;
+    await handle.signal("go");
+    await assert.rejects(handle.result(), tq.TaskFailed);
+    assert.equal(/release_missing/.test(log.join()), !release);
+  }
+});
+
 test("a patch in a loop holds from the present turn on", async (t) => {
   const { upgrade, deploy, effects } = deployment(t, "strict");
   const subscription =

@@ -6,28 +6,30 @@ import { gate, reaches, serve, startProgram, until } from "./serving.mjs";
 
 const STUBBORN = `task("run", () => new Promise(() => setInterval(() => process.stdout.write("writing\\n"), 5)));`;
 
+// Timers of one process fire in order, so this Ctrl-C comes after the worker has forgotten the first.
+const PRESS_AGAIN = `process.once("SIGINT", () =>
+  setTimeout(() => setTimeout(() => setImmediate(() => process.kill(process.pid, "SIGINT")), 200)));`;
+
 // Concurrent, because a process whose handler is stuck takes 10 s to exit.
 describe("a handler that ignores its signal", { concurrency: true }, () => {
-  for (const [what, options, signals] of [
-    ["a second SIGINT", "", ["SIGINT", "SIGINT"]],
-    ["SIGQUIT", "", ["SIGQUIT"]],
-    ["the end of the grace period", "{ gracefulShutdownTimeout: '10ms' }", ["SIGTERM"]],
+  for (const [what, options, signal] of [
+    ["a second SIGINT", "", "SIGINT"],
+    ["SIGQUIT", "", "SIGQUIT"],
+    ["the end of the grace period", "{ gracefulShutdownTimeout: '10ms' }", "SIGTERM"],
   ]) {
     test(`${what} requeues its task, and the process ends once the program has flushed`, async (t) => {
       const worker = startProgram(
         t,
-        `${STUBBORN} await app.work(${options}); setTimeout(() => console.log("flushed"), 3000);`,
+        `${STUBBORN} ${PRESS_AGAIN} await app.work(${options}); setTimeout(() => console.log("flushed"), 3000);`,
       );
       const handle = await worker.send("run");
       await worker.printed("writing");
-      for (const signal of signals) {
-        worker.child.kill(signal);
-        await worker.printed('"draining"');
-      }
+      worker.child.kill(signal);
       assert.equal(await worker.exited, 0);
       assert.equal(await handle.status(), "pending");
       await worker.printed("signals: false");
       assert.match(worker.output(), /flushed/);
+      assert.equal(/drain_cut_short.*npm/.test(worker.output()), signal === "SIGINT");
     });
   }
 });
@@ -48,6 +50,30 @@ test("a task finishes after SIGHUP, although nothing reads the worker's output",
   await handle.result();
   assert.equal(await worker.exited, 0);
 });
+
+for (const isBusy of [true, false]) {
+  test(`a signal that npm passes on at once is the same request to ${isBusy ? "a busy" : "an idle"} worker`, async (t) => {
+    const worker = startProgram(
+      t,
+      `let repeated;
+      const repeat = new Promise((resolve) => (repeated = resolve));
+      process.once("SIGTERM", () => {
+        process.once("SIGTERM", repeated);
+        process.kill(process.pid, "SIGTERM");
+      });
+      task("run", (_, ctx) => ctx.step("charge", () => (console.log("began"), repeat.then(() => new Promise(setImmediate)))));
+      await app.work();
+      console.log("cleaned up");`,
+    );
+    const handle = isBusy && (await worker.send("run"));
+    await worker.printed(isBusy ? "began" : '"ready"');
+    worker.child.kill("SIGTERM");
+    assert.equal(await worker.exited, 0);
+    await worker.printed("cleaned up");
+    assert.doesNotMatch(worker.output(), /drain_cut_short/);
+    if (handle) assert.equal(await handle.status(), "completed");
+  });
+}
 
 const WAIT = "echo began >&2; exec sleep 60";
 const STDIO = "{ stdio: 'inherit' }";

@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { test } from "node:test";
 
@@ -113,4 +114,32 @@ test("a handler that ignores a previous result causes one warning", async (t) =>
   await run(nine.s(), ignores.s(), ignores.s());
   assert.equal(warn.mock.callCount(), 1);
   assert.match(warn.mock.calls[0].arguments[0], /'ignores' ignored .* read ctx.previous/);
+});
+
+test("a scheduled task reads its due time, and any other has none", async (t) => {
+  const [app, queue, due] = [new tq.App(), randomUUID(), gate()];
+  const report = app.task("report", { queue }, (_, ctx) => ctx.scheduledAt ?? "none");
+  const note = app.task("note", { queue }, (_, ctx) => due.open([ctx.previous, ctx.scheduledAt]));
+  app.schedule(queue, tq.chain(report.s(), note.s()), { every: "1s" });
+  app.work({ queues: [queue], signals: false });
+  t.after(() => app.drain());
+  const [first, second] = await due;
+  assert.ok(first instanceof Date);
+  assert.deepEqual(second, first);
+  assert.equal(await resultOf(report), "none");
+  assert.equal(await resultOf(report, {}, { metadata: { "tq.scheduled_at": "1" } }), "none");
+});
+
+test("middleware that calls the handler again is warned of once a step has begun", async (t) => {
+  const [queue, events] = [randomUUID(), []];
+  const app = new tq.App({ logger: { info() {}, warn: ({ event }) => events.push(event), error() {} } });
+  app.use((call) => call().then(call));
+  const plain = app.task("plain", { queue }, () => 1);
+  const durable = app.task("durable", { queue }, (_, ctx) => ctx.step("charge", () => 1));
+  app.work({ queues: [queue], signals: false });
+  t.after(() => app.drain());
+  await resultOf(plain);
+  assert.deepEqual(events, []);
+  await resultOf(durable);
+  assert.deepEqual(events, ["handler_called_again"]);
 });

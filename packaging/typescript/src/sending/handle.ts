@@ -3,7 +3,7 @@
 import { checkInteger, checkOptions } from "../arguments.js";
 import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
-import { OutcomeUnknown, TaskFailed, TimeoutError, TqError } from "../errors.js";
+import { BadRequest, OutcomeUnknown, TaskFailed, TimeoutError, TqError } from "../errors.js";
 import { Cause, Role, State, Status, STEP_BYTES_MAX } from "../generated/constants.js";
 import type { StreamPage, TaskView } from "../generated/messages.js";
 import { idFromText, idToText, newId } from "../ids.js";
@@ -77,11 +77,17 @@ export class Handle<Result = unknown> {
     return statusOf(await this.#view(options.signal));
   }
 
-  /** Rejects with InvalidStatus if the task has ended, or if it is running and `force` is not set. */
-  async cancel(options: Abortable & { force?: boolean } = {}): Promise<void> {
-    checkOptions(options, ["force", "signal"], "cancel");
+  /**
+   * With `compensate: false`, neither the task's compensations nor those of its unfinished children run.
+   * Rejects with InvalidStatus if the task has ended, or if it is running and `force` is not set.
+   */
+  async cancel(options: Abortable & { force?: boolean; compensate?: boolean } = {}): Promise<void> {
+    checkOptions(options, ["force", "compensate", "signal"], "cancel");
+    const { force, compensate, signal } = options;
+    if (compensate !== undefined && typeof compensate !== "boolean")
+      throw new BadRequest(`compensate is ${show(compensate)}; it must be true or false`);
     try {
-      await this.#sender.call("Cancel", { taskId: this.#taskId, force: options.force }, options.signal);
+      await this.#sender.call("Cancel", { taskId: this.#taskId, force, compensate }, signal);
     } catch (error) {
       const task =
         error instanceof OutcomeUnknown && (await this.#view(options.signal).catch(() => false as const));
@@ -89,7 +95,7 @@ export class Handle<Result = unknown> {
     }
   }
 
-  /** Resume a dead-lettered or cancelled task. With `restart`, it discards its saved steps first. */
+  /** Resume a task that is dead-lettered, cancelled or parked by `onExhausted`. With `restart`, it discards its saved steps first. */
   async retry(options: Abortable & { restart?: boolean } = {}): Promise<void> {
     checkOptions(options, ["restart", "signal"], "retry");
     await this.#sender.call("Retry", { taskId: this.#taskId, restart: options.restart }, options.signal);

@@ -1,5 +1,7 @@
 /** What a worker does to the process that it runs in: its signals, its standard streams and its exit. */
 
+import { setImmediate, setTimeout } from "node:timers/promises";
+
 import { STOP_SIGNALS, watchCommands } from "./commands.js";
 import { interceptStrayErrors } from "./stray-errors.js";
 
@@ -11,6 +13,8 @@ const IS_WORKER = Symbol.for("tq-sdk.worker");
  */
 export const EXIT_MS = 10_000;
 const POLL_MS = 250;
+/** npm passes on a signal that its whole process group has got, so a repeat within this time is the same request. */
+const REPEAT_MS = 100;
 
 let isPrepared = false;
 
@@ -27,15 +31,28 @@ export function prepareProcess(): void {
   }
 }
 
-/** SIGHUP and SIGQUIT are left to the program if it listens for them. Returns a function that stops listening. */
-export function onStopSignal(callback: (name: NodeJS.Signals) => void): () => void {
+/**
+ * SIGHUP and SIGQUIT are left to the program if it listens for them. Returns a function that stops listening, once
+ * no repeat of a signal can kill the process any more.
+ */
+export function onStopSignal(callback: (name: NodeJS.Signals) => void): () => Promise<void> {
+  const recent = new Map<NodeJS.Signals, Promise<unknown>>();
   const listener = (name: NodeJS.Signals): void => {
     const isOwned = name === "SIGTERM" || name === "SIGINT";
-    if (isOwned || process.listeners(name).every((each) => IS_WORKER in each)) callback(name);
+    if (recent.has(name) || !(isOwned || process.listeners(name).every((each) => IS_WORKER in each))) return;
+    // If the event loop was blocked, a repeat that came in time is delivered between the timer and the immediate.
+    const forgetting = setTimeout(REPEAT_MS)
+      .then(() => setImmediate())
+      .then(() => recent.delete(name));
+    recent.set(name, forgetting);
+    callback(name);
   };
   Object.assign(listener, { [IS_WORKER]: true });
   for (const name of STOP_SIGNALS) process.on(name, listener);
-  return () => STOP_SIGNALS.forEach((name) => process.off(name, listener));
+  return async () => {
+    if (recent.size) await Promise.all(recent.values());
+    for (const name of STOP_SIGNALS) process.off(name, listener);
+  };
 }
 
 /**

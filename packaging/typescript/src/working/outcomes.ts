@@ -105,7 +105,7 @@ export function isIntended(error: unknown): boolean {
 }
 
 /**
- * A final failure that the code did not ask for. It parks a Python caller that has `on_exhausted="park"`.
+ * A final failure that the code did not ask for. It parks a task or caller that has `onExhausted: "park"`.
  * @internal
  */
 export function unintended(error: string): Settlement {

@@ -24,8 +24,10 @@ import { deferred, onAbort, pause } from "../waiting.js";
 import { Attempt, type AttemptOwner } from "./attempt.js";
 import { sourceDigest } from "./code-identity.js";
 import type { WorkOptions } from "./context.js";
+import { Exhaustion } from "./exhaustion.js";
 import { EXIT_MS, exitUnlessEnded, onStopSignal, prepareProcess } from "./host-process.js";
 import type { Settlement } from "./outcomes.js";
+import { Probes } from "./probes.js";
 import type { Program } from "./program.js";
 
 /** Of handlers that have outlived their grace period. The broker tracks as many for a session. */
@@ -41,6 +43,9 @@ const SETTLE_BYTES_MAX = 4 * 1024 * 1024;
 
 export class Worker implements AttemptOwner {
   readonly client: Client;
+  readonly exhaustion: Exhaustion;
+  readonly hasRelease: boolean;
+  readonly #probes: Probes | undefined;
   readonly #startedMs = Date.now();
   readonly #identity: Omit<Rows["Register"], "capacity">;
   readonly #concurrency: number;
@@ -73,7 +78,16 @@ export class Worker implements AttemptOwner {
   ) {
     checkOptions(
       options,
-      ["concurrency", "queues", "workerId", "gracefulShutdownTimeout", "signal", "signals", "release"],
+      [
+        "concurrency",
+        "queues",
+        "workerId",
+        "gracefulShutdownTimeout",
+        "signal",
+        "signals",
+        "release",
+        "probes",
+      ],
       "work",
     );
     const { release = process.env.TQ_RELEASE ?? "" } = options;
@@ -85,6 +99,10 @@ export class Worker implements AttemptOwner {
     this.#shutdownMs = durationMs(options.gracefulShutdownTimeout ?? 60, "gracefulShutdownTimeout");
     this.#signal = options.signal;
     this.#ownsProcess = options.signals ?? true;
+    this.hasRelease = release !== "";
+    this.exhaustion = new Exhaustion(program);
+    if (options.probes !== undefined)
+      this.#probes = new Probes(options.probes, () => this.client.isConnected && !this.isDraining);
     this.#identity = {
       sessionId: newId(),
       workerId: options.workerId ?? `${hostname()}-${process.pid}`,
@@ -117,13 +135,14 @@ export class Worker implements AttemptOwner {
     const stopListening = this.#signal && onAbort(this.#signal, () => this.drain("its signal was aborted"));
     const progressTimer = setInterval(() => this.#reporting.size && this.#beat(), PROGRESS_MS);
     try {
+      if (this.#probes) await this.#serve(this.#probes);
       await Promise.race([this.#done.promise, this.#stayConnected()]);
       if (this.client.hasConnected)
         await this.client.call("Deregister", {}, { timeoutMs: GOODBYE_MS }).catch(() => undefined);
       this.program.log("info", "stopped", "the worker has stopped");
       if (this.#failure) throw this.#failure;
     } finally {
-      releaseSignals?.();
+      this.#probes?.close();
       stopListening?.();
       clearInterval(progressTimer);
       clearInterval(this.#heartbeat);
@@ -131,8 +150,14 @@ export class Worker implements AttemptOwner {
       this.#stopDrainTimer?.();
       this.client.close();
       for (const attempt of this.#leases.values()) attempt.requeue();
+      await releaseSignals?.();
       this.#watchRemainingHandlers();
     }
+  }
+
+  async #serve(probes: Probes): Promise<void> {
+    const { address, port } = await probes.listen();
+    this.program.log("info", "probes_listening", "serving /livez and /readyz", { host: address, port });
   }
 
   /** A handler that ignores its signal keeps the process alive. Only a stop signal asks for the process to end. */
@@ -183,13 +208,15 @@ export class Worker implements AttemptOwner {
       delivery.token,
     ]);
     this.#offered = this.#capacity();
-    const { lost } = await connection.request("Register", {
+    const { lost, parks } = await connection.request("Register", {
       ...this.#identity,
       capacity: this.#offered,
       holds,
       heartbeatMs,
       isDraining: this.isDraining,
+      parkingTypes: this.exhaustion.declaration(welcome.version),
     });
+    this.exhaustion.onRegistered(parks);
     if (lost.length) {
       const text = `${lost.length} tasks were cancelled or given to other workers meanwhile, so their results are discarded`;
       this.program.log(
@@ -339,10 +366,11 @@ export class Worker implements AttemptOwner {
           ([attempt]) => attempt.isStopped && (this.#running.has(attempt) || this.#overdue.has(attempt)),
         );
         for (const [attempt] of abandoned) this.#abandoned.add(attempt);
-        await connection.request("Settle", {
+        const { compensatedTypes } = await connection.request("Settle", {
           items: batch.map(([, item]) => item),
           abandoned: abandoned.map(([, { taskId, token }]) => [taskId, token]),
         });
+        this.exhaustion.onCompensated(compensatedTypes);
       } catch (error) {
         // Either means that this connection has no session.
         const mustRegister = error instanceof LeaseLost || error instanceof NotLeader;
@@ -382,6 +410,11 @@ export class Worker implements AttemptOwner {
   /** A terminal that closes sends SIGHUP twice, so only the other signals cut a drain short. */
   #onSignal(name: NodeJS.Signals): void {
     const mustRequeue = name === "SIGQUIT" || (this.isDraining && name !== "SIGHUP");
+    if (mustRequeue && this.isSignalled) {
+      const advice = "if you sent only one, npm or another launcher has repeated it, so start node directly";
+      const text = `requeuing ${this.#running.size} running tasks after a second signal; ${advice}`;
+      this.program.log("warning", "drain_cut_short", text, { signal: name });
+    }
     this.isSignalled = true;
     this.drain(name, { signal: name });
     if (mustRequeue) this.#requeueAll();

@@ -3,57 +3,50 @@
  *
  * A failure counts as handled once the task goes on to another operation. If it leaves the task after all, it is
  * withdrawn, and the retry calls the step again.
+ *
+ * The exception is an error that lost its class or a value when it was saved. If a replay throws that before it has
+ * reached the steps saved after it, the code may just have failed to recognize it. The step's fallback has then run
+ * already, so the step must not be called again.
  */
 
-import { isPlainObject } from "../../arguments.js";
-import { SHARED_PROTOTYPES, sharedName } from "../../classes.js";
 import { NO_PROGRESS, STEP_BYTES_MAX, STEP_ERROR_CHARS_MAX, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { shorten } from "../../text.js";
-import { hasToJson, packExactly } from "../../values/pack.js";
+import { packExactly } from "../../values/pack.js";
 import { unpack } from "../../values/unpack.js";
 import { headline, originsOf } from "../error-text.js";
-import { isFinal, markFinal, isIntended, markIntended } from "../outcomes.js";
+import { isFinal } from "../outcomes.js";
 import { type Link, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
+import { fromSaved } from "./restored-errors.js";
+import { isError, lossesOf, type SavedError, toSaved } from "./saved-errors.js";
 
-const CAUSES_MAX = 4;
-const FIELD_BYTES_MAX = 64 * 1024;
-const FIELD_DEPTH_MAX = 32;
-/** A replay restores these and tq's own classes. It cannot know the application's. */
-const BUILT_IN_PROTOTYPES = new Map<string, object>(
-  [Error, TypeError, RangeError, SyntaxError, ReferenceError, URIError].map(({ name, prototype }) => [
-    name,
-    prototype,
-  ]),
-);
-/** The properties in which HTTP and database clients keep the request, and those that are named as credentials. */
-const REQUEST = /^(config|options|req|request|connection|client|rawHeaders|spawnargs)$/;
-const CREDENTIAL =
-  /(auth|authorization|cookie|credentials?|^pass|pass(word|phrase)|secret|token|(api|access|private|secret).?key|connection.?string)$/i;
-const URL_PASSWORD = /(:\/\/[^\s/:@]{0,256}:)[^\s/@]{1,1024}@/g;
+const LOSSES_NAMED_MAX = 10;
+export const LOSS_ADVICE = "test the error's name or plain properties, or catch it inside the step";
 
-/** A thrown value that is not an Error has only `value`. */
-interface SavedError {
-  value?: unknown;
-  class?: string;
-  fields?: Record<string, unknown>;
-  cause?: SavedError;
-  isFinal?: boolean;
-  isIntended?: boolean;
+/** A saved failure that this run has got with less than the first run had. */
+interface IncompleteFailure {
+  step: Step;
+  losses: string[];
+  /** Whether an earlier replay has got it too, and still took the path of the first run. */
+  isHarmless: boolean;
+  /** Whether the code has looked for something that is lost. */
+  isMissed: boolean;
 }
 
 interface Failure {
   error: unknown;
   /** Serialized when the step throws, because the handler may change the error. */
   value: Uint8Array;
+  losses: string[];
   position: number;
 }
 
 export class Failures {
   readonly #unsaved = new Map<Operation, Failure>();
   readonly #saved = new Map<Operation, unknown>();
+  readonly #incomplete = new Map<Operation, IncompleteFailure>();
   #saving: Promise<unknown> = Promise.resolve();
 
   constructor(
@@ -63,11 +56,9 @@ export class Failures {
 
   /** Call when the code is about to get the error of a step. */
   record(op: Operation, error: unknown, position: number): void {
-    this.#unsaved.set(op, {
-      error,
-      value: packExactly(toSaved(error, 0), "the error", STEP_BYTES_MAX),
-      position,
-    });
+    const saved = toSaved(error);
+    const value = packExactly(saved, "the error", STEP_BYTES_MAX);
+    this.#unsaved.set(op, { error, value, losses: lossesOf(saved), position });
   }
 
   /** The outcome of a step covers the failures inside it. */
@@ -77,11 +68,36 @@ export class Failures {
 
   /** Return the error that an earlier run saved. */
   restore(op: Operation, step: Step): unknown {
-    const error = readable(() =>
-      fromSaved(unpack(step.value ?? new Uint8Array(), `the saved ${op.toString()}`) as SavedError),
+    const saved = readable(
+      () => unpack(step.value ?? new Uint8Array(), `the saved ${op.toString()}`) as SavedError,
     );
+    const failure = { step, losses: lossesOf(saved), isHarmless: false, isMissed: false };
+    const error = readable(() => fromSaved(saved, () => (failure.isMissed = true)));
+    failure.isMissed = false; // restoring it does not count
+    if (failure.losses.length) {
+      failure.isHarmless = ++this.replay.incompleteFailures <= this.replay.harmlessFailures;
+      this.#incomplete.set(op, failure);
+    }
     this.#saved.set(op, error);
     return error;
+  }
+
+  /** If a replay has thrown before it reached the steps after an incomplete failure, say what that has lost. */
+  get lossBeforeError(): string | undefined {
+    const entries = [...this.#incomplete].filter(([, { step }]) => this.replay.hasRequiredAfter(step));
+    const entry = entries.findLast(([, { isMissed }]) => isMissed) ?? entries.at(-1);
+    return entry && describeLoss(...entry);
+  }
+
+  /**
+   * Likewise if a replay has taken another path. That may have other causes, such as a deadline in a polling loop, so
+   * it counts only if the code has looked for what is lost, and no replay has got past that failure.
+   */
+  get lossBeforeDetour(): string | undefined {
+    const entry = [...this.#incomplete].findLast(
+      ([, { step, isMissed, isHarmless }]) => isMissed && !isHarmless && this.replay.hasRequiredAfter(step),
+    );
+    return entry && describeLoss(...entry);
   }
 
   /** Resolves once every failure so far is saved, and `first` has been done before that. */
@@ -103,7 +119,7 @@ export class Failures {
   /** Let the retry call the steps whose errors have left the task as `error`, or caused it. */
   async withdraw(error: unknown): Promise<void> {
     const origins = originsOf(error);
-    const leaving = [...this.#saved].filter(([, saved]) => origins.has(saved));
+    const leaving = [...this.#saved].filter(([, saved]) => origins.has(saved)).map(([op]) => op);
     const kept = [...this.#saved.keys()].at(-1);
     if (kept && !leaving.length && !this.isFromStep(error) && !isFinal(error)) {
       this.link.attempt.warn(
@@ -112,14 +128,24 @@ export class Failures {
       );
     }
     await Promise.all(
-      leaving.map(([op]) =>
-        this.link.save("SaveStep", { step: this.replay.ref(op), state: StepState.WAITING }),
-      ),
+      leaving
+        .filter((op) => !this.#mustKeep(op))
+        .map((op) => this.link.save("SaveStep", { step: this.replay.ref(op), state: StepState.WAITING })),
     );
   }
 
-  async #save(op: Operation, { error, value, position }: Failure): Promise<void> {
-    const text = error instanceof Error ? `${error.name}: ${error.message}` : headline(error);
+  #mustKeep(op: Operation): boolean {
+    const failure = this.#incomplete.get(op);
+    if (!failure || !this.replay.hasRequiredAfter(failure.step)) return false;
+    this.link.attempt.warn(
+      "step_failure_kept",
+      `${describeLoss(op, failure)}; an earlier run went on from that error, so the step is not called again`,
+    );
+    return true;
+  }
+
+  async #save(op: Operation, { error, value, losses, position }: Failure): Promise<void> {
+    const text = isError(error) ? `${error.name}: ${error.message}` : headline(error);
     const answers = [...this.replay.unfollowed];
     const step = { ...this.replay.newRef(op), depth: NO_PROGRESS };
     this.replay.unfollowed.push(...answers); // the failure may be withdrawn
@@ -132,72 +158,20 @@ export class Failures {
       error: shorten(text, STEP_ERROR_CHARS_MAX),
       position,
     });
-    if (error instanceof Error && !restorableClass(error)) {
+    if (losses.length) {
       this.link.attempt.warn(
         "step_failure_incomplete",
-        `later runs get the ${error.constructor.name} of ${op.toString()} as a plain Error named '${error.name}',` +
-          " so test its name or properties, and not instanceof",
+        `later runs get the error of ${op.toString()} without ${listed(losses)}; ${LOSS_ADVICE}`,
       );
     }
   }
 }
 
-function restorableClass(error: Error): string | undefined {
-  const [prototype, { name }] = [Object.getPrototypeOf(error) as object, error.constructor];
-  return BUILT_IN_PROTOTYPES.get(name) === prototype ? name : sharedName(prototype);
+function describeLoss(op: Operation, { losses }: IncompleteFailure): string {
+  return `the saved error of ${op.toString()} lacks ${listed(losses)}`;
 }
 
-/** The code may have branched on the error's plain data, so a replay needs that too. */
-function toSaved(error: unknown, depth: number): SavedError {
-  if (!(error instanceof Error))
-    return { value: savedField(error) ?? (error == null ? error : headline(error)) };
-  const own = publicEntries(error).map(([name, value]) => [name, savedField(value)] as const);
-  const message = shorten(error.message, FIELD_BYTES_MAX / 4).toWellFormed();
-  return {
-    class: restorableClass(error) ?? "Error",
-    fields: { ...Object.fromEntries(own), name: error.name, message },
-    cause: error.cause !== undefined && depth < CAUSES_MAX ? toSaved(error.cause, depth + 1) : undefined,
-    isFinal: isFinal(error),
-    ...(isIntended(error) && { isIntended: true }),
-  };
-}
-
-function fromSaved(saved: SavedError): unknown {
-  if (!saved.fields) return saved.value;
-  const error = new Error(String(saved.fields.message), saved.cause && { cause: fromSaved(saved.cause) });
-  const name = saved.class ?? "";
-  Object.setPrototypeOf(
-    error,
-    SHARED_PROTOTYPES.get(name) ?? BUILT_IN_PROTOTYPES.get(name) ?? Error.prototype,
-  );
-  Object.assign(error, saved.fields);
-  if (saved.isIntended) markIntended(error);
-  return saved.isFinal ? markFinal(error) : error;
-}
-
-/** Returns `undefined` unless the value is plain data of a bounded size. */
-function savedField(value: unknown): unknown {
-  try {
-    const data = withoutCredentials(value, 0);
-    packExactly(data, "", FIELD_BYTES_MAX);
-    return data;
-  } catch {
-    return undefined;
-  }
-}
-
-function withoutCredentials(value: unknown, depth: number): unknown {
-  if (depth > FIELD_DEPTH_MAX || hasToJson(value)) throw new RangeError("it is not plain data");
-  if (typeof value === "string") return value.replace(URL_PASSWORD, "$1***@");
-  if (Array.isArray(value)) return value.map((item) => withoutCredentials(item, depth + 1));
-  if (!isPlainObject(value)) return value;
-  return Object.fromEntries(
-    publicEntries(value).map(([name, item]) => [name, withoutCredentials(item, depth + 1)]),
-  );
-}
-
-function publicEntries(object: object): [string, unknown][] {
-  return Object.entries(object).filter(
-    ([name, value]) => !CREDENTIAL.test(name) && !(REQUEST.test(name) && typeof value === "object"),
-  );
+function listed(losses: string[]): string {
+  const more = losses.length > LOSSES_NAMED_MAX ? " and more" : "";
+  return losses.slice(0, LOSSES_NAMED_MAX).join(", ") + more;
 }

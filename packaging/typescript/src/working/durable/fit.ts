@@ -11,6 +11,7 @@ import type { Step } from "../../generated/messages.js";
 import type { Attempt } from "../attempt.js";
 import { headline } from "../error-text.js";
 import { isDeliberate, isFailure, parked, type Settlement } from "../outcomes.js";
+import { type Failures, LOSS_ADVICE } from "./failures.js";
 import { EndRun } from "./link.js";
 import { nameOf, type Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
@@ -20,9 +21,11 @@ import { signatureOf } from "./signatures.js";
 /** How long a strict run waits for branches that are busy outside steps. At most a quarter of its timeout. */
 const CATCH_UP_MS = 5_000;
 const ADVICE = 'declare the change with ctx.patched; replay: "strict" would park the task instead';
+const RELEASE_ADVICE =
+  "the task is not parked, because tq sees no change in this package; give each deploy a release, as in TQ_RELEASE";
 
 export class Fit {
-  /** Why the task is to be parked, once that is decided. */
+  /** Why the run must not go on, once that is decided. Its task is parked, unless `#isMisled`. */
   mismatch = "";
   /** The run has done something new although it is behind, so it is not compared any further. */
   hasDiverged = false;
@@ -30,11 +33,14 @@ export class Fit {
   readonly #patches = new Map<Operation, () => void>();
   readonly #isStrict: boolean;
   #catchUpUntilMs = 0;
+  /** The code is unchanged, and an incomplete saved error has sent it along another path. */
+  #isMisled = false;
 
   constructor(
     readonly attempt: Attempt,
     readonly replay: Replay,
     readonly sequencer: Sequencer,
+    readonly failures: Failures,
   ) {
     this.#isStrict = attempt.definition.isStrict;
   }
@@ -88,7 +94,7 @@ export class Fit {
     const patienceMs = missed && !ending ? this.#patienceMs(missed) : 0;
     if (patienceMs > 0 || !op) return patienceMs;
     if (missed)
-      this.report(
+      this.#reportDetour(
         "replay_mismatch",
         `this code starts ${op.toString()}, which is new, before it reaches the saved ${nameOf(missed)}`,
       );
@@ -112,8 +118,10 @@ export class Fit {
   /** Call before a step's result is saved, since no later run comes to the steps inside it then. */
   checkInside(op: Operation): void {
     const left = this.isBehind && this.replay.firstRequiredInside(op);
-    if (left && this.replay.hasCodeChanged)
-      this.refuse("step_not_reached", `${op.toString()} returns without reaching the saved ${nameOf(left)}`);
+    if (!left) return;
+    const text = `${op.toString()} returns without reaching the saved ${nameOf(left)}`;
+    if (this.replay.hasCodeChanged) this.refuse("step_not_reached", text);
+    else if (this.#failIfMisled(text)) throw new EndRun(parked(this.mismatch));
   }
 
   /** Call before the task drops its steps. Throws EndRun in either mode. */
@@ -129,7 +137,10 @@ export class Fit {
   checkEnd(verb: "returns" | "waits"): void {
     const missed = this.isBehind && this.#missed();
     if (missed)
-      this.report("step_not_reached", `this code ${verb} without reaching the saved ${nameOf(missed)}`);
+      this.#reportDetour(
+        "step_not_reached",
+        `this code ${verb} without reaching the saved ${nameOf(missed)}`,
+      );
   }
 
   /** Call when the run has ended otherwise. `isFromStep`: the function of a step threw the error in this run. */
@@ -142,15 +153,35 @@ export class Fit {
     const isMismatch = this.#isStrict
       ? replay.hasCodeChanged || !isFromStep
       : replay.hasCodeChanged && isEarlierCodeKnown && !replay.isAsDeep;
-    if (isMismatch)
-      this.mismatch ||= `before the saved ${nameOf(missed)}, this code throws ${thrown ? headline(thrown.error) : (ending.error ?? "")}`;
+    const text = `before the saved ${nameOf(missed)}, this code throws ${thrown ? headline(thrown.error) : (ending.error ?? "")}`;
+    const loss = this.failures.lossBeforeError;
+    if (isMismatch) this.mismatch ||= loss ? `${loss}, and ${text}` : text;
+    else if (!replay.hasCodeChanged && !loss && !isFromStep && !this.attempt.owner.hasRelease)
+      this.attempt.warn("release_missing", `${text}; ${RELEASE_ADVICE}`);
   }
 
   /** Return the settlement of a run with a mismatch. Under the default rules, a broker that cannot park fails it. */
-  parking(ending: Settlement): Settlement {
+  settlement(ending: Settlement): Settlement {
+    if (this.#isMisled) return { cause: Cause.ERROR, error: this.mismatch };
     const parking = parked(this.mismatch);
     if (!isFailure(ending)) return parking;
     return { ...(this.#isStrict ? parking : ending), error: ending.error, parkReason: parking.parkReason };
+  }
+
+  /** Like `report`, for a run that leaves the saved path. */
+  #reportDetour(event: string, text: string): void {
+    if (!this.#isStrict && this.#failIfMisled(text)) return;
+    const loss = this.failures.lossBeforeDetour;
+    this.report(event, loss ? `${loss}, and ${text}` : text);
+  }
+
+  /** Going on would contradict what the first run did about the error. Returns whether the run fails. */
+  #failIfMisled(text: string): boolean {
+    const loss = this.failures.lossBeforeDetour;
+    if (!loss || this.replay.hasCodeChanged || this.mismatch) return false;
+    this.mismatch = `${loss}, and ${text}; ${LOSS_ADVICE}`;
+    this.#isMisled = true;
+    return true;
   }
 
   /** The step that the run should have reached. With unchanged code, one that follows other awaits may just be late. */

@@ -24,6 +24,9 @@ export class Replay {
   hasCodeChanged = false;
   /** Whether the task has ever saved a step, even if it has continued as new since. */
   hasBegun = false;
+  /** How many saved errors with losses this run has got, and the most with which a run has saved a step. */
+  incompleteFailures = 0;
+  harmlessFailures = 0;
   /** The saved steps that the code which saved them would reach again, and this run has not. */
   readonly required = new Set<Step>();
   /** The saved compensations, and calls that have one, which this run has not asked for. */
@@ -79,6 +82,23 @@ export class Replay {
     return op.kind === StepKind.STEP
       ? this.#inside.get(op.scope)?.find((step) => this.required.has(step))
       : undefined;
+  }
+
+  /** Whether this run has yet to reach a step that was saved after a failure. */
+  hasRequiredAfter(failure: Step): boolean {
+    let isAfter = false;
+    for (const step of this.#saved.values()) {
+      // A signal is listed when it arrives, which may be long before its wait begins.
+      const isLaterWait = step.kind === StepKind.SIGNAL && !!signatureOf(step).failures;
+      if ((isAfter || isLaterWait) && this.required.has(step)) return true;
+      isAfter ||= step === failure;
+    }
+    return false;
+  }
+
+  /** Whether this run has saved a step or begun a wait. */
+  get hasAdded(): boolean {
+    return this.#added > 0;
   }
 
   has(key: Key): boolean {
@@ -146,6 +166,7 @@ export class Replay {
     const signature: Signature = {
       isDirect: op.isDirect,
       failures: this.#failed.size || undefined,
+      replayed: (!this.required.size && this.incompleteFailures) || undefined,
       follows: follows.length ? follows : undefined,
       ...facts,
     };
@@ -172,6 +193,7 @@ export class Replay {
     if (step.state === StepState.FAILED && !step.isCancelled && step.kind !== StepKind.COMPENSATION)
       this.#failed.add(keyOf(step));
     for (const answer of signature.follows ?? []) this.followed.add(answer);
+    this.harmlessFailures = Math.max(this.harmlessFailures, signature.replayed ?? 0);
     if (!signature.isOptional) this.#unreached.add(step);
     if (step.kind === StepKind.STEP)
       this.#retriedUntilMs = Math.max(

@@ -15,6 +15,8 @@ export interface Signature {
   isOptional?: boolean;
   /** How many failures were saved before it. Once there are fewer, it may have handled one that was retried. */
   failures?: number;
+  /** How many incomplete failures its run had replayed. It had caught up, so their losses did no harm. */
+  replayed?: number;
   /** Checksums of the true answers of `ctx.patched` that came just before it, which it makes final. */
   follows?: string[];
   /** The workflow of a call. */

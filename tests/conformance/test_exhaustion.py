@@ -1,0 +1,69 @@
+"""A Node task with `onExhausted: "park"` is parked after a crash or a timeout, and on an older cluster."""
+
+import json
+import os
+from contextlib import ExitStack
+
+import pytest
+
+from lab.processes import TCP_ONLY, broker_address
+from tests.conformance import node
+from tests.support.brokers import SHORT_GRACE_S, start_broker
+from tests.support.waiting import DEADLINE_S, wait_until
+from tq import Client
+
+WORKER = """
+    import { existsSync, writeFileSync } from "node:fs";
+    const { DIRECTORY } = process.env;
+    const app = new tq.App({ onExhausted: "park" });
+    const refund = app.task("refund", () => writeFileSync(`${DIRECTORY}/refunded`, ""));
+    const bugs = {
+      crash: () => process.kill(process.pid, "SIGKILL"),
+      hang: ({ signal }) => new Promise((_, reject) => signal.addEventListener("abort", reject)),
+      typo: () => null.typo,
+    };
+    app.task("order", async ({ bug }, ctx) => {
+      await ctx.compensate("refund", refund.si());
+      await ctx.step("charge", () => null);
+      if (!existsSync(`${DIRECTORY}/fixed`)) await bugs[bug](ctx);
+      return "shipped";
+    });
+    await app.work();
+"""
+
+
+@pytest.mark.parametrize(
+    ("bug", "version", "reason"),
+    [
+        ("crash", 6, "parked: it crashed or lost its worker 3 times"),
+        ("hang", 6, "tq-admin retry"),
+        ("typo", 5, 'onExhausted: "park" needs cluster version 6'),
+    ],
+)
+def test_the_task_is_parked_and_not_refunded(tmp_path, bug, version, reason):
+    with ExitStack() as stack:
+        flags = (*TCP_ONLY, "--max-cluster-version", str(version))
+        broker = stack.enter_context(start_broker(tmp_path / "broker", *flags, grace_s=SHORT_GRACE_S))
+        client = stack.enter_context(Client(broker_address(broker), timeout=DEADLINE_S))
+        env = os.environ | {"TQ_BROKER_ADDR": broker_address(broker), "DIRECTORY": str(tmp_path)}
+        workers = []
+
+        def serve():
+            if not (workers and workers[-1].is_running):
+                workers.append(stack.enter_context(node.start(WORKER, tmp_path / f"{len(workers)}.log", env)))
+            return client.get_task(task_id)
+
+        timeout = "3s" if bug == "hang" else None
+        task_id = client.submit_task(
+            "order", json.dumps({"bug": bug}).encode(), max_retries=0, timeout=timeout
+        )
+        wait_until(lambda: reason in serve().state_reason, what=lambda: serve().state_reason)
+
+        (tmp_path / "fixed").touch()
+        if version == 6:
+            client.retry_task(task_id, max_retries=10)
+        else:
+            workers[-1].wait_for_event("parking_unsupported")
+        wait_until(lambda: serve().succeeded)
+
+    assert not (tmp_path / "refunded").exists()
