@@ -1,10 +1,16 @@
 /** `tq-sdk/testing`: a private `tq-broker`, and workers for it, in any test runner. */
 
-import type { App } from "./app.js";
-import { BadRequest } from "./errors.js";
+import { App } from "./app.js";
+import { checkOptions } from "./arguments.js";
+import { durationMs } from "./durations.js";
+import { BadRequest, InvalidStatus, TimeoutError } from "./errors.js";
+import { Handle, type WaitOptions } from "./sending/handle.js";
 import type { Sender } from "./sending/sender.js";
 import { BrokerProcess } from "./testing/broker-process.js";
+import { Delays } from "./testing/delays.js";
+import { show } from "./text.js";
 import { settingsOf } from "./transport/settings.js";
+import { within } from "./waiting.js";
 import type { WorkOptions } from "./working/context.js";
 
 export { BrokerNotStarted } from "./testing/broker-process.js";
@@ -17,11 +23,20 @@ export interface TestBroker {
   /** Connect an App, and run its tasks until `stop`. Rejects if `app.work` refuses the App or the options. */
   readonly serve: (app: App, options?: Omit<WorkOptions, "signal" | "signals">) => Promise<void>;
   /**
+   * Wait until the task, or a task below it, has a sleep, retry delay, snooze or send delay, and end the first one.
+   * Rejects with InvalidStatus if the task ends or is parked instead, and with TimeoutError.
+   */
+  readonly skipDelay: (handle: Handle, options?: WaitOptions) => Promise<void>;
+  /** Skip every such delay, and return the task's result. Rejects like `result`, or if a task is parked. */
+  readonly finish: <Result>(handle: Handle<Result>, options?: WaitOptions) => Promise<Result>;
+  /**
    * Abort the running tasks, stop the broker and delete its data. Rejects if a worker has failed.
    * The Apps keep its address, so that code which outlives a test cannot reach a real broker.
    */
   readonly stop: () => Promise<void>;
 }
+
+const WAIT_TIMEOUT = "1m";
 
 /** The Apps of the brokers that have not been stopped. */
 const connected = new WeakSet<App>();
@@ -33,6 +48,7 @@ export async function startBroker(): Promise<TestBroker> {
   const apps = new Set<App>();
   const workers: Promise<void>[] = [];
   const stopping = new AbortController();
+  const operator = new App({ address, tls: false });
   let stopped: Promise<void> | undefined;
 
   function connect(app: App): void {
@@ -55,6 +71,39 @@ export async function startBroker(): Promise<TestBroker> {
     workers.push(working);
   }
 
+  async function skipDelay(handle: Handle, options: WaitOptions = {}): Promise<void> {
+    if (!(await withDelays("skipDelay", handle, options, (delays) => delays.skipNext())))
+      throw new InvalidStatus(`task ${handle.id} has ended, so it has no delay to skip`);
+  }
+
+  async function finish<Result>(handle: Handle<Result>, options: WaitOptions = {}): Promise<Result> {
+    await withDelays("finish", handle, options, async (delays) => {
+      while (await delays.skipNext());
+    });
+    return handle.result({ signal: options.signal });
+  }
+
+  async function withDelays<T>(
+    what: string,
+    handle: Handle,
+    options: WaitOptions,
+    work: (delays: Delays) => Promise<T>,
+  ): Promise<T> {
+    if (!(handle instanceof Handle))
+      throw new BadRequest(`${what} takes the handle that send resolves with, not ${show(handle)}`);
+    checkOptions(options, ["timeout", "signal"], what);
+    const { timeout = WAIT_TIMEOUT, signal } = options;
+    const timeoutMs = durationMs(timeout, "timeout");
+    const late = (): Error =>
+      new TimeoutError(
+        `${what} has waited ${show(timeout)} for task ${handle.id}; does it wait for a signal, or for a worker?`,
+      );
+    connect(operator);
+    const over = new AbortController();
+    const working = work(new Delays(senderOf(operator), handle.id, over.signal));
+    return within(working, timeoutMs, late, signal).finally(() => over.abort());
+  }
+
   async function stop(): Promise<void> {
     stopping.abort();
     await Promise.allSettled(workers);
@@ -66,7 +115,7 @@ export async function startBroker(): Promise<TestBroker> {
     await Promise.all(workers);
   }
 
-  return { address, connect, serve, stop: () => (stopped ??= stop()) };
+  return { address, connect, serve, skipDelay, finish, stop: () => (stopped ??= stop()) };
 }
 
 /** An App shares its sender only with its calls. */

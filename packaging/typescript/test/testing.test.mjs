@@ -1,9 +1,9 @@
 // tq-sdk/testing, which needs tq-broker on PATH. tests/conformance/test_testing.py checks what it leaves behind.
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { test } from "node:test";
+import { after, before, describe, test } from "node:test";
 
-import { App } from "tq-sdk";
+import { App, chain, Fatal, group, Snooze } from "tq-sdk";
 import { startBroker } from "tq-sdk/testing";
 
 import { gate, resultOf } from "./serving.mjs";
@@ -38,4 +38,71 @@ test("an application's own App is served by one broker after another", async (t)
   await assert.rejects(running.status(), { name: "TaskNotFound" });
   const { id } = await order.send();
   assert.equal(await new App({ address: second.address }).handle(id).status(), "pending");
+});
+
+describe("skipping delays", () => {
+  const shop = new App({ logger: { info() {}, warn() {}, error() {} } });
+  const retry = { strategy: "fixed", base: "1h" };
+  const effects = [];
+  const flaky = shop.task("flaky", { retry }, (_, ctx) => {
+    if (ctx.attempt === 1) throw new Error("once");
+    if (ctx.attempt === 2) throw new Snooze("1d");
+    return ctx.attempt;
+  });
+  const nap = shop.task("nap", ({ time }, ctx) => ctx.sleep("nap", time).then(() => time));
+  const trial = shop.task("trial", async (_, ctx) => {
+    for (const mail of ["welcome", "reminder"]) {
+      await ctx.step(mail, () => effects.push(mail));
+      await ctx.sleep("wait", "7d");
+    }
+    return ctx.call("end", chain(flaky.si(), group(nap.si({ time: "2d" }), flaky.si())));
+  });
+  const race = shop.task("race", (_, ctx) =>
+    Promise.race([ctx.sleep("limit", "1d"), ctx.call("child", nap.s({ time: "1h" }))]),
+  );
+  const approval = shop.task("approval", (_, ctx) => ctx.waitForSignal("go", { timeout: "1d" }));
+  const broken = shop.task("broken", { retry, onExhausted: "park" }, async ({ isFatal }, ctx) => {
+    await ctx.sleep("wait", "1d");
+    throw new (isFatal ? Fatal : TypeError)("broken");
+  });
+  let broker;
+  before(async () => {
+    broker = await startBroker();
+    await broker.serve(shop);
+  });
+  after(() => broker.stop());
+
+  test("finish skips the send delays, sleeps, retry delays and snoozes of one task and those below it", async () => {
+    const other = await nap.send({ time: "1h" }, { delay: "1h" });
+    assert.deepEqual(await broker.finish(await trial.send({}, { delay: "1h" })), ["2d", 3]);
+    assert.equal(await other.status(), "scheduled");
+  });
+
+  test("skipDelay ends one delay, and rejects once the task has ended", async () => {
+    const handle = await flaky.send();
+    await broker.skipDelay(handle);
+    await broker.skipDelay(handle);
+    await assert.rejects(broker.skipDelay(handle), { name: "InvalidStatus", message: /has ended/ });
+    assert.equal(await handle.result(), 3);
+  });
+
+  test("of the sleeps of several tasks, the one that is due first ends first", async () => {
+    assert.equal(await broker.finish(await race.send()), "1h");
+  });
+
+  test("the timeout of a wait is not skipped", async () => {
+    const handle = await approval.send();
+    await assert.rejects(broker.finish(handle, { timeout: "200ms" }), { name: "TimeoutError" });
+    await handle.signal("go", "yes");
+    assert.equal(await broker.finish(handle), "yes");
+  });
+
+  test("finish rejects if the task fails or is parked, or if it gets no handle", async () => {
+    await assert.rejects(broker.finish(await broken.send({ isFatal: true })), { name: "TaskFailed" });
+    await assert.rejects(broker.finish(await broken.send()), {
+      name: "InvalidStatus",
+      message: /is parked:/,
+    });
+    await assert.rejects(broker.finish(broken.send()), { name: "BadRequest", message: /takes the handle/ });
+  });
 });
