@@ -1,6 +1,6 @@
-"""The short form of `python -m tests.model.real --typescript` and of `tests.model.typescript_deploys`."""
+"""The short form of `python -m tests.model.real --typescript`, `typescript_deploys` and `typescript_bugs`."""
 
-from tests.model import typescript_deploys
+from tests.model import typescript_bugs, typescript_deploys
 from tests.model.real import WAVE_PROGRAMS, run
 from tests.model.typescript_workers import TypeScriptWorkers
 
@@ -17,3 +17,10 @@ def test_generated_deploys_obey_the_sixth_rule_on_typescript_workers(tmp_path):
 
     assert violations == []
     assert counts["programs that were parked"]
+
+
+def test_a_bad_deploy_only_parks_generated_programs_on_typescript_workers(tmp_path):
+    violations, counts = typescript_bugs.run(tmp_path, 2 * WAVE_PROGRAMS)
+
+    assert violations == []
+    assert counts["retries of parked tasks"]

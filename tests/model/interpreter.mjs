@@ -6,10 +6,14 @@ import { setTimeout } from "node:timers/promises";
 import { App, Fatal, RetryLater, Snooze } from "../../packaging/typescript/dist/index.mjs";
 import { NEW, Rollout } from "./rollout.mjs";
 
-const { MODEL_DEPLOYS = "[]", MODEL_DIRECTORY, MODEL_URL, MODEL_WORKER } = process.env;
+const { MODEL_BUGS = "[]", MODEL_DEPLOYS = "[]", MODEL_DIRECTORY, MODEL_URL, MODEL_WORKER } = process.env;
 const [SOON, WAIT, LOOP_TURNS, PAUSES_MS] = ["2ms", "5ms", 2, [0, 3, 12, 30]];
 
 const DURABLE_KINDS = ["step", "flaky", "call", "book", "work", "sleep", "signal", "approval"];
+
+/** By seed. The new version has a bug at the position that it passes `number`th; see `typescript_bugs.py`. */
+const bugs = new Map(JSON.parse(MODEL_BUGS).map(([seed, number]) => [seed, { number, passed: [] }]));
+const onExhausted = bugs.size ? "park" : undefined;
 
 class Refused extends Error {
   name = "Refused";
@@ -54,6 +58,16 @@ class World {
     rollouts.get(this.seed)?.passPoint();
   }
 
+  /** A child's release is the one that is deployed when it runs. */
+  reach(place, path) {
+    const [bug, position] = [bugs.get(this.seed), `${place} at ${path}`];
+    if (!bug || !(this.version === undefined ? rollouts.get(this.seed).isNew : this.version === NEW)) return;
+    if (!bug.passed.includes(position)) bug.passed.push(position);
+    if (bug.passed[bug.number] !== position) return;
+    this.append("note", "bug", place);
+    throw new ReferenceError(`the planted bug ${position}`);
+  }
+
   onWaitEnded(path) {
     this.append("note", "wait ended", path);
     this.passPoint();
@@ -83,14 +97,15 @@ class World {
   }
 }
 
-const app = new App();
+const app = new App({ onExhausted });
 
 function task(name, handler, options = {}, owner = app) {
   const retry = { strategy: "fixed", base: SOON };
-  return owner.task(name, { maxRetries: 20, retry, ...options }, async (input, ctx) => handler(input, ctx, await World.open(input.seed, ctx)));
+  return owner.task(name, { maxRetries: bugs.size ? 1 : 20, retry, ...options }, async (input, ctx) => handler(input, ctx, await World.open(input.seed, ctx)));
 }
 
 const work = task("work", async ({ path, seen, failure }, ctx, world) => {
+  if (!failure) world.reach("in a child", path); // a caller would catch the failure of the others
   await world.pause(path);
   ctx.signal.throwIfAborted(); // the effect of a child that is cancelled is not its caller's to undo
   if (failure !== "silent") world.record(path, seen, failure === "fatal");
@@ -109,12 +124,14 @@ const [undo, uniqueUndo] = [task("undo", release), task("unique undo", release, 
 const saga = task("saga", async ({ seed, path, seen }, ctx, world) => {
   await ctx.step("book", () => (world.record(path, seen), path));
   await ctx.compensate("undo", undo.si({ seed, path }));
+  world.reach("in a durable child", path);
   return path;
 });
 
 /** `start` is the statement at which the task has continued as new. */
 const root = (version) => async ({ start = 0, seen = 0 }, ctx, world) => {
   world.append("note", "run", version);
+  world.version = version;
   world.passPoint();
   if (start) world.append("choice", `/${start - 1}`, "done");
   try {
@@ -126,6 +143,7 @@ const root = (version) => async ({ start = 0, seen = 0 }, ctx, world) => {
 };
 
 task("root", root(0));
+app.task("roll back", ({ seed }) => rollouts.get(seed).rollBack());
 
 /** Each statement gets its place: a path, the label of its branch, the checksum, and the signal of its race. */
 class Interpreter {
@@ -136,6 +154,7 @@ class Interpreter {
   async block(block, at, start = 0) {
     let { seen } = at;
     for (const [number, [kind, option, emits, blocks]] of [...block.entries()].slice(start)) {
+      this.world.reach("between steps", `${at.path}/${number}`);
       seen = observe(seen, await this[kind]({ ...at, path: `${at.path}/${number}`, seen }, { option, emits, blocks }));
     }
     return seen;
@@ -143,6 +162,7 @@ class Interpreter {
 
   /** The function of a step. It throws `error` the first time. */
   async act({ path, seen }, emits = "", error = undefined, isCaught = false) {
+    this.world.reach("in a step", path);
     const fails = !!error && !this.world.failed.includes(path);
     for (const value of fails && emits ? ["void"] : emits) await this.ctx.emit(value);
     await this.world.pause(path);
@@ -354,7 +374,7 @@ const rollouts = new Map(
   JSON.parse(MODEL_DEPLOYS).map(([seed, isStrict, deploy]) => {
     const onWarning = (event, message) => appendEvent(seed, ["", 0, "note", "warning", event, message]);
     const register = (owner, version) => task("root", root(version), {}, owner);
-    return [seed, new Rollout({ queue: `program-${seed}`, isStrict, deploy, register, onWarning })];
+    return [seed, new Rollout({ queue: `program-${seed}`, isStrict, onExhausted, deploy, register, onWarning })];
   }),
 );
 process.once("SIGTERM", () => rollouts.forEach((each) => each.stop()));

@@ -23,13 +23,26 @@ export class Rollout {
     if (this.#points === this.point || (isRollback && this.#apps.length === 2)) this.#switch();
   }
 
+  get isNew() {
+    return this.#version === NEW;
+  }
+
+  /** End the new version, or keep it from starting. Resolves once none of its attempts is left. */
+  async rollBack() {
+    const earlier = this.#apps.slice(1);
+    this.point = NaN;
+    if (!this.isNew) return;
+    this.#switch();
+    await Promise.all(earlier.map((app) => app.drain()));
+  }
+
   stop() {
     this.#isStopped = true;
     for (const app of this.#apps) app.drain();
   }
 
   #onParked(version) {
-    const isAnswered = ["deploy", "deploy and roll back"].includes(this.plan) && version === this.#version;
+    const isAnswered = ["deploy", "deploy and roll back"].includes(this.plan) && !this.options.onExhausted && version === this.#version;
     if (isAnswered && this.#apps.length > 1 && this.#apps.length <= SWITCHES_MAX) this.#switch();
   }
 
@@ -39,13 +52,13 @@ export class Rollout {
   }
 
   #start(version) {
-    const { queue, isStrict, register, onWarning } = this.options;
+    const { queue, isStrict, onExhausted, register, onWarning } = this.options;
     const warn = (fields, message) => {
       console.error(JSON.stringify({ level: "warning", message, ...fields }));
       onWarning(fields.event, message);
       if (fields.event === "task_parked") this.#onParked(version);
     };
-    const app = new App({ replay: isStrict ? "strict" : "lenient", logger: { info() {}, warn, error: warn } });
+    const app = new App({ replay: isStrict ? "strict" : "lenient", onExhausted, logger: { info() {}, warn, error: warn } });
     register(app, version);
     this.#apps.push(app);
     this.#version = version;

@@ -84,11 +84,11 @@ class DeployedExecution(Execution):
     def read_record(self, warnings, counts):
         record = super().read_record(warnings, counts)
         record.runs = []  # the broker lists no parked attempt
-        _add_timeline(record, self._events.events(), is_strict=case_of(self.seed).is_strict)
+        add_timeline(record, self._events.events(), is_strict=case_of(self.seed).is_strict)
         return record
 
 
-def _add_timeline(record, events, *, is_strict):
+def add_timeline(record, events, *, is_strict):
     """An event's time is its index. What a parked run came to does not count."""
     timeline, began, choices = record.timeline, defaultdict(dict), defaultdict(dict)
     for at, (_, _, *event) in enumerate(events):
