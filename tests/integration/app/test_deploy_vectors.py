@@ -2,7 +2,8 @@
 
 In each vector, a task runs `saved` until it waits or fails. Then it gets the signal `go`, or is retried, and
 runs `calls`, with the same code or after a deploy. `lenient` and `strict` are the verdicts. `node` says why
-Node gives other verdicts or, if it gives none, why it cannot run the case.
+Node gives other verdicts or, if it gives none, why it cannot run the case. A task that begins with
+`receive` is asked first.
 """
 
 import asyncio
@@ -19,10 +20,12 @@ from tq.app.control import Misconfigured
 from tq.app.steps import checker
 from tq.app.steps.advice import warning_of
 from tq.app.steps.verdicts import Code, Difference, Kind, Verdict, judge
+from tq.ids import from_text, new_id
+from tq.messages import Signal
 
 VECTORS = json.loads((ROOT / "tests/conformance/vectors/deploys.json").read_text())
 EVENTS = ("replay_mismatch", "step_not_reached", "step_function_changed", "step_arguments_changed")
-EVENTS += ("step_value_changed", "task_arguments_changed", "task_options_changed")
+EVENTS += ("step_value_changed", "task_arguments_changed", "task_options_changed", "answer_ignored")
 ERRORS = {
     "error": lambda: ValueError("a bug"),
     "fatal": Fatal,
@@ -30,16 +33,22 @@ ERRORS = {
 }
 
 
-async def perform(calls, child):
+async def perform(calls, child, message=None):
     ctx = current()
     for call in calls:
         match call:
             case {"step": _}:
-                await perform_step(call, child)
+                await perform_step(call, child, message)
             case {"wait": name}:
                 await ctx.await_signal(name)
             case {"select": name, "signals": signals}:
                 await ctx.aselect(name, signals)
+            case {"receive": name, "then": then}:
+                await perform(then, child, await ctx.areceive(name, ["ask"]))
+            case {"answer": "reply"}:
+                await message.areply()
+            case {"answer": "reject"}:
+                await message.areject("no")
             case {"call": name, "argument": argument}:
                 await ctx.acall(name, child.s(argument))
             case {"compensate": name}:
@@ -56,7 +65,7 @@ async def perform(calls, child):
                 raise ERRORS[call["raise"]]()
 
 
-async def perform_step(call, child):
+async def perform_step(call, child, message):
     status = Enum("Status", call.get("enum", "OPEN PAID"))
 
     async def function(argument) -> list[status]:
@@ -69,7 +78,7 @@ async def perform_step(call, child):
     try:
         await current().astep(call["step"], function, call.get("argument"))
     except ConnectionError:
-        await perform(call.get("handler", []), child)
+        await perform(call.get("handler", []), child, message)
         raise
 
 
@@ -98,6 +107,8 @@ def run_vector(tq_app, vector, mode):
         return task
 
     handle = serve().send(100, 2)
+    if "receive" in calls[0]:
+        tq_app.client.call(Signal(from_text(handle.id), "ask", new_id(), is_asked=True))
     tq_app.drain()
     calls[:] = vector["calls"]
     if vector["code"] == "changed":
@@ -131,7 +142,8 @@ def test_the_vectors_reach_each_row_of_the_table(tq_app, monkeypatch):
             run_vector(tq_app, vector, "lenient").cancel()
         tq_app.drain()
 
-    assert set(Kind) - kinds == {Kind.UNCERTAIN_VALUE}, "only a call's result, or one of 0.4.0, is uncertain"
+    # Only a call's result, or one of 0.4.0, is uncertain, and only an agent gives answers.
+    assert set(Kind) - kinds == {Kind.UNCERTAIN_VALUE, Kind.OTHER_AGENT_OUTPUT}
 
 
 @pytest.mark.parametrize("kind", Kind)

@@ -11,7 +11,7 @@ Before each effect of a run, and when the run ends, the checker does three thing
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Set
 
 from tq.app.control import Mismatched, Suspended
 from tq.app.running import RunningTask
@@ -64,7 +64,8 @@ class ReplayChecker:
         self._has_diverged = False
         """It has warned of a difference for which a strict run would have been parked."""
         self._has_function_waited = False
-        self._has_ended_dry_run = False
+        self._dry_run_end: Key | None = None
+        """The first new operation at which a dry run has stopped."""
         self._other_arguments: dict[tuple[int, str], Difference] = {}
         """By kind and name, the steps whose other arguments count only if the name turns out to repeat."""
 
@@ -92,6 +93,10 @@ class ReplayChecker:
         """Whether a dry run may end after `op`. Only the next operation can show that a name is repeated."""
         may_repeat_name = self._other_arguments and not op.enclosing
         return not (self.has_unreplayed_steps or may_repeat_name)
+
+    def stopped_early_at(self) -> Key | None:
+        """Return the step that a dry run would have had to call before it could replay the others."""
+        return self._dry_run_end if self.has_unreplayed_steps else None
 
     def steps_with_other_arguments(self) -> list[str]:
         """Name the steps that got a result which was saved for other arguments, and did not park the task."""
@@ -121,7 +126,7 @@ class ReplayChecker:
         if self.mismatch:  # another branch has found it
             raise EndRun(Mismatched(self.mismatch))
         if self.is_dry:
-            self._has_ended_dry_run = True
+            self._dry_run_end = self._dry_run_end or op.key
             raise EndRun(Suspended(f"the check has come to {op.key}"))
 
     def check_saved(self, op: Operation, saved: Step, functions: tuple[str, ...], arguments: bytes) -> None:
@@ -146,6 +151,20 @@ class ReplayChecker:
         """Call if a wait has received a signal that this code does not name."""
         self._enforce(self._finder.in_signal(key, received, is_select=is_select))
 
+    def may_contradict(self, later: Set[str]) -> bool:
+        """Whether `check_agent_output` can park the task. If not, the run needs no operation for it."""
+        difference = self._finder.at_other_agent_output(later, "") if later else None
+        return difference is not None and self._judge(difference) is Verdict.PARK
+
+    async def check_agent_output(self, op: Operation, later: Set[str], change: str) -> None:
+        """Call before an agent changes an answer. The `later` steps may only be those of another branch."""
+        await self.await_branches(op, lambda: bool(self.mismatch) or not self.may_contradict(later))
+        self._enforce(self._finder.at_other_agent_output(later, change))
+
+    def check_reply(self, key: Key, name: str, *, is_rejection: bool) -> None:
+        """Call if the code rejects a message that has a saved reply, or the reverse."""
+        self._enforce(self._finder.in_reply(key, name, is_rejection=is_rejection))
+
     def check_inside(self, op: Operation) -> None:
         """Call before a step's result is saved, since no later run comes to the steps inside it then."""
         self._enforce(self._finder.at_step_return(op.key))
@@ -162,7 +181,7 @@ class ReplayChecker:
 
     def check_end(self, *, has_returned: bool) -> None:
         """Call when the function has returned, or a wait has ended the run."""
-        if self.mismatch or self._has_ended_dry_run or not self.has_unreplayed_steps:
+        if self.mismatch or self._dry_run_end or not self.has_unreplayed_steps:
             return
         # `Mistakes.warn_of_rename` describes a run that has also started new steps.
         is_warned_elsewhere = not self.is_strict and (self._has_diverged or self._replay.new_steps())

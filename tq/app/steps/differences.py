@@ -6,7 +6,7 @@ Each method looks at one moment of the run, and returns a `Difference` or None. 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from functools import cached_property
 
 from tq.app.control import Misconfigured
@@ -102,6 +102,14 @@ class DifferenceFinder:
         text = f"this code continues as new without reading the received {listed(received)}"
         return Difference(Kind.DROPPED_SIGNAL, text)
 
+    def at_other_agent_output(self, later: Set[str], change: str) -> Difference | None:
+        """later: the full names of the steps that were saved after the earlier answer."""
+        used = next((key for key in self.required.everywhere.all() if key.name in later), None)
+        if used is None:
+            return None
+        text = f"{change}, although the task has gone on to the saved {used}"
+        return Difference(Kind.OTHER_AGENT_OUTPUT, text)
+
     def _to_name(self, unreached: list[Key], ordered: list[Key]) -> list[Key]:
         """With the same code, only the ordered steps are evidence, so a message leaves out the others."""
         return ordered if ordered and self.code is Code.SAME else unreached
@@ -164,6 +172,14 @@ class DifferenceFinder:
     def in_signal(key: Key, received: str, *, is_select: bool) -> Difference:
         kind = Kind.OTHER_SIGNAL_SELECTED if is_select else Kind.OTHER_SIGNAL_AWAITED
         return Difference(kind, f"{key} has received {received!r}, which this code does not wait for")
+
+    def in_reply(self, key: Key, name: str, *, is_rejection: bool) -> Difference:
+        now, before = ("rejects", "replied to") if is_rejection else ("replies to", "rejected")
+        has_handled_retry = (
+            self._replay.fingerprint(key).flags & IN_HANDLER and key not in self.required.everywhere
+        )
+        kind = Kind.OTHER_REPLY_OF_HANDLER if has_handled_retry else Kind.OTHER_REPLY
+        return Difference(kind, f"this code {now} the message {name!r}, which an earlier run {before}")
 
     # The task as a whole
 

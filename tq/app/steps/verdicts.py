@@ -36,10 +36,16 @@ class Kind(Enum):
     """A saved result means something else under its present class."""
     UNCERTAIN_VALUE = auto()
     """A saved result does not suit its class, but may not have suited it when it was saved either."""
+    OTHER_AGENT_OUTPUT = auto()
+    """An agent would give another answer than the one after which the task saved a step."""
     OTHER_SIGNAL_SELECTED = auto()
     """A `select` has received a signal that this code does not name. The code can see that name."""
     OTHER_SIGNAL_AWAITED = auto()
     """The same for any other wait, which would return the value as that of the wrong signal."""
+    OTHER_REPLY = auto()
+    """The code rejects a message to which an earlier run replied, or the reverse."""
+    OTHER_REPLY_OF_HANDLER = auto()
+    """The same, but the earlier answer handled a failure that has been retried."""
     DROPPED_SIGNAL = auto()
     """The code continues as new without reading a signal that an earlier run received."""
     OTHER_TASK_ARGUMENTS = auto()
@@ -127,8 +133,11 @@ _RULES = {
     Kind.OTHER_ARGUMENTS_OF_HANDLER: (_Rule(_WARN),                    _Rule(_WARN)),
     Kind.OTHER_VALUE:                (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
     Kind.UNCERTAIN_VALUE:            (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),
+    Kind.OTHER_AGENT_OUTPUT:         (_Rule(_PARK, _if_known_changed), _Rule(_PARK, _if_changed)),
     Kind.OTHER_SIGNAL_SELECTED:      (_Rule(_WARN),                    _Rule(_PARK)),
     Kind.OTHER_SIGNAL_AWAITED:       (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.OTHER_REPLY:                (_Rule(_WARN),                    _Rule(_PARK)),
+    Kind.OTHER_REPLY_OF_HANDLER:     (_Rule(_WARN),                    _Rule(_WARN)),
     Kind.DROPPED_SIGNAL:             (_Rule(_PARK),                    _Rule(_PARK)),
     Kind.OTHER_TASK_ARGUMENTS:       (_Rule(_WARN, _if_changed),       _Rule(_PARK, _if_changed)),
     Kind.OTHER_TASK_OPTIONS:         (_Rule(_WARN, _if_changed),       _Rule(_WARN, _if_changed)),

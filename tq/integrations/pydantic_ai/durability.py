@@ -169,9 +169,11 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         if not tq.in_task():
             return await super().wrap_run(ctx, handler=handler)
         try:
-            with runs.agent_run(self.name, ctx.run_id or ""), tq.current().keep_running(), replay_scope():
-                async with saved_run(self.name):
-                    return await super().wrap_run(ctx, handler=handler)
+            with tq.current().keep_running(), replay_scope():
+                async with saved_run(self.name, ctx) as run:
+                    result = await super().wrap_run(ctx, handler=handler)
+                    await run.answer.after_answer()
+                    return result
         except Exception as error:
             classify(error)
             raise
@@ -260,7 +262,12 @@ class _StepBackend(JournalCallableOperationBackend[None]):
         if call is not None:
             result, used = await call.execute(operation.run)
         elif isinstance(operation_id, _MODEL_OPERATIONS) and (run := SAVED_RUN.get()) is not None:
+            if isinstance(operation_id, ModelRequestId) and run.is_at_own_level:
+                await run.answer.before_request()
+                operation.prompt_digest, run.prompt_digest = run.prompt_digest, None
             result, used = await tq.current().astep(run.model_step(name), operation.run)
+            if operation.prompt_digest is not None:
+                run.on_first_response(operation.prompt_digest, used)
         else:
             # The other steps list tools, validate arguments, count tokens or pass events on.
             is_work = is_tool or isinstance(operation_id, (CapabilityOperationId, *_MODEL_OPERATIONS))
@@ -282,13 +289,14 @@ class _Operation:
     body: Callable[[], Awaitable[object]]
     usage: CallUsage | None
     call: ToolCall | None
+    prompt_digest: str | None = None
     has_run: bool = False
 
     async def run(self) -> Any:
-        """Return the step's value: the result, and the usage that a tool added."""
+        """Return the step's value: the result, and a tool's added usage or a first request's prompt."""
         self.has_run = True
         try:
-            return [await self.body(), self.usage and self.usage.dump()]
+            return [await self.body(), self.usage.dump() if self.usage else self.prompt_digest]
         except UserError as error:
             if self.call is not None and (refusal := self.call.refuse_if_changed(error)):
                 return refusal

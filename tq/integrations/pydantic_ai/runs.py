@@ -39,7 +39,7 @@ def digest(text: str) -> str:
 def next_id(name: str) -> tuple[str, int]:
     """Count a use of a name. Return an id that a replay gets again, and the count."""
     ctx, uses = tq.current(), _attempt().uses
-    name = _scoped(name)  # a replay skips the uses inside a saved step
+    name = scoped(name)  # a replay skips the uses inside a saved step
     uses[name] += 1
     return str(uuid5(UUID(ctx.task_id), ascii((ctx.restarts, name, uses[name])))), uses[name]
 
@@ -50,6 +50,15 @@ def new_run_id(agent: str) -> str:
     return run_id
 
 
+def number_of(run_id: str) -> int | None:
+    """Return the place of a run among those of its agent, from 1, or None if the caller gave its id."""
+    return _attempt().numbers.get(run_id)
+
+
+def numbered_suffix(number: int) -> str:
+    return f" run #{number}" if number > 1 else ""
+
+
 @contextmanager
 def agent_run(agent: str, run_id: str) -> Iterator[None]:
     """Raises BadRequest if a run that a replay could take for this one is in progress.
@@ -57,8 +66,8 @@ def agent_run(agent: str, run_id: str) -> Iterator[None]:
     tq's own check for shared names would miss it, since pydantic-ai begins steps in new asyncio tasks.
     """
     attempt = _attempt()
-    number = attempt.numbers.get(run_id)
-    identity = _scoped(agent), run_id if number is None else None
+    number = number_of(run_id)
+    identity = scoped(agent), run_id if number is None else None
     if identity in attempt.running:
         problem = (
             f"agent {agent!r:.80}: concurrent branches share this name, so a later run could swap their"
@@ -67,7 +76,7 @@ def agent_run(agent: str, run_id: str) -> Iterator[None]:
         raise tq.if_uncaught(tq.BadRequest(problem), tq.Fatal(problem))
     attempt.running.add(identity)
     try:
-        with naming(f" run {run_id}" if number is None else f" run #{number}" * (number > 1)):
+        with naming(f" run {run_id}" if number is None else numbered_suffix(number)):
             yield
     finally:
         attempt.running.discard(identity)
@@ -103,7 +112,8 @@ def shorten(name: str, chars_max: int) -> str:
     return "".join(filter(str.isprintable, name[: max(0, chars_max - DIGEST_CHARS)])) + digest(name)
 
 
-def _scoped(name: str) -> str:
+def scoped(name: str) -> str:
+    """Make a name unique to the steps, agent runs and tool calls that the code is in."""
     return tq.current().step_prefix + name + _SUFFIX.get()
 
 

@@ -11,17 +11,27 @@ from collections import deque
 from collections.abc import AsyncIterator, Sequence, Set
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from typing import Any
 from weakref import WeakKeyDictionary
+
+from pydantic_ai import RunContext
 
 import tq
 from tq.integrations.pydantic_ai import runs
+from tq.integrations.pydantic_ai.changed_prompts import NumberedRuns, digest_of_prompt, numbered_runs
+from tq.integrations.pydantic_ai.given_answers import REPEATED_RUN, GivenAnswer
 
 _MODEL_OPERATION = re.compile(r"([a-z_]+?)(_stream)?(\.(?!.* (run|turn) ).*)?")
 """Matches `request_stream.gpt-5`, but not the name of another run's step."""
 
 
 class SavedRun:
-    """names: those of all saved steps at its level. listed: the tools that its toolsets have now."""
+    """Matches one agent run with its saved steps.
+
+    names: those of all saved steps at its level. listed: the tools that its toolsets have now.
+    numbered: the runs among which it has its place, if it has no `run_id` from the caller.
+    prompt_digest: until its first request has taken it.
+    """
 
     def __init__(self, agent: str, saved: Sequence[str], names: Set[str]) -> None:
         self.agent = agent
@@ -31,16 +41,45 @@ class SavedRun:
         self._saved = saved
         self.names = names
         self._model_steps: dict[str, deque[str]] = {}
+        self.answer = GivenAnswer(agent, saved, self._unreached("request"))
+        self.numbered: NumberedRuns | None = None
+        self.prompt_digest: str | None = None
+
+    @property
+    def is_at_own_level(self) -> bool:
+        """False if one of its tools, or a hook of one, is running here."""
+        return (runs.current_suffix(), runs.name_chars_max()) == (self._suffix, self._chars_max)
 
     @property
     def is_in_past_turn(self) -> bool:
         """Whether an earlier run of the task came to the next request."""
         return bool(self._unreached("request"))
 
+    async def on_repeated_run_id(self) -> None:
+        """Save that its requests are those of several runs, unless the task has already gone past here."""
+        self.answer.on_repeated_run_id()
+        step = runs.step_name(f"{self.agent}__{REPEATED_RUN}")
+        if step in self.names or not self.is_in_past_turn:
+            with tq.current().optional_steps():
+                await tq.current().astep(step, lambda: None)
+
+    def has_had_second_run(self) -> bool:
+        """For the first run without a `run_id`: whether an earlier attempt came to a request of the next."""
+        ctx, ending = tq.current(), self._suffix + runs.numbered_suffix(2)
+        failed = () if ctx.steps is None else ctx.steps.replay.history.failed_steps
+        names = [*self._saved, *(name.removeprefix(ctx.step_prefix) for name in failed)]
+        return any(name.startswith(f"{self.agent}__") and name.endswith(ending) for name in names)
+
+    def on_first_response(self, digest: str, saved_digest: str | None) -> None:
+        """Compare the prompt with that of the saved request. Release 0.5.0 saved no digest."""
+        self.answer.is_whole_run = self.numbered is not None or saved_digest is not None
+        if self.numbered is not None and saved_digest not in (None, digest):
+            self.numbered.on_changed_prompt()
+
     def model_step(self, name: str) -> str:
         """Return the name for the next use of a model. name: pydantic-ai's, with the mode and the model."""
-        if (runs.current_suffix(), runs.name_chars_max()) != (self._suffix, self._chars_max):
-            return runs.step_name(name)  # a tool or one of its hooks uses the model
+        if not self.is_at_own_level:
+            return runs.step_name(name)
         operation = name.removeprefix(f"{self.agent}__model.").partition(".")[0].removesuffix("_stream")
         if unreached := self._unreached(operation):
             return unreached.popleft()
@@ -86,16 +125,33 @@ _NAMES: WeakKeyDictionary[object, dict[str, tuple[list[str], set[str]]]] = WeakK
 
 
 @asynccontextmanager
-async def saved_run(agent: str) -> AsyncIterator[None]:
+async def saved_run(agent: str, agent_context: RunContext[Any]) -> AsyncIterator[SavedRun]:
     """Enter an agent run. Runs with the same `run_id` share their names, and so go on from each other."""
-    ctx, outer = tq.current(), SAVED_RUN.get()
-    levels = _NAMES.setdefault(ctx, {})
+    outer, run_id = SAVED_RUN.get(), agent_context.run_id or ""
+    numbered = numbered_runs(agent)
+    with runs.agent_run(agent, run_id):
+        run = await _find_run(agent)
+        run.prompt_digest = digest_of_prompt(agent_context.prompt)
+        if (number := runs.number_of(run_id)) is not None:
+            run.numbered = numbered
+            if number > 1 or run.has_had_second_run():
+                numbered.on_second_run()
+        SAVED_RUN.set(run)
+        try:
+            yield run
+        finally:
+            SAVED_RUN.set(outer)  # `reset` fails if the garbage collector closes the coroutine
+
+
+async def _find_run(agent: str) -> SavedRun:
+    ctx = tq.current()
+    levels, known = _NAMES.setdefault(ctx, {}), _RUNS.setdefault(ctx, {})
     if ctx.step_prefix not in levels:
         saved = await ctx.asaved_steps()
         levels[ctx.step_prefix] = saved, set(saved)
     identity = ctx.step_prefix, agent, runs.current_suffix()
-    SAVED_RUN.set(_RUNS.setdefault(ctx, {}).setdefault(identity, SavedRun(agent, *levels[ctx.step_prefix])))
-    try:
-        yield
-    finally:
-        SAVED_RUN.set(outer)  # `reset` fails if the garbage collector closes the coroutine
+    if identity in known:
+        await known[identity].on_repeated_run_id()
+    else:
+        known[identity] = SavedRun(agent, *levels[ctx.step_prefix])
+    return known[identity]

@@ -11,6 +11,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import wraps
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,6 +21,7 @@ from pydantic_ai.messages import ToolCallPart
 import tq
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.missing_tools import unknown_tool
+from tq.integrations.pydantic_ai.parallel_tools import ParallelTools
 from tq.integrations.pydantic_ai.saved_runs import SAVED_RUN
 
 REASON_CHARS_MAX = 4_000
@@ -32,10 +34,11 @@ Outcome = list[Any] | dict[str, str]
 class ToolCall:
     """One call, in one run of the task."""
 
-    def __init__(self, agent: str, tool: str) -> None:
+    def __init__(self, agent: str, tool: str, parallel: ParallelTools) -> None:
         self.step = runs.step_name(f"{agent}__tool:{tool}")
         self._unknown_step = runs.step_name(f"{agent}__unknown_tool")
         self._tool = tool
+        self._parallel = parallel
         run = SAVED_RUN.get()
         self._was_unknown = (
             run is not None
@@ -80,12 +83,24 @@ class ToolCall:
         if self._was_unknown:
             raise unknown_tool(self._tool)
         saved, self._saved, self._has_begun = self._saved, None, True
-        outcome: Outcome | Exception = await tq.current().astep(self.step, run) if saved is None else saved
+        outcome: Outcome | Exception = await self._step(run) if saved is None else saved
         if isinstance(outcome, Exception):
             raise outcome
         if isinstance(outcome, dict):
             raise ApprovalRequired() if outcome["held"] == "approval" else ModelRetry(outcome["reason"])
         return outcome
+
+    async def _step(self, run: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
+        @wraps(run)  # a saved step has its function's name
+        async def run_beside_others() -> list[Any]:
+            try:
+                return await run()
+            except Exception:
+                await self._parallel.let_others_finish(self)
+                raise
+
+        with self._parallel.in_step(self):
+            return await tq.current().astep(self.step, run_beside_others)
 
     async def _hold(self, why: str, reason: str = "") -> bool:
         if self._saved is None:
@@ -102,14 +117,16 @@ class ToolCall:
 CURRENT_CALL: ContextVar[ToolCall | None] = ContextVar("tq_tool_call", default=None)
 """The innermost call that is being checked or executed."""
 _CALLS: WeakKeyDictionary[object, dict[str, ToolCall]] = WeakKeyDictionary()
+_RESPONSES: WeakKeyDictionary[object, dict[str, ParallelTools]] = WeakKeyDictionary()
 
 
 @contextmanager
 def tool_call(agent: str, turn: int, part: ToolCallPart) -> Iterator[ToolCall]:
     """Enter a call, so that the steps of the block have its turn and id in their names."""
     ctx, outer = tq.current(), CURRENT_CALL.get()
+    parallel = _RESPONSES.setdefault(ctx, {}).setdefault(runs.scoped(f"{agent} {turn}"), ParallelTools())
     with runs.naming(f" turn {turn} {part.tool_call_id}"):
-        call = ToolCall(agent, part.tool_name)
+        call = ToolCall(agent, part.tool_name, parallel)
         call = _CALLS.setdefault(ctx, {}).setdefault(ctx.step_prefix + call.step, call)
         CURRENT_CALL.set(call)
         try:

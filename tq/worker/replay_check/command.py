@@ -13,7 +13,7 @@ from tq.app.values.object_store import start_thread
 from tq.client.aio import AsyncClient
 from tq.errors import BadRequest, PermissionDenied
 from tq.worker.replay_check import histories
-from tq.worker.replay_check.dry_run import History, check_history, check_history_sync
+from tq.worker.replay_check.dry_run import History, Remarks, check_history, check_history_sync
 from tq.worker.replay_check.report import Report
 
 REPLAYS_MAX = 16
@@ -22,7 +22,7 @@ REPLAY_SECONDS_MAX = 60.0
 
 
 class CheckOptions(NamedTuple):
-    """source: the directory of saved histories, or None for the broker. save: where to save the broker's."""
+    """source: a file or directory of histories, or None for the broker. save: where to save the broker's."""
 
     source: Path | None = None
     save: Path | None = None
@@ -84,16 +84,20 @@ class _Checker:
             self.report.add(history.delivery, "this App has no such task; give its new name aliases=")
             return
         replay: asyncio.Future[str]
-        steps: list[str] = []
+        remarks: list[Remarks] = []
         if definition.lane == "async":
-            replay = asyncio.create_task(check_history(self._app, definition, history, steps.extend))
+            replay = asyncio.create_task(check_history(self._app, definition, history, remarks.append))
         else:
             replay = asyncio.wrap_future(
-                start_thread(partial(check_history_sync, self._app, definition, history, steps.extend))
+                start_thread(partial(check_history_sync, self._app, definition, history, remarks.append))
             )
         done, _ = await asyncio.wait([replay], timeout=REPLAY_SECONDS_MAX)
         late = f"the replay did not end within {REPLAY_SECONDS_MAX:g} s; does it wait outside a step?"
         self.report.add(history.delivery, replay.result() if done else late)
-        if steps and done and not replay.result():
-            self.report.note_other_arguments(history.delivery, steps[0])
+        if remarks and done and not replay.result():
+            other_arguments, stopped_at = remarks[0]
+            if other_arguments:
+                self.report.note_other_arguments(history.delivery, other_arguments[0])
+            if stopped_at:
+                self.report.note_early_stop(history.delivery, stopped_at)
         replay.cancel()

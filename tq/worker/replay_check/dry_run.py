@@ -38,33 +38,44 @@ class History(NamedTuple):
     depth: int
 
 
-OnOtherArguments = Callable[[list[str]], None]
-"""Takes the names of the steps that have other arguments, which alone does not park a task."""
+class Remarks(NamedTuple):
+    """What a check has noticed that does not park a task.
+
+    other_arguments: the names of the steps that were saved for other arguments.
+    stopped_at: the step that the check would have had to call before it could replay the others, if any.
+    """
+
+    other_arguments: Sequence[str] = ()
+    stopped_at: str = ""
+
+
+OnRemarks = Callable[[Remarks], None]
 
 
 async def check_history(
-    app: App, definition: Definition, history: History, on_other_arguments: OnOtherArguments | None = None
+    app: App, definition: Definition, history: History, on_remarks: OnRemarks | None = None
 ) -> str:
     """Return why a worker would park this async task, or an empty string. Use an asyncio task for each."""
     context = _DryContext(history)
     result = await invoke_async(app, definition, context, history.delivery.payload)
-    _report_other_arguments(context, on_other_arguments)
+    _report_remarks(context, on_remarks)
     return _mismatch(result)
 
 
 def check_history_sync(
-    app: App, definition: Definition, history: History, on_other_arguments: OnOtherArguments | None = None
+    app: App, definition: Definition, history: History, on_remarks: OnRemarks | None = None
 ) -> str:
     """`check_history` for any task, in a thread without an event loop. Use a copy of the context for each."""
     context = _DryContext(history)
     result = invoke_sync(app, definition, context, history.delivery.payload)
-    _report_other_arguments(context, on_other_arguments)
+    _report_remarks(context, on_remarks)
     return _mismatch(result)
 
 
-def _report_other_arguments(context: TaskContext, callback: OnOtherArguments | None) -> None:
+def _report_remarks(context: TaskContext, callback: OnRemarks | None) -> None:
     if callback is not None and context.steps is not None:
-        callback(context.steps.checker.steps_with_other_arguments())
+        checker = context.steps.checker
+        callback(Remarks(checker.steps_with_other_arguments(), str(checker.stopped_early_at() or "")))
 
 
 def _mismatch(result: AttemptResult) -> str:

@@ -30,6 +30,8 @@ class Report:
         self._causes: dict[str, dict[str, _Cause]] = {}
         self._notes: dict[str, str] = {}
         self._other_arguments: dict[str, str] = {}
+        self._stopped_early: Counter[str] = Counter()
+        self._first_early_stop: dict[str, str] = {}
         self._warnings: list[str] = []
 
     @property
@@ -58,6 +60,15 @@ class Report:
             " work, name it after that work.",
         )
 
+    def note_early_stop(self, task: Delivery, step: str) -> None:
+        """Count a task that `add` has got without a mismatch apart from those that fit."""
+        self._stopped_early[task.task_type] += 1
+        self._first_early_stop.setdefault(
+            task.task_type,
+            f"  note: the check of {ids.to_text(task.task_id)} stopped at {summary(step)}, which it may not"
+            " call, before it had replayed every saved step. A worker may still park such a task.",
+        )
+
     def note_unknown_type(self, task_type: str, queue: str) -> None:
         self._warnings.append(
             f"warning: {summary(task_type)} has unfinished tasks with saved steps in the queue"
@@ -69,8 +80,7 @@ class Report:
         lines = []
         for task_type in sorted({*self._checked, *self._notes}):
             causes = sorted(self._causes.get(task_type, {}).values(), key=lambda cause: -cause.count)
-            checked, failed = self._checked[task_type], sum(cause.count for cause in causes)
-            outcome = f"{failed:,} of {checked:,} would be parked" if failed else f"{checked:,} fit"
+            outcome = self._outcome(task_type, failed=sum(cause.count for cause in causes))
             lines.append(f"{summary(task_type)}: {outcome}{self._notes.get(task_type, '')}")
             for cause in causes[:CAUSES_MAX]:
                 lines += [f"  {cause.count:>5,}  {summary(cause.text)}", f"{'':9}{', '.join(cause.examples)}"]
@@ -78,8 +88,15 @@ class Report:
                 lines.append(f"{'':9}and {len(causes) - CAUSES_MAX:,} more causes")
             if task_type in self._other_arguments:
                 lines.append(self._other_arguments[task_type])
+            if task_type in self._first_early_stop:
+                lines.append(self._first_early_stop[task_type])
         lines += self._warnings
         return [*lines, "", self._conclusion()] if lines else [self._conclusion()]
+
+    def _outcome(self, task_type: str, failed: int) -> str:
+        checked, stopped = self._checked[task_type], self._stopped_early[task_type]
+        outcome = f"{failed:,} of {checked:,} would be parked" if failed else f"{checked - stopped:,} fit"
+        return f"{outcome}, {stopped:,} checked only in part" if stopped else outcome
 
     def _conclusion(self) -> str:
         checked = self._checked.total()
@@ -90,6 +107,8 @@ class Report:
             )
         if not checked:
             return "No unfinished task of this App has saved steps."
+        if stopped := self._stopped_early.total():
+            return f"No mismatch was found, but {stopped:,} of {checked:,} tasks were checked only in part."
         return (
             f"This code fits {'the 1 task' if checked == 1 else f'all {checked:,} tasks'} that it replayed."
         )

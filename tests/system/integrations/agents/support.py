@@ -45,6 +45,18 @@ def scripted(*turns, requests=None, before=lambda: None):
     return FunctionModel(respond, stream_function=stream)
 
 
+async def dawdle():
+    """Let the event loop run for many more iterations than it takes pydantic-ai to cancel a tool."""
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+def expire_soon(deadline):
+    """Let an `asyncio.timeout` fire once the tools have had time to begin, as a timer would in a replay."""
+    expiring = asyncio.ensure_future(dawdle())
+    expiring.add_done_callback(lambda _: deadline.reschedule(asyncio.get_running_loop().time()))
+
+
 def mismatches(app):
     """Return the report of `tq-worker --check-replay`, if it would exit with 1."""
     report = asyncio.run(check_replay(app, CheckOptions()))

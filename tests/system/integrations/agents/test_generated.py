@@ -1,5 +1,6 @@
 """The rule of the integration, on generated conversations that are interrupted and deployed over."""
 
+import asyncio
 from collections import Counter
 from dataclasses import dataclass
 from itertools import count
@@ -7,13 +8,14 @@ from random import Random
 
 import pytest
 from pydantic_ai import Agent, FunctionToolset, RunContext, Tool
-from pydantic_ai.capabilities import HandleDeferredToolCalls
-from pydantic_ai.messages import ToolReturnPart
+from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks
+from pydantic_ai.messages import ModelResponse, TextPart, ToolReturnPart
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets import DynamicToolset
 
 import tq
 from tests.support.logged import logged
-from tests.system.integrations.agents.support import call, mismatches, scripted
+from tests.system.integrations.agents.support import call, dawdle, expire_soon, mismatches, scripted
 from tq.integrations.pydantic_ai import TqDurability, resolve
 
 SEEDS = range(5)
@@ -155,3 +157,108 @@ def test_finished_work_is_found_again_and_never_repeated(tq_app, seed):
         assert not log.lines("replay_mismatch") + log.lines("step_not_reached")
         if next(conversation.points) <= stop:
             break
+
+
+class Errands:
+    """A task that runs one agent several times. Its parallel tools are quick, slow, failing or stuck.
+
+    A slow tool has its effect first, and then outlasts the failures beside it. A stuck one makes the run time
+    out, and the task then takes a fallback. Each run is followed by a replay.
+    """
+
+    def __init__(self, seed):
+        random = Random(f"errands {seed}")
+        self.kinds, self.effects, self.failed, self.requests = {}, Counter(), set(), Counter()
+        self.has_ids, self.replay = random.random() < 0.5, random.choice(["strict", "lenient"])
+        self.errors = [ConnectionError, tq.RetryLater]
+        self.runs = [self.make_run(random) for _ in range(random.randint(2, 3))]
+        self.deadline = None
+
+    def make_run(self, random):
+        turns = [
+            [random.choice(["quick", "slow", "failing"]) for _ in range(random.randint(2, 3))]
+            for _ in range(random.randint(1, 2))
+        ]
+        if random.random() < 0.3:
+            turns.append(random.sample(["quick", "stuck"], 2))
+        return [[self.make_call(kind) for kind in turn] for turn in turns]
+
+    def make_call(self, kind):
+        self.kinds[call_id := f"call-{len(self.kinds)}"] = kind
+        return call("work", call_id)
+
+    async def work(self, ctx: RunContext) -> str:
+        own, kind = ctx.tool_call_id, self.kinds[ctx.tool_call_id]
+        if kind == "failing" and own not in self.failed:
+            self.failed.add(own)
+            raise self.errors[len(self.failed) % 2]("once")
+        if kind == "stuck":
+            self.effects[own] += 1
+            expire_soon(self.deadline)
+            await asyncio.Event().wait()
+        self.effects[own] += 1
+        if kind == "slow":
+            await dawdle()
+        return f"did {own}"
+
+    async def expire_in_replay(self, ctx, *, call, args, **_):
+        if self.kinds[call.tool_call_id] == "stuck" and self.effects[call.tool_call_id]:
+            expire_soon(self.deadline)
+        return args
+
+    async def respond(self, messages, info):
+        number = int(messages[0].parts[-1].content)
+        turn = sum(isinstance(each, ModelResponse) for each in messages)
+        self.requests[number, turn] += 1
+        turns = self.runs[number]
+        return ModelResponse(parts=turns[turn] if turn < len(turns) else [TextPart(f"answer {number}")])
+
+    def times_out(self, number):
+        return any(self.kinds[each.tool_call_id] == "stuck" for each in self.runs[number][-1])
+
+    def task(self):
+        agent = Agent(
+            FunctionModel(self.respond),
+            name="clerk",
+            tools=[self.work],
+            capabilities=[Hooks(before_tool_execute=self.expire_in_replay), TqDurability()],
+        )
+
+        async def run(number):
+            try:
+                async with asyncio.timeout(None) as self.deadline:
+                    return (
+                        await agent.run(str(number), run_id=f"run-{number}" if self.has_ids else None)
+                    ).output
+            except TimeoutError:
+                return await tq.current().astep("fallback", fall_back, number)
+
+        def fall_back(number):
+            self.effects[f"fallback {number}"] += 1
+            return "fallback"
+
+        @tq.App(replay=self.replay).task(max_retries=RUNS_MAX)
+        async def errands():
+            answers = []
+            for number in range(len(self.runs)):
+                answers.append(await run(number))
+                await tq.current().asleep("pause", 1)
+            return answers
+
+        return errands
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_tool_is_repeated_because_of_a_failure_or_timeout_beside_it(tq_app, seed):
+    errands = Errands(seed)
+    with logged("warning") as log:
+        answers = tq_app.finish(errands.task().send())
+
+    numbers = range(len(errands.runs))
+    assert answers == ["fallback" if errands.times_out(each) else f"answer {each}" for each in numbers]
+    fallbacks = [f"fallback {each}" for each in numbers if errands.times_out(each)]
+    assert errands.effects == Counter([*errands.kinds, *fallbacks])
+    assert set(errands.requests.values()) == {1}
+    assert (
+        not log.lines("replay_mismatch") + log.lines("step_not_reached") + log.lines("agent_prompt_changed")
+    )
