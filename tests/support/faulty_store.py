@@ -16,6 +16,7 @@ class FaultyStore(ThreadingHTTPServer):
     gate: called before each reply, so that it can hold the request up.
     bytes_per_reply: a longer body breaks off after this many bytes.
     has_write_limit: a second write to a name gets a 429, as it does from GCS within a second.
+    has_bucket: if false, a read gets S3's reply for a bucket that does not exist.
     """
 
     daemon_threads, request_queue_size = True, 64
@@ -24,6 +25,7 @@ class FaultyStore(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.objects, self.written_at, self.requests, self.refusals = {}, {}, Counter(), {}
         self.gate, self.bytes_per_reply, self.has_write_limit = lambda method: None, None, False
+        self.has_bucket = True
         self.endpoint = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
@@ -61,6 +63,8 @@ class _Handler(BaseHTTPRequestHandler):
         return self._reply(200)
 
     def do_GET(self):
+        if not self.server.has_bucket:
+            return self._reply(404, b"<Error><Code>NoSuchBucket</Code></Error>")
         if "list-type" in (query := dict(parse_qsl(urlsplit(self.path).query))):
             return self._reply(status) if (status := self._refusal()) else self._list(query)
         if status := self._refusal() or (self.path not in self.server.objects and 404):

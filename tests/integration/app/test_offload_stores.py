@@ -212,6 +212,20 @@ def test_without_a_record_no_object_counts_as_lost(tq_app):
     assert handle.status() == "scheduled"
 
 
+def test_a_missing_bucket_parks_the_task_and_an_expired_object_compensates_it(tq_app, s3):
+    handle, app = start(tq_app, deploy(s3.open()), "signal"), deploy(s3.open())
+    s3.has_bucket = False
+
+    work(tq_app, app)
+    assert handle.info().state_reason.startswith("parked: the bucket of the object store s3://bucket/tq")
+    assert app.calls == []
+
+    s3.has_bucket = True
+    s3.objects.clear()
+    work(tq_app, app)
+    assert (handle.status(), app.calls) == ("dead_letter", ["undo"])
+
+
 # Moving to another store
 
 

@@ -96,6 +96,9 @@ class StoreRegistry:
             return store_fault(lost.text, unknown, error.text)
         if not recorded:
             return store_fault(lost.text, unknown, "the broker has no record of a store")
+        if not others and lost._is_bucket_missing:
+            reason = f"the bucket of the object store {stores[0].name} does not exist"
+            return store_fault(lost.text, reason, is_refusal=True)
         if not others:
             return ObjectLost(f"{lost.text}; keep objects unchanged, and for longer than their tasks")
         is_replaced = stores[0].directory and stores[0].name in others.values()
