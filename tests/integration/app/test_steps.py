@@ -12,6 +12,7 @@ from functools import cache, partial
 import pytest
 
 from tests.integration.app import parcels
+from tests.support.logged import logged
 from tq import Snooze, current, group, limits
 from tq.app.steps import POSTPONE_MS, REQUEST_TRIES_MAX
 from tq.errors import BadRequest, InvalidStatus, OutcomeUnknown, PayloadTooLarge, QueueFull, TaskFailed
@@ -337,6 +338,24 @@ def test_middleware_sees_a_suspension_as_a_snooze(tq_app, app, effects):
     tq_app.finish((nap.si() | nap_async.si()).send())
 
     assert [type(each) for each in effects] == [Snooze, type(None)] * 2
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+def test_middleware_that_calls_the_handler_again_is_warned_of_once_a_step_has_begun(tq_app, app, has_step):
+    @app.middleware
+    def twice(call, ctx):
+        call()
+        return call()
+
+    @app.task
+    def order():
+        if has_step:
+            current().step("charge", lambda: None)
+
+    with logged("warning") as log:
+        tq_app.finish(order.send())
+
+    assert len(log.lines("handler_called_again")) == has_step
 
 
 def test_a_failed_child_dead_letters_its_parent_and_a_retry_resumes_both(tq_app, app, effects):
