@@ -82,6 +82,7 @@ class ContinuousBackup:
         self._lag = Lag()
         self._newest_base_ms = self._failures = self._logs_again_ms = 0
         self._refusal = ""
+        self._needs_pruning = asyncio.Event()
         self._pruning_fails = False
         source.keep_journal(has_room=True)
 
@@ -104,7 +105,7 @@ class ContinuousBackup:
             problems.append(f"the last {lag_s:,.0f} s of writes are in no backup; {cause}")
         if self._writer is not None and self._writer.conflicts.problem:
             problems.append(self._writer.conflicts.problem)
-        if self._writer is not None and self._pruning_fails:
+        if self._pruning_fails:
             problems.append(PRUNING_FAILS)
         return impaired(health, *problems)
 
@@ -121,6 +122,7 @@ class ContinuousBackup:
                 elif leading is not None and not source.is_leader:
                     leading.cancel()
                     leading, self._writer, self._refusal = None, None, ""
+                    self._pruning_fails = False
                 if source.backed_up_index and not has_generation:
                     has_generation = True
                     await in_thread(source.forget_restore)
@@ -144,6 +146,7 @@ class ContinuousBackup:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._upload_log(writer))
                     group.create_task(self._upload_bases(writer))
+                    group.create_task(self._prune(writer))
             except* UrlInUse as refusals:
                 self._writer, self._refusal = None, str(refusals.exceptions[0])
                 self._report(refusals.exceptions[0])
@@ -202,24 +205,18 @@ class ContinuousBackup:
     async def _upload_bases(self, writer: GenerationWriter) -> None:
         """Each attempt reads the whole store, so those that get past the listing back off."""
         settings, retry_s = self._settings, self._interval_s
-        retry_s_max = max(BASE_RETRY_S_MAX, self._interval_s)
         while True:
             age_ms = self._source.log_time_ms() - self._newest_base_ms
-            is_due = writer.needs_base or age_ms >= settings.interval_seconds * 1000
-            if not (is_due or self._pruning_fails):
+            if not writer.needs_base and age_ms < settings.interval_seconds * 1000:
                 await asyncio.sleep(POLL_S)
                 continue
             try:
-                if is_due:
-                    await writer.check_store()
-                    listing = await in_thread(writer.generation.listing)
-                    retry_s = min(2 * retry_s, retry_s_max)
-                    self._newest_base_ms = (await writer.upload_base(listing)).time_ms
-                    retry_s = self._interval_s
-                else:
-                    retry_s = min(2 * retry_s, retry_s_max)
-                await self._prune(writer)
+                await writer.check_store()
+                listing = await in_thread(writer.generation.listing)
+                retry_s = self._doubled(retry_s)
+                self._newest_base_ms = (await writer.upload_base(listing)).time_ms
                 retry_s = self._interval_s
+                self._needs_pruning.set()
             except (DirectoryMissing, StoreChanged):
                 raise
             except (TqError, OSError) as error:
@@ -227,12 +224,25 @@ class ContinuousBackup:
                 await asyncio.sleep(retry_s)
 
     async def _prune(self, writer: GenerationWriter) -> None:
-        try:
-            await in_thread(writer.generation.prune, self._settings.keep)
-        except (TqError, OSError):
-            self._pruning_fails = True
-            raise
-        self._pruning_fails = False
+        """It has a loop of its own, so that a store that forbids deletes delays no base backup."""
+        retry_s = self._interval_s
+        while True:
+            await self._needs_pruning.wait()
+            self._needs_pruning.clear()
+            try:
+                await in_thread(writer.generation.prune, self._settings.keep)
+            except (TqError, OSError) as error:
+                self._pruning_fails = True
+                self._needs_pruning.set()
+                self._report(error)
+                await asyncio.sleep(retry_s)
+                retry_s = self._doubled(retry_s)
+            else:
+                self._pruning_fails = False
+                retry_s = self._interval_s
+
+    def _doubled(self, retry_s: float) -> float:
+        return min(2 * retry_s, max(BASE_RETRY_S_MAX, self._interval_s))
 
     def _report(self, error: BaseException) -> None:
         self._failures += 1
