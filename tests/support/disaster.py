@@ -17,6 +17,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.offline.digests import digest_directory
+from tq.broker.tables import Table
 
 CURRENT = (sys.executable, "-m", "tq.broker")
 BATCHES_MAX = 10_000
@@ -85,7 +86,8 @@ def lose_and_restore(directory, url, env, outage):
         for name in NAMES:
             shutil.rmtree(brokers.data_dir(name))
             _admin(env, "restore", url, "--cluster", f"--data-dir={brokers.data_dir(name)}")
-            assert digest_directory(brokers.data_dir(name)) == replica
+        (restored,) = {_comparable(digest_directory(brokers.data_dir(name))) for name in NAMES}
+        assert restored == _comparable(replica)
 
         for name in NAMES:
             brokers.start(name)
@@ -94,6 +96,11 @@ def lose_and_restore(directory, url, env, outage):
             results = client.wait_for_results(list(acknowledged), timeout=DEADLINE_S)
         assert results == list(acknowledged.values())
         wait_until(lambda: _admin(env, "backups", url)["periods"][-1]["generation"] == 2, every=0.5)
+
+
+def _comparable(digest):
+    """A restore raises the index, which is in the table `meta`. No worker is connected, so no lease ends."""
+    return frozenset(each for each in digest.tables.items() if each[0] != Table.META.value)
 
 
 def _upgrade_fail_over_and_interrupt(brokers, acknowledged, outage):

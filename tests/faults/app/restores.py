@@ -43,7 +43,7 @@ class Restores:
         directory.mkdir()
         self._cluster.wait_for_backup(self._read_log_time())  # the cluster's generation has a base backup
         handle = _persist(lambda: self._survive.options(task_id=task_id).send(str(directory)))
-        survivor.wait_for(directory, survivor.STARTED)
+        survivor.expect_file(directory, survivor.STARTED)
         with self._cluster.gates.streams.closed(), self._cluster.gates.requests.closed():
             self._lose_a_period(directory, rng)
         (directory / survivor.RESTORED).touch()
@@ -69,7 +69,7 @@ class Restores:
         point = self._read_log_time()
         self._cluster.wait_for_backup(point)
         (directory / survivor.POINT_PASSED).touch()
-        survivor.wait_for(directory, survivor.SENT)
+        survivor.expect_file(directory, survivor.SENT)
         pause(rng, 0, 2)
         self._cluster.lose_and_restore(point)
         for deployment, effects in zip(self._deployments, before, strict=True):

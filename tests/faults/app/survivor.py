@@ -17,7 +17,7 @@ NOTES = 3
 WAIT_SECONDS_MAX = 600
 
 
-def wait_for(directory: Path, name: str) -> None:
+def expect_file(directory: Path, name: str) -> None:
     wait_until((directory / name).exists, WAIT_SECONDS_MAX, what=lambda: f"no file {name!r}", every=0.1)
 
 
@@ -31,11 +31,11 @@ def declare(app: tq.App) -> tuple[Sender[[str], list[str]], Sender[[int], int]]:
         ctx, directory = tq.current(), Path(path)
         ctx.emit(STREAM[0])
         ctx.step("start", (directory / STARTED).touch)
-        wait_for(directory, POINT_PASSED)
+        expect_file(directory, POINT_PASSED)
         ctx.emit(STREAM[1])
         note_ids = ctx.step("send", lambda: [str(note.send(number).id) for number in range(NOTES)])
         (directory / SENT).touch()
-        wait_for(directory, RESTORED)
+        expect_file(directory, RESTORED)
         ctx.emit(STREAM[2])
         return note_ids
 

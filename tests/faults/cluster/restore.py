@@ -15,6 +15,7 @@ from tests.faults.cluster.convergence import differences, digest
 from tests.faults.cluster.history import History
 from tests.faults.cluster.testbed import POLL_SECONDS, ClusterTestbed
 from tq import AsyncClient
+from tq.admin import offline
 
 SECONDS_MAX = 120.0
 CONTINUOUS = "continuous"
@@ -65,10 +66,15 @@ def continuous_backup(directory: Path) -> dict[str, dict[str, object]]:
 def check_continuous_backup(testbed: ClusterTestbed, directory: Path) -> None:
     """Compare it with a node. Call it once the cluster has been idle, and killed."""
     history, name, restored = testbed.history, testbed.names[0], directory / "restored"
-    command = [program("tq-admin"), "restore", str(directory / CONTINUOUS), f"--data-dir={restored}"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
-    if done.returncode or done.stderr:
-        history.violated(f"the continuous backup cannot be restored cleanly: {done.stderr}")
+    try:
+        # Unlike `tq-admin restore`, it leaves the leases and the index as they were.
+        problems = offline.rebuild(
+            (directory / CONTINUOUS).as_uri(), restored, offline.RestorePoint()
+        ).skipped
+    except offline.OfflineFailed as error:
+        problems = [str(error)]
+    if problems:
+        history.violated(f"the continuous backup cannot be restored cleanly: {problems[0]}")
         return
     found, expected = digest(restored), digest(testbed.brokers.data_dir(name))
     history.counts["entries in the continuous backup"] = int(str(found["index"]))

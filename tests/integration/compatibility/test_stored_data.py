@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 
 import msgpack
@@ -21,7 +22,7 @@ from tests.integration.compatibility.broker import (
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.release import RELEASES, releases_since, unpack
-from tq import AsyncClient, Client, Restarted, TaskFailed, ids, messages, verbs
+from tq import AsyncClient, Client, Restarted, State, TaskFailed, ids, messages, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
@@ -33,6 +34,13 @@ since_0_2_0 = pytest.mark.parametrize("release", releases_since("0.2.0"))
 since_0_3_0 = pytest.mark.parametrize("release", releases_since("0.3.0"))
 since_0_5_0 = pytest.mark.parametrize("release", releases_since("0.5.0"))
 since_0_4_0 = pytest.mark.parametrize("release", releases_since("0.4.0"))
+COUNT_OF_RUNNING = re.compile(
+    r"(running|waiting|is_holding|workers|in_progress|pending|oldest_pending_age_ms|depth_\w+)(_count)?="
+    r"|longest_running\."
+)
+FACT_OF_LEASE = re.compile(
+    r"(state|error|started_ms|updated_ms|token|worker_id|counters\.releases)=|attempts\."
+)
 
 
 @pytest.fixture
@@ -52,8 +60,25 @@ def recorded(release: str, tmp_path: Path) -> Path:
     return tmp_path
 
 
-async def assert_intact(addresses: dict[str, str], release: str) -> None:
+def with_leases_ended(contents: dict[str, set[str]]) -> dict[str, set[str]]:
+    """Return what a restore must keep: everything, except that the running tasks are pending."""
+    kept = {}
+    for name, facts in contents.items():
+        if not name.startswith("task/"):
+            is_count = name.startswith(("limit/", "namespace/", "queue/", "release/", "totals"))
+            kept[name] = {fact for fact in facts if not (is_count and COUNT_OF_RUNNING.match(fact))}
+        elif f"state={State.IN_PROGRESS.value}" in facts:
+            kept[name] = {fact for fact in facts if not FACT_OF_LEASE.match(fact)}
+            kept[name].add(f"state={State.PENDING.value}")
+        else:
+            kept[name] = facts
+    return kept
+
+
+async def assert_intact(addresses: dict[str, str], release: str, *, is_restored: bool) -> None:
     expected, found = surface.load(release, "contents"), await read_contents(addresses)
+    if is_restored:
+        expected = with_leases_ended(expected)
     assert surface.breaking_changes(expected, found) == []
     kinds = {name.partition("/")[0] for name in expected}  # an earlier release could not report the others
     assert {name for name in found if name.partition("/")[0] in kinds} == expected.keys()
@@ -77,12 +102,12 @@ async def until_count(client: AsyncClient, count: int, **filters: str) -> None:
             await asyncio.sleep(0.05)
 
 
-async def open_twice(data_dir: Path, release: str) -> None:
+async def open_twice(data_dir: Path, release: str, *, is_restored: bool = False) -> None:
     """The second start reads what this version wrote on top of the release's data."""
     namespaces = ("default", NAMESPACE) if release in releases_since("0.3.0") else ("default",)
     for is_second_start in (False, True):
         async with serving(data_dir, ManualClock(RECORDED_AT_MS)) as at:
-            await assert_intact(at, release)
+            await assert_intact(at, release, is_restored=is_restored)
             for namespace in namespaces if is_second_start else ():
                 async with AsyncClient(address_of(at, namespace)) as client:
                     await assert_work_continues(client)
@@ -96,7 +121,7 @@ def test_a_data_directory_verifies_and_opens(recorded: Path, release: str) -> No
 def test_a_backup_verifies_and_restores(recorded: Path, release: str) -> None:
     assert admin(["verify", str(recorded / "backup")]) == 0
     assert admin(["restore", str(recorded / "backup"), "--data-dir", str(recorded / "restored")]) == 0
-    asyncio.run(open_twice(recorded / "restored", release))
+    asyncio.run(open_twice(recorded / "restored", release, is_restored=True))
 
 
 @since_0_5_0
@@ -104,7 +129,7 @@ def test_a_continuous_backup_verifies_and_restores(recorded: Path, release: str)
     url = (recorded / "continuous").as_uri()
     assert admin(["verify", url]) == 0
     assert admin(["restore", url, "--data-dir", str(recorded / "restored")]) == 0
-    asyncio.run(open_twice(recorded / "restored", release))
+    asyncio.run(open_twice(recorded / "restored", release, is_restored=True))
 
 
 def test_unapplied_journal_entries_are_replayed(recorded: Path, release: str) -> None:
