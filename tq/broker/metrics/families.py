@@ -201,7 +201,12 @@ def of_health(measures: HealthSamples) -> Iterator[Metric]:
     yield _gauge(
         "tq_disk_slow", "1 while syncs are so slow that the node avoids leading.", measures.is_disk_slow
     )
-    yield _gauge("tq_store_corrupt", "1 once the node has read a bad checksum.", measures.is_corrupt)
+    yield _counter("tq_disk_read_errors", "Reads that failed with an I/O error.", measures.read_errors)
+    yield _gauge(
+        "tq_store_corrupt",
+        "1 once the node has read a bad checksum, and for ten minutes after it has set such data aside.",
+        measures.is_corrupt,
+    )
     yield _gauge(
         "tq_clock_error_seconds",
         "How far the machine's clock is ahead of the broker's time; negative if it is behind.",

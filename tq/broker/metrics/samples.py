@@ -169,6 +169,7 @@ class HealthSamples(NamedTuple):
     is_disk_slow: bool
     is_corrupt: bool
     clock_error_ms: int
+    read_errors: int = 0
 
 
 class BackupSamples(NamedTuple):

@@ -23,6 +23,7 @@ class DiskCondition(IntEnum):
     SLOW = 1
     STALLED = 2
     CORRUPT = 3
+    UNREADABLE = 4
 
 
 class DiskWatch:
@@ -34,47 +35,61 @@ class DiskWatch:
         self._clock = clock
         self.slow_s = slow_s
         self._stalled_s = stalled_s
-        self._queued_at: deque[float] = deque()
+        self._queued: deque[tuple[float, float]] = deque()
+        """For each unfinished sync: when it was queued, and its `allowance_s`."""
+        self._last_size = 0
         self._slow_syncs = 0
         self._syncs = self._syncs_seen = 0
         self._active_at = clock()
         self.is_slow = False
         self.is_corrupt = False
         """Set by whoever has read a bad checksum."""
+        self.is_unreadable = False
+        """Set while reads have lately failed with an I/O error."""
         self.on_change: Callable[[], None] = lambda: None
         """Called as soon as `is_slow` changes, so that a leader starts no further slow write."""
 
     @property
     def waiting_s(self) -> float:
         """How long the oldest unfinished sync has waited, also behind other jobs."""
-        return self._clock() - self._queued_at[0] if self._queued_at else 0.0
+        return self._clock() - self._queued[0][0] if self._queued else 0.0
+
+    def allowance_s(self, size: int) -> float:
+        """The further time that the next sync may take for its data before it counts as stalled.
+
+        The previous sync's data counts too, since this one may wait behind its write to the store.
+        """
+        return (self._last_size + size) / SLOW_BYTES_PER_S
 
     @property
     def condition(self) -> DiskCondition:
-        if self.waiting_s >= self._stalled_s:
+        if self._queued and self.waiting_s >= self._stalled_s + self._queued[0][1]:
             return DiskCondition.STALLED
         if self.is_corrupt:
             return DiskCondition.CORRUPT
+        if self.is_unreadable:
+            return DiskCondition.UNREADABLE
         return DiskCondition.SLOW if self.is_slow else DiskCondition.GOOD
 
     def needs_probe(self) -> bool:
         """Ask about once a second."""
-        if self._queued_at or self._syncs != self._syncs_seen:
+        if self._queued or self._syncs != self._syncs_seen:
             self._syncs_seen, self._active_at = self._syncs, self._clock()
         return self._clock() - self._active_at >= IDLE_S
 
-    def begin(self) -> None:
-        """A sync has been queued."""
-        self._queued_at.append(self._clock())
+    def begin(self, size: int = 0) -> None:
+        """A sync of `size` bytes has been queued."""
+        self._queued.append((self._clock(), self.allowance_s(size)))
 
     def end(self, duration_s: float, size: int = 0) -> None:
         """The oldest queued sync has returned, after keeping the disk busy for this long."""
-        self._queued_at.popleft()
+        self._queued.popleft()
         self.record(duration_s, size)
 
     def record(self, duration_s: float, size: int = 0) -> None:
         """Count a sync of `size` bytes."""
         self._syncs += 1
+        self._last_size = size
         if duration_s > self.slow_s + size / SLOW_BYTES_PER_S:
             self._set_slow_syncs(min(self._slow_syncs + 1, SLOW_SYNCS))
         elif self._slow_syncs:
@@ -82,7 +97,7 @@ class DiskWatch:
 
     def mark_slow(self) -> None:
         """Count the disk as slow at once, until its syncs prove otherwise."""
-        self._set_slow_syncs(SLOW_SYNCS + len(self._queued_at))
+        self._set_slow_syncs(SLOW_SYNCS + len(self._queued))
 
     def _set_slow_syncs(self, count: int) -> None:
         self._slow_syncs = count

@@ -61,6 +61,14 @@ def quarantine(directory: Path, clock: Clock) -> Path | None:
     return target
 
 
+def quarantined_at_ms(directory: Path) -> int:
+    """Return the Unix time at which a quarantine began the present disk generation, or 0."""
+    marker = read_marker(directory)
+    if marker is None or not (directory / f"{QUARANTINE_PREFIX}{marker.disk_generation - 1}").exists():
+        return 0
+    return marker.created_ms
+
+
 def request_discard(directory: Path) -> None:
     """Make the next start discard the data. The node must acknowledge nothing after this. Raises OSError."""
     path = directory / DISCARD_NAME

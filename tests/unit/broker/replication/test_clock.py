@@ -89,3 +89,28 @@ def test_peer_that_stays_behind_is_trusted() -> None:
         clock.on_peer_time("n2", own.now_ms() - YEAR_MS)
 
     assert clock.now_ms() == own.now_ms() - YEAR_MS
+
+
+def test_clocks_that_all_step_back_count_at_once_and_none_is_blamed() -> None:
+    """Health then compares the log's time with the right one, and reports that it is ahead."""
+    own = ManualClock()
+    clock = ClusterClock(own)
+    for peer in ("n2", "n3"):
+        clock.on_peer_time(peer, own.now_ms())
+    own.step_wall(-YEAR_MS)
+    assert clock.problem == ""
+    for peer in ("n2", "n3"):
+        clock.on_peer_time(peer, own.now_ms())
+
+        assert (clock.now_ms(), clock.problem) == (own.now_ms(), "")
+
+
+def test_a_clock_that_steps_back_alone_is_blamed_at_the_next_report() -> None:
+    own = ManualClock()
+    clock, right_ms = ClusterClock(own), own.now_ms()
+    for peer in ("n2", "n3"):
+        clock.on_peer_time(peer, right_ms)
+    own.step_wall(-YEAR_MS)
+    clock.on_peer_time("n2", right_ms)
+
+    assert (clock.now_ms(), "behind" in clock.problem) == (right_ms, True)

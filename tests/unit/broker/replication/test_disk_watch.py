@@ -5,11 +5,18 @@ from types import SimpleNamespace
 import pytest
 
 from tq.broker.replication.cluster.reports import DiskReports
-from tq.broker.replication.disk_watch import SLOW_S, SLOW_SYNCS, STALLED_S, DiskCondition, DiskWatch
+from tq.broker.replication.disk_watch import (
+    SLOW_BYTES_PER_S,
+    SLOW_S,
+    SLOW_SYNCS,
+    STALLED_S,
+    DiskCondition,
+    DiskWatch,
+)
 from tq.broker.replication.raft.membership import Configuration
 from tq.broker.replication.raft.messages import NodeReport
 
-GOOD, SLOW, STALLED, CORRUPT = DiskCondition
+GOOD, SLOW, STALLED, CORRUPT, UNREADABLE = DiskCondition
 
 
 @pytest.fixture
@@ -38,6 +45,28 @@ def test_a_large_sync_may_take_longer(watch):
     for _ in range(10):
         watch.record(2 * SLOW_S, 16 * 1024**2)
     assert watch.condition is GOOD
+
+
+def test_a_large_sync_and_the_one_behind_it_are_stalled_only_after_the_time_for_its_data(watch, time):
+    size = 4 * SLOW_BYTES_PER_S
+    for each, allowance_s in ((size, 4), (0, 4), (0, 0)):
+        assert watch.allowance_s(each) == allowance_s
+        watch.begin(each)
+        time.now += STALLED_S + allowance_s - 0.5
+        assert watch.condition is GOOD
+        time.now += 0.5
+        assert watch.condition is STALLED
+        watch.end(0, each)
+
+
+def test_a_node_that_cannot_read_avoids_leading_and_its_peers_say_so(watch):
+    watch.is_unreadable = True
+    assert watch.condition is UNREADABLE
+    reports = DiskReports("a")
+    reports.on_report("b", NodeReport(0, watch.condition, 0))
+    assert reports.unfit == {"b"}
+    (line,) = reports.describe(Configuration.of({name: f"{name}:1" for name in "abc"}, {}), ())
+    assert "node b cannot read" in line
 
 
 def test_a_disk_is_stalled_while_its_oldest_sync_is_overdue(watch, time):

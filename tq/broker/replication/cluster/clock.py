@@ -43,8 +43,11 @@ class ClusterClock:
         since_ms = self._doubted_ms.pop(peer, at_ms)
         if at_ms - reported_ms > CONFIRM_MS:
             since_ms = at_ms
-        # A report delayed by a large message or a local pause makes the peer look behind.
-        if ahead_ms < before_ms - TOLERANCE_MS // 2 and at_ms - since_ms < CONFIRM_MS:
+        # A report delayed by a large message or a local pause makes the peer look behind. One that agrees
+        # with this node's clock needs no confirmation: both have stepped back.
+        is_earlier = ahead_ms < before_ms - TOLERANCE_MS // 2
+        agrees = abs(now_ms - self._own.now_ms()) <= TOLERANCE_MS // 2
+        if is_earlier and not agrees and at_ms - since_ms < CONFIRM_MS:
             ahead_ms, self._doubted_ms[peer] = before_ms, since_ms
         self._heard[peer] = (ahead_ms, at_ms)
         self._check()
@@ -58,7 +61,13 @@ class ClusterClock:
 
     @property
     def problem(self) -> str:
-        """A description of this node's clock skew, or empty if there is none."""
+        """A description of this node's clock skew, or empty if there is none.
+
+        After a step it waits for a peer's next report, since the peers' clocks may have stepped too.
+        """
+        return self._describe_skew() if self._is_off else ""
+
+    def _describe_skew(self) -> str:
         off_ms = (own_ms := self._own.now_ms()) - self._median_ms(own_ms)
         if abs(off_ms) <= TOLERANCE_MS:
             return ""
@@ -79,7 +88,7 @@ class ClusterClock:
         return clocks[(len(clocks) - 1) // 2]
 
     def _check(self) -> None:
-        problem = self.problem
+        problem = self._describe_skew()
         if problem and not self._is_off:
             _log.warning("clock_off", problem)
         self._is_off = bool(problem)

@@ -18,6 +18,7 @@ _PROBLEMS = {
     DiskCondition.SLOW: "the disk of node {node} is slow, so that node avoids leading",
     DiskCondition.STALLED: "the disk of node {node} is not responding; {quorum}",
     DiskCondition.CORRUPT: "node {node} has read corrupt data from its disk, and must resync",
+    DiskCondition.UNREADABLE: "node {node} cannot read some data from its disk, so that node avoids leading",
 }
 
 
@@ -38,7 +39,8 @@ class DiskReports:
 
     def on_report(self, peer: str, report: NodeReport) -> None:
         """A later release may have further conditions, which count as the worst one here."""
-        self.note(peer, DiskCondition(min(report.disk_condition, max(DiskCondition))))
+        is_known = report.disk_condition <= max(DiskCondition)
+        self.note(peer, DiskCondition(report.disk_condition) if is_known else DiskCondition.CORRUPT)
 
     def note(self, node: str, condition: DiskCondition) -> None:
         self._conditions[node] = condition
