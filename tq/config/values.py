@@ -354,17 +354,25 @@ class Peers:
 
 @dataclass(frozen=True)
 class Optional:
-    """A value that may be absent: null in YAML, `none` or `null` elsewhere. It is None then."""
+    """A value that may be absent: null in YAML, `none` or `null` elsewhere. It is None then.
+
+    may_be_empty: an empty text is None too, so that `${NAME:-}` can stand for it.
+    """
 
     value_type: ValueType
     absent: str = "off"
+    may_be_empty: bool = False
 
     @property
     def expected(self) -> str:
         return f"{self.value_type.expected}, or null"
 
     def read(self, text: str) -> object:
-        return None if text.lower() in _NULL_WORDS else self.value_type.read(text)
+        return None if text.lower() in _NULL_WORDS else self.read_scalar(text)
+
+    def read_scalar(self, text: str) -> object:
+        """Read a YAML scalar that is not null. There, `none` is an ordinary word."""
+        return None if self.may_be_empty and not text else self.value_type.read(text)
 
 
 def is_service_link(text: str) -> bool:

@@ -1,0 +1,26 @@
+"""The times that every command of `tq-admin` accepts."""
+
+from datetime import UTC, datetime
+
+import pytest
+import typer
+
+from tq.admin.values import find_time
+
+
+@pytest.mark.parametrize(
+    "text", ["2027-01-31 9:30Z", "2027-01-31T9:30:00.0 UTC", "2027-01-31 10:30+01:00", "20270131T093000.0Z"]
+)
+def test_a_time_is_read_as_written(text):
+    assert find_time(text) == datetime(2027, 1, 31, 9, 30, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("text", ["2027-01-31 09.30", "2027-01-31T9,30Z", "2027-01-31 09:30.15"])
+def test_a_fraction_of_an_hour_or_minute_is_refused(text):
+    with pytest.raises(typer.BadParameter, match="a fraction but no seconds"):
+        find_time(text)
+
+
+@pytest.mark.parametrize("text", ["", "1.5h", "10m 1.5s", "PT1.5H", "P10DT1.5H", "9:30", "2027-01-31 25:00"])
+def test_other_text_is_no_time(text):
+    assert find_time(text) is None
