@@ -117,3 +117,32 @@ tests:
           - {labels: '{alertname="TqNoWorkers", tq_namespace="shop"}', value: 1}
           - {labels: '{alertname="TqFailureRatio", tq_namespace="shop"}', value: 1}
           - {labels: '{alertname="TqNamespaceAlmostFull", tq_namespace="shop"}', value: 1}
+
+  - name: failures that last alert, and a brief one does not
+    interval: 1m
+    input_series:
+      - {series: 'tq_backup_failures_total{instance="forbidden deletes"}', values: 0+0.1x90}
+      - {series: 'tq_backup_failures_total{instance="brief outage"}', values: 0x40 5x50}
+      - {series: 'tq_backup_conflicts{instance="leader"}', values: 0x70 1x20}
+      - {series: 'tq_disk_read_errors_total{instance="leader"}', values: 0x75 1x15}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertname!="TqNoLeader", alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="TqBackupsKeepFailing", instance="forbidden deletes"}', value: 1}
+          - {labels: '{alertname="TqBackupConflict"}', value: 1}
+          - {labels: '{alertname="TqDiskReadErrors", instance="leader"}', value: 1}
+
+  - name: frequent elections alert, and a rolling restart or a node that resyncs does not
+    interval: 1m
+    input_series:
+      - {series: 'tq_raft_term{instance="a"}', values: 40x10 41 42 43x20 44+1x20}
+      - {series: 'tq_raft_term{instance="emptied"}', values: 0x10 41 42 43x20}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TqFrequentElections"})
+        eval_time: 15m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TqFrequentElections"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{}', value: 1}

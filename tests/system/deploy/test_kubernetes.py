@@ -1,5 +1,6 @@
 """The Kubernetes manifests fit their schemas and each other, and their pods work as local processes."""
 
+import asyncio
 import os
 import re
 import subprocess
@@ -11,6 +12,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from lab.processes import READY_SECONDS_MAX, program
+from tests.integration.broker.backup.running import backing_up, tasks_in, uploaded
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tests.system.deploy.pods import DIRECTORY, Cluster, Pod, resource, resources
@@ -24,6 +26,7 @@ from tq.worker.link.connection import REGISTER_TIMEOUT_S
 BROKERS, WORKERS = resource("StatefulSet", "tq"), resource("Deployment", "tq-worker")
 AUTOSCALER = resource("HorizontalPodAutoscaler", "tq-worker")["spec"]
 SCRAPE_KEY = resources(DIRECTORY / "monitoring")[1]["spec"]["endpoints"][0]["authorization"]["credentials"]
+RESTORE_SCRIPT, *RESTORE_JOBS = resources(DIRECTORY / "restore")
 METRIC = AUTOSCALER["metrics"][0]["external"]["metric"]
 
 
@@ -31,7 +34,8 @@ METRIC = AUTOSCALER["metrics"][0]["external"]["metric"]
 def test_manifests_fit_the_strict_schemas(version):
     """A custom resource would fail this, and `kubectl apply` on a cluster without its definition."""
     services = [each for each in resources(DIRECTORY / "monitoring") if each["kind"] == "Service"]
-    checked = {kubernetes_validate.validate(each, version, strict=True) for each in resources() + services}
+    manifests = [*resources(), *services, RESTORE_SCRIPT, *RESTORE_JOBS]
+    checked = {kubernetes_validate.validate(each, version, strict=True) for each in manifests}
     assert checked == {version}
 
 
@@ -130,6 +134,42 @@ def test_a_worker_has_a_cpu_limit_for_its_process_pool_and_stays_ready_through_a
 def test_a_worker_is_not_restarted_while_its_lease_keeper_covers_for_it():
     probe = container_of(WORKERS)["livenessProbe"]
     assert probe["periodSeconds"] * (probe["failureThreshold"] - 1) > HOLD_S_MIN
+
+
+def test_each_broker_has_a_restore_job_with_its_volume_its_user_and_its_image():
+    pods = [job["spec"]["template"]["spec"] for job in RESTORE_JOBS]
+    claims = [pod["volumes"][1]["persistentVolumeClaim"]["claimName"] for pod in pods]
+    assert claims == [f"data-tq-{ordinal}" for ordinal in range(BROKERS["spec"]["replicas"])]
+    env = {each["name"]: each.get("value") for each in container_of(BROKERS)["env"]}
+    for job, pod in zip(RESTORE_JOBS, pods, strict=True):
+        assert pod | {"volumes": []} == pods[0] | {"volumes": []}
+        assert pod["securityContext"] == BROKERS["spec"]["template"]["spec"]["securityContext"]
+        assert f"{container_of(job)['workingDir']}/data" == env["TQ_DATA_DIR"]
+        assert labels_of(job) != labels_of(BROKERS)
+    files = (each / "kustomization.yaml" for each in (DIRECTORY, DIRECTORY / "restore"))
+    main, restore = (yaml.safe_load(each.read_text())["images"] for each in files)
+    assert main == restore
+
+
+async def test_the_restore_job_refuses_a_volume_in_use_and_keeps_the_data_that_it_replaces(tmp_path):
+    volume, store = tmp_path / "volume", tmp_path / "store"
+    path = f"{Path(program('tq-admin')).parent}{os.pathsep}{os.environ['PATH']}"
+    env = os.environ | {"PATH": path, "TQ_BACKUP_DIR": store.as_uri()}
+
+    def run_job():
+        command = ["sh", "-c", RESTORE_SCRIPT["data"]["restore.sh"]]
+        return subprocess.run(command, cwd=volume, env=env, capture_output=True, text=True)
+
+    async with backing_up(volume, store) as broker:
+        task_id = await broker.submit()
+        await uploaded(broker, store)
+        assert "a broker is using this volume" in (await asyncio.to_thread(run_job)).stderr
+    done = await asyncio.to_thread(run_job)
+
+    assert done.returncode == 0, done.stderr
+    (before,) = volume.glob("data.*")
+    assert tasks_in(volume / "data") == {task_id}
+    assert (before / "node.json").read_text() != (volume / "data" / "node.json").read_text()
 
 
 def generate_secrets(directory):

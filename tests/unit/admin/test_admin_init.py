@@ -271,11 +271,20 @@ def test_a_bad_edit_is_explained_and_nothing_is_written(root, old, new, cause):
     assert contents(root) == before
 
 
-def test_one_node_is_a_standalone_broker_that_cannot_grow(tmp_path):
+def test_one_node_is_a_standalone_broker_that_grows_with_its_keys_as_the_error_says(tmp_path):
     initialize(tmp_path, ["a"], NOW)
-
+    secrets = contents(tmp_path / "secrets"), (tmp_path / "ca.pem").read_bytes()
     assert not config_of(tmp_path, "a").raft.enabled
-    assert "restore a backup" in Admin().run("init", "--nodes", "a,b,c", str(tmp_path)).errors
+    assert "set it to true there" in Admin().run("init", "--nodes", "a,b,c", str(tmp_path)).errors
+
+    edit(tmp_path, "enabled: false", "enabled: true")
+    (tmp_path / "founders").write_text("a\nb\nc\n")
+    initialize(tmp_path, ["a", "b", "c"], NOW)
+
+    assert {initial_configuration(config_of(tmp_path, host).raft).voters for host in "abc"} == {
+        ("a", "b", "c")
+    }
+    assert (contents(tmp_path / "secrets"), (tmp_path / "ca.pem").read_bytes()) == secrets
 
 
 @pytest.mark.parametrize(
