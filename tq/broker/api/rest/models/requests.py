@@ -68,6 +68,7 @@ def _policy_rules(schema: dict[str, Any]) -> None:
     properties = schema["properties"]
     properties["base_seconds"]["default"] = DEFAULT_RETRY.base_ms / 1000
     properties["factor"]["default"] = DEFAULT_RETRY.factor_permille / 1000
+    properties["cap_seconds"]["default"] = DEFAULT_RETRY.cap_ms / 1000
     properties["jitter"]["default"] = DEFAULT_RETRY.jitter_permille / 1000
     others = [None, *(strategy for strategy in get_args(Strategy) if strategy != "custom")]
     schema["anyOf"] = [
@@ -91,7 +92,7 @@ class RetryPolicyBody(StrictBody):
     )
     cap_seconds: Annotated[
         Delay | None,
-        Field(description="Maximum delay. If omitted, exponential and linear delays stop growing at 3600."),
+        Field(description="Maximum delay. The default applies only to `exponential` and `linear`."),
     ] = None
     jitter: Annotated[
         Jitter, OR_NULL, Field(description="0.1 randomizes each delay by up to 10 % either way.")
