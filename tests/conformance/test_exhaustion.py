@@ -8,10 +8,12 @@ import pytest
 
 from lab.processes import TCP_ONLY, broker_address
 from tests.conformance import node
-from tests.support.brokers import SHORT_GRACE_S, start_broker
+from tests.support.brokers import start_broker
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
 
+GRACE_S = 0.5
+"""No worker reconnects here, so the grace period only delays the return of a killed worker's task."""
 WORKER = """
     import { existsSync, writeFileSync } from "node:fs";
     const { DIRECTORY } = process.env;
@@ -43,7 +45,7 @@ WORKER = """
 def test_the_task_is_parked_and_not_refunded(tmp_path, bug, version, reason):
     with ExitStack() as stack:
         flags = (*TCP_ONLY, "--max-cluster-version", str(version))
-        broker = stack.enter_context(start_broker(tmp_path / "broker", *flags, grace_s=SHORT_GRACE_S))
+        broker = stack.enter_context(start_broker(tmp_path / "broker", *flags, grace_s=GRACE_S))
         client = stack.enter_context(Client(broker_address(broker), timeout=DEADLINE_S))
         env = os.environ | {"TQ_BROKER_ADDR": broker_address(broker), "DIRECTORY": str(tmp_path)}
         workers = []
@@ -51,9 +53,11 @@ def test_the_task_is_parked_and_not_refunded(tmp_path, bug, version, reason):
         def serve():
             if not (workers and workers[-1].is_running):
                 workers.append(stack.enter_context(node.start(WORKER, tmp_path / f"{len(workers)}.log", env)))
-            return client.get_task(task_id)
+            if (task := client.get_task(task_id)).status == "dead_letter":
+                client.retry_task(task_id)  # it timed out before its first step; otherwise this is refused
+            return task
 
-        timeout = "3s" if bug == "hang" else None
+        timeout = "1s" if bug == "hang" else None
         task_id = client.submit_task(
             "order", json.dumps({"bug": bug}).encode(), max_retries=0, timeout=timeout
         )

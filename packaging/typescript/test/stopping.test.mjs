@@ -61,7 +61,7 @@ for (const isBusy of [true, false]) {
         process.once("SIGTERM", repeated);
         process.kill(process.pid, "SIGTERM");
       });
-      task("run", (_, ctx) => ctx.step("charge", () => (console.log("began"), repeat.then(() => new Promise(setImmediate)))));
+      task("run", (_, ctx) => ctx.step("charge", () => (console.log("began"), repeat.then(() => new Promise((done) => setImmediate(done))))));
       await app.work();
       console.log("cleaned up");`,
     );
