@@ -38,6 +38,7 @@ SECTIONS = {
         OptionChanges tq.Retry""",
     "Inside a task": """tq.current tq.in_task TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal
         tq.if_uncaught tq.Suspended""",
+    "Asking a running task": "tq.Message tq.Rejected tq.NoReply Answers",
     "Streams": "tq.Restarted Streams",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Breaker tq.Debounce",

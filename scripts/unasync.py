@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SOURCES = {
     "tq/client/sync.py": "tq/client/aio.py",
     "tq/client/transport/sync_pool.py": "tq/client/transport/aio_pool.py",
+    "tq/client/sync_answers.py": "tq/client/aio_answers.py",
     "tq/client/sync_kv.py": "tq/client/aio_kv.py",
     "tq/client/sync_topics.py": "tq/client/aio_topics.py",
     "tq/client/sync_streams.py": "tq/client/aio_streams.py",
@@ -42,11 +43,11 @@ RULES = [
     (r"\b__aexit__\b", "__exit__"),
     (r"\bAsyncClient\b", "Client"),
     (r"\b__aiter__\b", "__iter__"),
-    (r"\bAsync(Iterator|KeyValue|Schedules|Streams?|Subscription|Topics|Watch)\b", r"\1"),
+    (r"\bAsync(Answers|Iterator|KeyValue|Schedules|Streams?|Subscription|Topics|Watch)\b", r"\1"),
     (r"\bAsyncQueue\b", "Queue"),
     (r"\bAsyncWorker\b", "Worker"),
     (
-        r"\baio_(connection|kv|listener|pool|runner|schedules|streams?|topics|transport|waits|writer)\b",
+        r"\baio_(answers|connection|kv|listener|pool|runner|schedules|streams?|topics|transport|waits|writer)\b",
         r"sync_\1",
     ),
     (r"number of coroutines at once", "number of threads at once, and after a fork"),
@@ -60,6 +61,7 @@ Generated from `{source}` by `scripts/unasync.py`. Do not edit.
 """
 '''
 TITLES = {
+    "tq/client/sync_answers.py": "client for asking tasks",
     "tq/client/sync.py": "client",
     "tq/client/transport/sync_pool.py": "connection pool",
     "tq/client/sync_kv.py": "key-value store client",

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from tq.app.context import current, in_task
     from tq.app.control import Fatal, RetryLater, Snooze, Suspended, if_uncaught
     from tq.app.handle import Handle
+    from tq.app.message import Message
     from tq.app.options import Retry
     from tq.app.values.encryption import DecryptionFailed, Encryption
     from tq.app.values.object_store import OffloadFailed
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
         InvalidStatus,
         LeaseLost,
         NamespaceNotFound,
+        NoReply,
         NotLeader,
         Outcome,
         OutcomeUnknown,
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
         ProtocolError,
         QueueFull,
         RateLimited,
+        Rejected,
         ScheduleNotFound,
         TaskFailed,
         TaskNotFound,
@@ -68,6 +71,7 @@ _EXPORTS = {
     "OffloadFailed": "tq.app.values.object_store:OffloadFailed",
     "current": "tq.app.context:current",
     "Handle": "tq.app.handle:Handle",
+    "Message": "tq.app.message:Message",
     "Restarted": "tq.client.info:Restarted",
     "Signature": "tq.app.workflows:Signature",
     "Workflow": "tq.app.workflows:Workflow",
@@ -104,6 +108,8 @@ __all__ = [
     "Handle",
     "InvalidStatus",
     "LeaseLost",
+    "Message",
+    "NoReply",
     "NotLeader",
     "Offload",
     "OffloadFailed",
@@ -116,6 +122,7 @@ __all__ = [
     "QueueFull",
     "Rate",
     "RateLimited",
+    "Rejected",
     "Restarted",
     "Retry",
     "RetryLater",

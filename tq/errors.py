@@ -211,6 +211,25 @@ def _rebuild_failed(text: str, task_id: str, status: str, cause: str, error: str
     return TaskFailed(text, task_id=task_id, status=status, cause=cause, error=error)
 
 
+class Rejected(TqError):
+    """The task has rejected the message."""
+
+    code = "MESSAGE_REJECTED"
+    outcome = Outcome.REJECTED
+
+    @property
+    def reason(self) -> str:
+        """What the task gave to `Message.reject`, or why the value did not suit the type that it expects."""
+        return self.text
+
+
+class NoReply(TqError):
+    """The task has ended or dropped the message without answering, and the message may have had effects."""
+
+    code = "NO_REPLY"
+    outcome = Outcome.UNKNOWN
+
+
 class StoreDamaged(TqError):
     """Data on disk is corrupt."""
 

@@ -362,6 +362,7 @@ simple(m.Emit, lambda b: Trial(m.Emit(b.durable.task_id, b.durable.token, 0, (b"
 simple(m.ReadStream, lambda b: Trial(m.ReadStream(b.durable.task_id)))
 simple(m.ListSteps, lambda b: Trial(m.ListSteps(b.durable.task_id, b.sizes.steps - 10)))
 simple(m.GetTimeline, lambda b: Trial(m.GetTimeline(b.group_id)))  # a task's steps count up to a limit
+simple(m.ReadAnswer, lambda b: Trial(m.ReadAnswer(b.durable.task_id, b.new_id())))
 simple(m.Signal, lambda b: Trial(m.Signal(b.durable.task_id, b.new_name(), b.new_id())))
 
 # ---------------------------------------------------------------- workers

@@ -11,7 +11,7 @@
 - I17-I20: see `kv`.
 
 - I21-I24 and I28-I34: see `workflows`.
-- I35-I36: see `continuations`.
+- I35-I36 and I41: see `continuations`.
 - I25-I27: see `namespaces`.
 - I37-I39: see `health`.
 - I40: see `exhaustion`.

@@ -2,6 +2,7 @@
 
 - I35: a task that continues as new has no step of an earlier round, and gets each signal once and in order.
 - I36: a retry from a step keeps the earlier steps, and gives that step's signal back.
+- I41: from version 6 the signals are asked, and each keeps its first answer through all of that.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from tests.sim.workflows import (
 )
 from tq.errors import TqError
 from tq.messages import AwaitStep, LoadSteps, Retry, SaveStep, Signal, StepRef
+from tq.messages.answers import REPLIED, Answer, NewAnswer
 from tq.messages.workflows import SIGNAL, WAITING
 from tq.task import COMPLETED, Cause, TaskSpec
 from tq.workflow import Call, plan
@@ -32,6 +34,7 @@ class ContinuingClients(WorkflowClients):
         super().__init__(*arguments)
         self.is_fixed = {}
         """Id of such a task -> whether its last step saves the right value yet."""
+        self._asked = {}
 
     def _new_worker(self, name, code):
         return ContinuingWorker(name, self, self._history, code)
@@ -45,7 +48,7 @@ class ContinuingClients(WorkflowClients):
             self.send(part, partial(self._on_submitted, task_id))
 
     def _on_submitted(self, task_id, _):
-        self._send_item(Signal(task_id, "item", self.new_id(), b"\0"))
+        self._send_item(Signal(task_id, "item", self.new_id(), b"\0", is_asked=self._version() >= 6))
         self._watch_loop(task_id)
 
     def _send_item(self, signal):
@@ -54,16 +57,28 @@ class ContinuingClients(WorkflowClients):
         def on_reply(reply):
             if isinstance(reply, TqError) and signal.task_id in self.unfinished:
                 self.world.after(RESEND_SECONDS, partial(self._send_item, signal))
-            elif (number := signal.value[0] + 1) < ROUNDS:
+                return
+            if signal.is_asked and not isinstance(reply, TqError):
+                self._asked.setdefault(signal.task_id, []).append(signal)
+            if (number := signal.value[0] + 1) < ROUNDS:
                 self._send_item(signal._replace(signal_id=self.new_id(), value=bytes([number])))
 
         self.send(signal, on_reply)
 
+    def _check_answers(self, broker, task):
+        """The retry from a step has answered the last signal a second time, with another value."""
+        for signal in self._asked.pop(task, ()):
+            self.counts["answers"] += 1
+            answer = broker.machine.state.workflows.stored.answer(broker.find(task).seq, signal.signal_id)
+            if answer != Answer(REPLIED, signal.value + b"\0"):
+                self.violated("I41 wrong answer", "", task.hex())
+
     def _watch_loop(self, task_id):
         node = self._leader()
-        _, found = self._find_wound_down(task_id)
+        broker, found = self._find_wound_down(task_id)
         if found is not None and found.state == COMPLETED:
             self.counts["retries from a step"] += 1
+            self._check_answers(broker, task_id)
             del self.unfinished[task_id]
             return
         if found is not None:
@@ -93,6 +108,9 @@ class ContinuingWorker(WorkflowWorker):
             return YIELD
         if item.value != task.payload:
             clients.violated("I35 wrong signal", "", task.task_id.hex())
+        if item.is_asked:
+            value = task.payload + bytes([clients.is_fixed[task.task_id]])
+            yield SaveStep(StepRef(*lease, "answer"), answer=NewAnswer(item.signal_id, value=value))
         if (number := task.payload[0] + 1) < ROUNDS:
             yield SaveStep(StepRef(*lease, "continue"), bytes([number]), continues=True)
             clients.counts["continuations"] += 1

@@ -24,7 +24,7 @@ SERIES = m.Series(60_000, 60_000, *[(-1,)] * 6, m.Latency(300_000))
 
 # What a `Tenant` holds (`tests/system/broker/api/namespaces`). The counts are of a namespace marked OURS.
 OURS = "our-data"
-DEAD, DONE, RUNNING, SESSION = (new_id() for _ in range(4))
+DEAD, DONE, RUNNING, SESSION, ASKED = (new_id() for _ in range(5))
 PENDING_TASKS, SUBMITTED_TASKS = 3, 6
 NEW = new_id()
 HOUR_MS = 3_600_000
@@ -314,6 +314,10 @@ ROWS = (
         evidence=CHANGES, in_tenant=lambda t: Forms(
             m.Signal(RUNNING, "s", NEW), Http("POST", f"/tasks/{to_text(RUNNING)}/signals", {"name": "s"}),
             Rpc("SendSignal", workflows_pb2.SendSignalRequest(task_id=to_text(RUNNING), name="s")))),
+    # REST and gRPC read an answer only after a signal, so `test_asking.py` checks their permissions.
+    Sample(m.ReadAnswer(TASK_ID, ASKED), (97, "READ_ANSWER"), "read_tasks",
+        in_engine=lambda s: m.ReadAnswer(s.waiting, ASKED), large=lambda s: m.ReadAnswer(s.lease[0], ASKED),
+        evidence=SHOWS, in_tenant=lambda t: Forms(m.ReadAnswer(RUNNING, ASKED))),
     Sample(m.KvPut("k", "", b""), (54, "KV_PUT"), "write_kv",
         in_engine=lambda s: m.KvPut("key", "", b"value"),
         evidence=CHANGES, in_tenant=lambda t: Forms(m.KvPut("k", "", f"{OURS} again".encode()))),

@@ -71,3 +71,14 @@ def ingest(keys, *, is_reserved=False):
     if is_reserved:
         ctx.compensate("release", add.si(0))
     return ctx.call("pages", tq.group(parse.s(key) for key in keys) | total.s())
+
+
+@app.task(name="cart", queue="flows")
+def cart():
+    items = []
+    while (message := tq.current().receive("next", {"add": str, "leave": None})).name == "add":
+        if message.value == "gold":
+            message.reject("<b>sold out</b>")
+        else:
+            items.append(message.value)
+            message.reply({"items": items})

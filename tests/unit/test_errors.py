@@ -59,6 +59,8 @@ def test_codes_and_outcomes_that_callers_rely_on_never_change() -> None:
         "TOO_MANY_CONNECTIONS": "unavailable",
         "OUTCOME_UNKNOWN": "unknown",
         "TASK_FAILED": "rejected",
+        "MESSAGE_REJECTED": "rejected",
+        "NO_REPLY": "unknown",
         "STORE_DAMAGED": "rejected",
     }
 

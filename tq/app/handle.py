@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast, overload
 
+from tq.app.asking import Question, SignalValue, check_not_own
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.namespace_checks import Origin, check_reference
 from tq.app.running import RUNNING
 from tq.app.values.classes import ValueTypes
 from tq.app.values.object_store import in_thread
 from tq.app.values.offload import explain_failure
-from tq.app.values.serialization import STANDARD_TYPES, pack_step_value, unpack_result
-from tq.app.values.stored import from_stored, is_large, needs_download, size_limit, to_stored
+from tq.app.values.serialization import STANDARD_TYPES, unpack_result
+from tq.app.values.stored import from_stored, needs_download
 from tq.errors import TaskFailed
-from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import TASK
 from tq.parsing import Duration, Timestamp
 from tq.task import COMPLETED
@@ -28,8 +28,7 @@ if TYPE_CHECKING:
     from tq.messages import WorkflowTree
 
 R = TypeVar("R")
-
-_SIGNAL = "the signal's value"
+T = TypeVar("T")
 
 
 class ClientProvider(Origin, Protocol):
@@ -220,19 +219,90 @@ class Handle(Generic[R]):
         Raises InvalidStatus if the task has finished, and PayloadTooLarge if the value exceeds 1 MiB and the
         App has no `offload`. May also raise BadRequest or OffloadFailed.
         """
-        self._app.client.signal(self._id, name, self._stored_signal(self._packed_signal(value)))
+        self._app.client.signal(self._id, name, SignalValue(self._app, self._types, value).store())
 
     async def asignal(self, name: str, value: object = None) -> None:
         """`signal` for async code."""
-        packed, store = self._packed_signal(value), self._stored_signal
-        stored = await in_thread(store, packed) if is_large(packed, self._app) else store(packed)
+        stored = await SignalValue(self._app, self._types, value).astore()
         await self._app.async_client.signal(self._id, name, stored)
 
-    def _packed_signal(self, value: object) -> bytes:
-        return pack_step_value(value, self._types, _SIGNAL, size_limit(self._app, STEP_BYTES_MAX))
+    @overload
+    def ask(
+        self,
+        name: str,
+        value: object = ...,
+        timeout: Duration | None = ...,
+        *,
+        key: str | None = ...,
+        type: type[T],
+    ) -> T: ...
+    @overload
+    def ask(
+        self,
+        name: str,
+        value: object = ...,
+        timeout: Duration | None = ...,
+        *,
+        key: str | None = ...,
+        type: object = ...,
+    ) -> Any: ...
+    def ask(
+        self,
+        name: str,
+        value: object = None,
+        timeout: Duration | None = "30s",
+        *,
+        key: str | None = None,
+        type: object = Any,
+    ) -> Any:
+        """Send a signal to the task's `ctx.receive`, and return the task's reply.
 
-    def _stored_signal(self, packed: bytes) -> bytes:
-        return to_stored(packed, self._app, _SIGNAL, bytes_max=STEP_BYTES_MAX)
+        key: up to 200 characters that identify the message. If the task knows the key, this sends nothing,
+        and returns the answer to the earlier message.
+        type: convert the reply to this type.
+        Raises Rejected, NoReply if the task ends or drops the message without answering, or InvalidStatus if
+        it has finished or closed. After a TimeoutError the task keeps the message, and may still act on it.
+        """
+        check_not_own(self._id)
+        question = Question(self._app, self._types, value, key, type)
+        return question.read(self._app.client.answers.ask(self._id, name, question.store(), timeout, key=key))
+
+    @overload
+    async def aask(
+        self,
+        name: str,
+        value: object = ...,
+        timeout: Duration | None = ...,
+        *,
+        key: str | None = ...,
+        type: type[T],
+    ) -> T: ...
+    @overload
+    async def aask(
+        self,
+        name: str,
+        value: object = ...,
+        timeout: Duration | None = ...,
+        *,
+        key: str | None = ...,
+        type: object = ...,
+    ) -> Any: ...
+    async def aask(
+        self,
+        name: str,
+        value: object = None,
+        timeout: Duration | None = "30s",
+        *,
+        key: str | None = None,
+        type: object = Any,
+    ) -> Any:
+        """`ask` for async code."""
+        check_not_own(self._id)
+        question = Question(self._app, self._types, value, key, type)
+        stored = await question.astore()
+        return await question.aread(
+            await self._app.async_client.answers.ask(self._id, name, stored, timeout, key=key)
+        )
 
     def _emitted(self, item: bytes | Restarted) -> object:
         if not isinstance(item, bytes):

@@ -7,10 +7,22 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from tq import ids
-from tq.errors import TaskFailed
+from tq.errors import InvalidStatus, TaskFailed
 from tq.messages import SearchMatch
 from tq.parsing import from_epoch_ms, parse_status
-from tq.task import COMPLETED, PARKED_PREFIX, Attempt, Cause, Counters, State, TaskView
+from tq.task import (
+    BLOCKED,
+    COMPLETED,
+    PARKED_PREFIX,
+    RETRYING,
+    SCHEDULED,
+    STATUS_OF_STATE,
+    Attempt,
+    Cause,
+    Counters,
+    State,
+    TaskView,
+)
 
 
 class TaskInfo(NamedTuple):
@@ -251,3 +263,12 @@ def describe_status(task: TaskView | TaskInfo) -> str:
         headline = task.error.partition("\n")[0]
         return f"retrying: {task.state_reason}" + (f"; the last error: {headline}" if headline else "")
     return f"{task.status}: {task.state_reason}".removesuffix(": ")
+
+
+def due_ms_of(view: TaskView) -> int:
+    """Return when a delayed, snoozed or retrying task is due. Raises InvalidStatus for any other."""
+    if view.state in (SCHEDULED, RETRYING, BLOCKED) and view.schedule_at_ms:
+        return view.schedule_at_ms
+    reason = f": {view.state_reason}" if view.state_reason else ""
+    status = STATUS_OF_STATE[view.state]
+    raise InvalidStatus(f"task {ids.to_text(view.task_id)} has no delay to change; it is {status}{reason}")

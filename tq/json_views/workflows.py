@@ -18,11 +18,12 @@ from tq.json_views.values import (
     one_of,
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
-from tq.messages import NodeView, Step, StepPage, WorkflowTree
+from tq.messages import Answer, NodeView, Step, StepPage, WorkflowTree
 from tq.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
 from tq.workflow import NAME_OF_ROLE
 
 STEP_KINDS = ("step", "sleep", "call", "signal", "compensation")
+ANSWER_STATUSES = ("unanswered", "replied", "rejected", "no_reply")
 STEP_STATUSES = ("waiting", "done", "failed", "timed_out")
 
 
@@ -53,14 +54,14 @@ def decodable_steps(page: StepPage, offset: int) -> DecodableSteps:
     steps, size = [], 0
     for step in page.steps:
         steps.append(step)
-        size += len(step.value or b"")
+        size += len(step.value or b"") + len(step.answer.value if step.answer else b"")
         if size >= DISPLAY_BYTES_MAX:
             break
     end = offset + len(steps)
     return DecodableSteps(steps, page.total, end if end < page.total else None)
 
 
-def _decoded_value(step: Step) -> Readable | None:
+def _decoded_value(step: Step | Answer) -> Readable | None:
     return readable_result(step.value or b"", is_call=True)
 
 
@@ -90,6 +91,14 @@ WORKFLOW = View[WorkflowTree](
     Field("nodes", array(NODE), with_parents),
     description="`nodes` are in depth-first order, starting with the requested task.",
 )
+ANSWER = View[Answer](
+    "AnswerShown",
+    Field("status", one_of(ANSWER_STATUSES, ANSWER_STATUSES.__getitem__), "state"),
+    Field("value_base64", BYTES_OR_NULL, lambda answer: answer.value or None),
+    Field("value_decoded", or_null(DECODED_VALUE), _decoded_value),
+    Field("reason", or_null(TEXT)),
+    description="The answer to a signal that was asked. `reason` says why it is `rejected` or `no_reply`.",
+)
 STEP = View[Step](
     "StepShown",
     Field("kind", one_of(STEP_KINDS, STEP_KINDS.__getitem__)),
@@ -108,9 +117,11 @@ STEP = View[Step](
     Field("cancelled", BOOLEAN, "is_cancelled"),
     Field("signal", or_null(TEXT)),
     Field("signals", array(TEXT)),
+    Field("answer", or_null(ANSWER)),
     description="`awaited` is false for a signal that the task has not asked for yet. "
     "`cancelled` is true if the task's own code cancelled the step or wait, whatever its `status`. "
-    "A select lists the `signals` that it is waiting for, and then names the `signal` that it received.",
+    "A select lists the `signals` that it is waiting for, and then names the `signal` that it received. "
+    "`answer` is null unless the signal was asked.",
 )
 STEP_PAGE = View[DecodableSteps](
     "StepList",

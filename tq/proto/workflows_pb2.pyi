@@ -139,7 +139,7 @@ class ListStepsResponse(_message.Message):
     def __init__(self, steps: _Optional[_Iterable[_Union[Step, _Mapping]]] = ..., total: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
 class Step(_message.Message):
-    __slots__ = ("kind", "name", "occurrence", "status", "awaited", "created_at", "ended_at", "due_at", "child_id", "error", "value_bytes", "value", "value_json", "cancelled", "signal", "signals")
+    __slots__ = ("kind", "name", "occurrence", "status", "awaited", "created_at", "ended_at", "due_at", "child_id", "error", "value_bytes", "value", "value_json", "cancelled", "signal", "signals", "answer")
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     OCCURRENCE_FIELD_NUMBER: _ClassVar[int]
@@ -156,6 +156,7 @@ class Step(_message.Message):
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
     SIGNALS_FIELD_NUMBER: _ClassVar[int]
+    ANSWER_FIELD_NUMBER: _ClassVar[int]
     kind: str
     name: str
     occurrence: int
@@ -172,7 +173,8 @@ class Step(_message.Message):
     cancelled: bool
     signal: str
     signals: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, kind: _Optional[str] = ..., name: _Optional[str] = ..., occurrence: _Optional[int] = ..., status: _Optional[str] = ..., awaited: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., child_id: _Optional[str] = ..., error: _Optional[str] = ..., value_bytes: _Optional[int] = ..., value: _Optional[bytes] = ..., value_json: _Optional[str] = ..., cancelled: _Optional[bool] = ..., signal: _Optional[str] = ..., signals: _Optional[_Iterable[str]] = ...) -> None: ...
+    answer: Answer
+    def __init__(self, kind: _Optional[str] = ..., name: _Optional[str] = ..., occurrence: _Optional[int] = ..., status: _Optional[str] = ..., awaited: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., child_id: _Optional[str] = ..., error: _Optional[str] = ..., value_bytes: _Optional[int] = ..., value: _Optional[bytes] = ..., value_json: _Optional[str] = ..., cancelled: _Optional[bool] = ..., signal: _Optional[str] = ..., signals: _Optional[_Iterable[str]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ...) -> None: ...
 
 class SendSignalRequest(_message.Message):
     __slots__ = ("task_id", "name", "value_json", "value", "signal_id")
@@ -195,3 +197,31 @@ class SendSignalResponse(_message.Message):
     task_id: str
     status: _taskqueue_pb2.TaskStatus
     def __init__(self, task_id: _Optional[str] = ..., status: _Optional[_Union[_taskqueue_pb2.TaskStatus, str]] = ...) -> None: ...
+
+class AskRequest(_message.Message):
+    __slots__ = ("task_id", "name", "value_json", "value", "key", "timeout_seconds")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_JSON_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    name: str
+    value_json: str
+    value: bytes
+    key: str
+    timeout_seconds: float
+    def __init__(self, task_id: _Optional[str] = ..., name: _Optional[str] = ..., value_json: _Optional[str] = ..., value: _Optional[bytes] = ..., key: _Optional[str] = ..., timeout_seconds: _Optional[float] = ...) -> None: ...
+
+class Answer(_message.Message):
+    __slots__ = ("status", "value", "value_json", "reason")
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    VALUE_JSON_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    status: str
+    value: bytes
+    value_json: str
+    reason: str
+    def __init__(self, status: _Optional[str] = ..., value: _Optional[bytes] = ..., value_json: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...

@@ -46,6 +46,11 @@ class WorkflowsStub:
                 request_serializer=tq_dot_proto_dot_workflows__pb2.SendSignalRequest.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_workflows__pb2.SendSignalResponse.FromString,
                 _registered_method=True)
+        self.Ask = channel.unary_unary(
+                '/taskqueue.v1.Workflows/Ask',
+                request_serializer=tq_dot_proto_dot_workflows__pb2.AskRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_workflows__pb2.Answer.FromString,
+                _registered_method=True)
 
 
 class WorkflowsServicer:
@@ -79,6 +84,14 @@ class WorkflowsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Ask(self, request, context):
+        """Sends a signal, and waits for the task's answer. It needs read_tasks as well as submit_tasks.
+        Its errors include MESSAGE_REJECTED, NO_REPLY and, if no answer came in time, OUTCOME_UNKNOWN.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_WorkflowsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -101,6 +114,11 @@ def add_WorkflowsServicer_to_server(servicer, server):
                     servicer.SendSignal,
                     request_deserializer=tq_dot_proto_dot_workflows__pb2.SendSignalRequest.FromString,
                     response_serializer=tq_dot_proto_dot_workflows__pb2.SendSignalResponse.SerializeToString,
+            ),
+            'Ask': grpc.unary_unary_rpc_method_handler(
+                    servicer.Ask,
+                    request_deserializer=tq_dot_proto_dot_workflows__pb2.AskRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_workflows__pb2.Answer.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -211,6 +229,33 @@ class Workflows:
             '/taskqueue.v1.Workflows/SendSignal',
             tq_dot_proto_dot_workflows__pb2.SendSignalRequest.SerializeToString,
             tq_dot_proto_dot_workflows__pb2.SendSignalResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Ask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.Workflows/Ask',
+            tq_dot_proto_dot_workflows__pb2.AskRequest.SerializeToString,
+            tq_dot_proto_dot_workflows__pb2.Answer.FromString,
             options,
             channel_credentials,
             insecure,

@@ -18,6 +18,7 @@ from tq.app.context import CURRENT, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
+from tq.app.steps.runner import outside_steps
 from tq.app.task_function import TaskFunction
 from tq.app.values.classes import signature_of
 from tq.app.values.encrypted_text import give_keys
@@ -318,7 +319,8 @@ class AppUnderTest:
             claimer = Claimer(self._compensated_failures)
             await claimer.open(self.address)
             try:
-                ran = await self._run_all(claimer, call_sync, hooks, must_raise)
+                with outside_steps():
+                    ran = await self._run_all(claimer, call_sync, hooks, must_raise)
             finally:
                 await claimer.close()
         if must_raise():  # only now, because a worker's hooks never see a task's error

@@ -227,9 +227,11 @@ async def tcp_connections(broker, monkeypatch):
 def http_waits(task):
     """The requests that keep a REST connection, by the operation that they wait in."""
     upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+    json_body, ask = "Content-Type: application/json\r\n", b'{"name": "n", "key": "k", "timeout": 300}'
     return {
         m.GetTask: (f"GET /tasks/{task}?wait=300", ""),
         m.ReadStream: (f"GET /tasks/{task}/stream", ""),
+        m.ReadAnswer: (f"POST /tasks/{task}/ask", f"{json_body}Content-Length: {len(ask)}\r\n", ask),
         m.Watch: ("GET /events", f"{upgrade}Sec-WebSocket-Key: {'A' * 22}==\r\n"),
         m.Submit: ("POST /tasks", "Content-Type: application/json\r\nContent-Length: 99\r\n"),
     }

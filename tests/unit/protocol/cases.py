@@ -8,6 +8,7 @@ from tq.errors import NotLeader, TqError
 from tq.messages import (
     Abort,
     AddNode,
+    Answer,
     AwaitStep,
     BackedUp,
     Backup,
@@ -84,6 +85,7 @@ from tq.messages import (
     Namespaces,
     NamespaceSettings,
     NamespaceView,
+    NewAnswer,
     NodeView,
     PauseQueue,
     PauseSchedule,
@@ -97,6 +99,7 @@ from tq.messages import (
     Queues,
     QueueStats,
     QueueView,
+    ReadAnswer,
     ReadStream,
     Recall,
     Register,
@@ -549,10 +552,25 @@ CASES = [
          "00000038 05 dc00170102a1730102c4017601040506c410101112131415161718191a1b1c1d1e1fa165c2c3"
          "a16603c4016e07c3a16108c4016291a161",
          asked=SaveStep(StepRef(A, 7, "s"))),
-    Case(StepPage((Step(0, "s", 1, 1, signature=b"g", has_compensation=True, is_intended=True),),
+    Case(SaveStep(StepRef(A, 7, "s"), answer=NewAnswer(B, 2, b"v", "r")),
+         "00000040 5c 9e0194c410000102030405060708090a0b0c0d0e0f07a17301c400a001a0c2c0c4000000c2c2"
+         "94c410101112131415161718191a1b1c1d1e1f02c40176a172"),
+    Case(AwaitStep(StepRef(A, 7, "s"), 3, closes=True),
+         "00000023 5d 9b0194c410000102030405060708090a0b0c0d0e0f07a1730103ffa0c200c290c2c3"),
+    Case(Signal(A, "s", B, b"v", True, True),
+         "0000002e 60 9701c410000102030405060708090a0b0c0d0e0fa173c410101112131415161718191a1b1c1d"
+         "1e1fc40176c3c3"),
+    Case(ReadAnswer(A, B, 3, 2),
+         "00000029 61 9501c410000102030405060708090a0b0c0d0e0fc410101112131415161718191a1b1c1d1e1f"
+         "0302"),
+    Case(Answer(2, b"v", "r"),
+         "00000009 05 940102c40176a172",
+         asked=ReadAnswer(A, B)),
+    Case(StepPage((Step(0, "s", 1, 1, signature=b"g", has_compensation=True, is_intended=True,
+                        signal_id=B, is_asked=True, answer=Answer(1, b"v")),),
                   3, 2, ("f",), True, True, 4),
-         "0000002d 05 980191dc001900a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3c3030291"
-         "a166c3c304",
+         "00000046 05 980191dc001c00a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3c3c410"
+         "101112131415161718191a1b1c1d1e1fc39301c40176a0030291a166c3c304",
          asked=ListSteps(A)),
     Case(Emit(A, 7, 2, (b"v",), b"c", True, True, ((B, 3),)),
          "00000035 6e 9901c410000102030405060708090a0b0c0d0e0f070291c40176c40163c3c39192c410101112"

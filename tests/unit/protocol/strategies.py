@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from tq.messages import (
     Abort,
     AddNode,
+    Answer,
     AwaitStep,
     Backup,
     Cancel,
@@ -53,6 +54,7 @@ from tq.messages import (
     Member,
     NamespaceSettings,
     NamespaceView,
+    NewAnswer,
     NodeView,
     PauseQueue,
     Ping,
@@ -60,6 +62,7 @@ from tq.messages import (
     Purge,
     QueueStats,
     QueueView,
+    ReadAnswer,
     ReadStream,
     Recall,
     Register,
@@ -262,6 +265,7 @@ schedule_runs = listed(st.builds(ScheduleRun, ids, numbers, numbers))
 optional_ids = st.none() | ids
 sizes = st.integers(-1, 2**63 - 1)
 follows = listed(st.tuples(ids, numbers))
+answers = st.builds(Answer, st.integers(0, 3), blobs, texts)
 steps = st.builds(
     Step,
     numbers,
@@ -284,6 +288,8 @@ steps = st.builds(
     numbers,
     blobs,
     listed(lines),
+    signal_id=optional_ids,
+    answer=st.none() | answers,
 )
 node_views = st.builds(
     NodeView,
@@ -368,6 +374,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[tuple[str, ...], Since(4)]": listed(lines),
     "Annotated[tuple[str, ...], Since(5)]": listed(lines),
     "Annotated[int, Since(6)]": numbers,
+    "Annotated[Uuid | None, Since(6)]": optional_ids,
+    "Annotated[Answer | None, Since(6)]": st.none() | answers,
+    "Annotated[int, Bounds(UNANSWERED, NO_REPLY)]": st.integers(0, 3),
     "Annotated[bool, Since(6)]": flags,
     "Annotated[tuple[str, ...], Since(6)]": listed(lines),
     "Annotated[tuple[_Follow, ...], Since(4)]": follows,
@@ -540,6 +549,7 @@ requests = st.one_of(
         flags,
         st.none() | ids,
         duration_ms=small,
+        answer=st.none() | st.builds(NewAnswer, ids, st.integers(1, 2), blobs, lines),
         position=numbers,
     ),
     st.builds(
@@ -556,7 +566,8 @@ requests = st.one_of(
     st.builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs, follows=follows),
     st.builds(ReadStream, ids, numbers, small),
     st.builds(GetTimeline, ids, small),
-    st.builds(Signal, ids, names, ids, blobs),
+    st.builds(Signal, ids, names, ids, blobs, is_asked=flags),
+    st.builds(ReadAnswer, ids, ids, small, small),
     st.builds(DrainWorker, names),
     st.builds(
         SearchTasks,

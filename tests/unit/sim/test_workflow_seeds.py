@@ -50,7 +50,9 @@ def test_bad_deploys_and_replays_violate_no_invariant():
 
     check(report)
     assert report.counts["parkings"] and report.counts["replays"] and report.counts["failed steps"]
-    assert report.counts["continuations"] and report.counts["retries from a step"]
+    assert (
+        report.counts["continuations"] and report.counts["retries from a step"] and report.counts["answers"]
+    )
     assert report.counts["exhausted tasks"]
 
 

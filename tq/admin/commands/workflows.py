@@ -1,4 +1,4 @@
-"""The `signal` command, and the workflow tree and steps that `status` prints."""
+"""The `signal` and `ask` commands, and the workflow tree and steps that `status` prints."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from tq.admin.output import humanize, tables
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName
 from tq.admin.output.printer import Result, show
 from tq.admin.session import call, connected_for_write, options_of
-from tq.errors import BadRequest, TaskNotFound, Unsupported
+from tq.errors import BadRequest, NoReply, OutcomeUnknown, Rejected, TaskNotFound, Unsupported
 from tq.json_views.tasks import TASK_REF
-from tq.json_views.workflows import STEP, STEP_KINDS, STEP_STATUSES, WORKFLOW
+from tq.json_views.workflows import ANSWER, ANSWER_STATUSES, STEP, STEP_KINDS, STEP_STATUSES, WORKFLOW
 from tq.limits import PAGE_NODES_MAX
 from tq.messages import GetWorkflow, NodeView, Signal, Step, TaskRef, WorkflowTree
+from tq.messages.answers import NO_REPLY, REJECTED, message_id
 from tq.messages.workflows import COMPENSATION, FAILED, GROUP, SIGNAL, SLEEP, TASK, TIMED_OUT, WAITING
 from tq.payloads import pack_value, parse_json, readable_result
 from tq.protocol.validate import check_request
@@ -37,6 +38,7 @@ COLLAPSED_MEMBERS = 3
 STEPS_SHOWN_MAX = 30
 """The table shows the latest steps and every open wait. JSON has them all."""
 DETAIL_CHARS_MAX = 60
+ASK_WAIT_SECONDS = 30
 _WORKER_FACTS = ("queue", "priority", "timeout", "retries")
 """Left out for a chain or group, which no worker runs."""
 _STEP_STYLES = {"waiting": "blue", "done": "green", "failed": "red", "timed out": "magenta"}
@@ -70,6 +72,46 @@ def signal(
     status = tables.status(STATUS_OF_STATE[task.state])
     facts = KeyValues([("task", ids.to_text(task_id)), ("signal", name), ("status", status)])
     show(Result(TASK_REF.encode(task), [facts]), options)
+
+
+def ask(
+    context: typer.Context,
+    task_id: Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name that the task waits for.")],
+    value: Annotated[str, typer.Argument(metavar="[VALUE]", help="JSON, or plain text.")] = "null",
+    key: Annotated[
+        str | None,
+        typer.Option(help="If the task knows this key, send nothing and print the earlier answer."),
+    ] = None,
+    wait: Annotated[
+        float,
+        typer.Option(metavar="DURATION", parser=values.seconds, help="How long to wait for the answer."),
+    ] = ASK_WAIT_SECONDS,
+) -> None:
+    """Send a signal to a task, and print its reply.
+
+    The exit code is 1 if the task rejects the message, and 4 if no answer comes.
+    """
+    options = options_of(context)
+    with values.usage_errors():
+        signal_id = ids.new_id() if key is None else message_id(task_id, key)
+        request = check_request(Signal(task_id, name, signal_id, _signal_value(value)))
+    with connected_for_write(options) as client:
+        try:
+            answer = client.answers.ask(ids.to_text(task_id), name, request.value, wait, key=key)
+        except TimeoutError as error:
+            raise OutcomeUnknown(str(error).replace("key=", "--key ")) from None
+    if answer.state == NO_REPLY:
+        raise NoReply(answer.reason)
+    if answer.state == REJECTED:
+        raise Rejected(f"the task has rejected the message: {answer.reason or _value_text(answer.value)}")
+    show(Result(ANSWER.encode(answer), [KeyValues([("reply", _value_text(answer.value))])]), options)
+
+
+def _value_text(value: bytes) -> str:
+    if readable := readable_result(value, is_call=True):
+        return json.dumps(readable.value, ensure_ascii=False)
+    return humanize.size(len(value)) if value else ""
 
 
 def _signal_value(text: str) -> bytes:
@@ -187,7 +229,7 @@ def _step_row(step: Step, task_state: int, now_ms: int) -> list[Cell]:
         humanize.age(step.created_ms, now_ms),
         _STATUS_DETAILS[status]
         if status in _STATUS_DETAILS
-        else _signals_of(step) + _step_detail(step, now_ms),
+        else _signals_of(step) + _step_detail(step, now_ms) + _answer_of(step),
     ]
 
 
@@ -211,6 +253,15 @@ def _signals_of(step: Step) -> str:
     if step.signals:
         return f"for {_shortened(' or '.join(step.signals))}; "
     return f"{step.signal}: " if step.signal else ""
+
+
+def _answer_of(step: Step) -> str:
+    """The reason of a value that did not suit its type is the step's error already."""
+    if step.answer is None or step.state == FAILED:
+        return ""
+    status = ANSWER_STATUSES[step.answer.state].replace("_", " ")
+    text = "" if step.answer.state == NO_REPLY else step.answer.reason or _value_text(step.answer.value)
+    return f"; {status} {_shortened(text)}".rstrip()
 
 
 def _step_detail(step: Step, now_ms: int) -> str:
@@ -241,4 +292,5 @@ COMMANDS = (
         signal,
         ('018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10 approved \'{"by": "ops"}\'',),
     ),
+    Command("ask", ask, ("018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10 add tea --key order-17",)),
 )

@@ -25,6 +25,8 @@ _WARNINGS = {
     Kind.OTHER_VALUE: _Warning("step_value_changed", "keep the earlier class until its tasks have ended"),
     Kind.UNCERTAIN_VALUE: _Warning("step_value_changed"),
     Kind.OTHER_SIGNAL_SELECTED: _Warning("replay_mismatch", _DECLARE),
+    Kind.OTHER_REPLY: _Warning("replay_mismatch", "the caller keeps the first answer; decide inside a step"),
+    Kind.OTHER_REPLY_OF_HANDLER: _Warning("answer_ignored", "the caller keeps the first answer"),
     Kind.OTHER_TASK_ARGUMENTS: _Warning("task_arguments_changed", _DECLARE),
     Kind.OTHER_TASK_OPTIONS: _Warning(
         "task_options_changed",

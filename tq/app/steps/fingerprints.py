@@ -23,6 +23,8 @@ PATCH_ANSWER = 16
 """It holds an answer of `ctx.patched`."""
 DESCRIBED = 32
 """Its result was searched for facts, so a fact that is missing did not hold."""
+RECEIVES = 64
+"""It is a wait of `ctx.receive`, so the code that opened it can answer."""
 
 
 @dataclass(slots=True)

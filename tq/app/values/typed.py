@@ -22,11 +22,22 @@ Unpack: TypeAlias = Callable[[bytes, ValueTypes], object]
 
 def unpacker_for(hint: object) -> Unpack:
     """Return `unpack_result`, narrowed to a type unless that is Any. Raises BadRequest if it is no type."""
-    if hint is Any:
-        return unpack_result
+    return unpack_result if hint is Any else partial(_unpack_as, check_hint(hint))
+
+
+def check_hint(hint: object) -> object:
+    """Return it, or raise BadRequest if it is no type."""
     if hint is not None and not isinstance(hint, type) and type(hint).__module__ not in _TYPING_MODULES:
         raise BadRequest(f"type is {hint!r:.80}; it must be a class or an annotation such as list[int]")
-    return partial(_unpack_as, hint)
+    return hint
+
+
+def with_class_of(value: object, types: ValueTypes) -> ValueTypes:
+    """Add the class of a value that no annotation describes, or those of a list's items."""
+    for cls in dict.fromkeys(map(type, value)) if type(value) is list else (type(value),):
+        if cls.__module__ != "builtins":
+            types = types.including(_reader_of(cls))
+    return types
 
 
 _TYPING_MODULES = ("types", "typing", "typing_extensions")

@@ -47,6 +47,8 @@ STATUS_OF: dict[str, ApiStatus] = {
     # In gRPC, DEADLINE_EXCEEDED means that the call may have taken effect.
     errors.OutcomeUnknown.code: ApiStatus(504, "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED"),
     errors.TaskFailed.code: ApiStatus(409, "TASK_FAILED", "FAILED_PRECONDITION"),
+    errors.Rejected.code: ApiStatus(422, "MESSAGE_REJECTED", "FAILED_PRECONDITION"),
+    errors.NoReply.code: ApiStatus(410, "NO_REPLY", "ABORTED"),
     errors.StoreDamaged.code: ApiStatus(500, "STORE_DAMAGED", "DATA_LOSS"),
     TqError.code: ApiStatus(500, "INTERNAL", "INTERNAL"),
 }

@@ -31,6 +31,7 @@ from tq.messages import (
     ListWorkers,
     LoadSteps,
     PauseQueue,
+    ReadAnswer,
     ReadStream,
     ReopenLimit,
     Retry,
@@ -313,7 +314,7 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
         with pytest.raises(Unsupported, match="pause"):
             await broker.ask(Settle((SettleItem(spec.task_id, 0, Cause.SNOOZED, pause="*"),)))
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
-        workflows += (Emit, ReadStream, GetTimeline)
+        workflows += (Emit, ReadStream, ReadAnswer, GetTimeline)
         for request in (
             SAMPLES[kind].request
             for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, GetStack, *workflows)

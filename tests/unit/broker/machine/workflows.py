@@ -21,6 +21,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.machine.workflows import rows as layout
+from tq.broker.machine.workflows.past_signals import answer_bytes
 from tq.broker.machine.workflows.rows import COLLECTING, RUNNING, Composite, Durable, Inbox
 from tq.broker.storage import keys
 from tq.broker.tables import KV_TABLE, Table
@@ -202,7 +203,8 @@ def _check_steps(stored, owner):
     assert all(stored.number(layout.signal_id_key(owner.seq, one)) == received[one] for one in received)
     values = [stored.read(layout.value_key(owner.seq, number)) or b"" for number in range(owner.steps)]
     notes = [step.emitted + step.emitted_before + "".join(step.signals).encode() for step in steps]
-    assert owner.value_bytes == sum(map(len, values + notes))
+    answers = filter(None, (stored.answer(owner.seq, step.signal_id) for step in steps if step.is_asked))
+    assert owner.value_bytes == sum(map(len, values + notes)) + sum(map(answer_bytes, answers))
     for name in {name for step in steps if step.kind == SIGNAL for name in step.signals or (step.name,)}:
         _check_inbox(stored, owner, steps, name)
 

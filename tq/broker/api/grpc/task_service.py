@@ -111,7 +111,7 @@ class TaskQueue:
         if wait_ms:
             wait = _Wait()
             caller = caller._replace(peer=wait)
-            seconds = _seconds_to_wait(context, wait_ms)
+            seconds = seconds_to_wait(context, wait_ms)
             if level == LOCAL:
                 level = await self._wait_locally(context.service, wait, caller, task_id, seconds)
             else:
@@ -256,7 +256,7 @@ class _Wait:
         self.over.set()
 
 
-def _seconds_to_wait(context: Context, wait_ms: int) -> float:
+def seconds_to_wait(context: Context, wait_ms: int) -> float:
     """The requested wait, capped by the call's deadline."""
     remaining = context.time_remaining()
     seconds = wait_ms / 1000

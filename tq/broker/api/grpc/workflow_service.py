@@ -2,22 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Mapping
 from functools import partial
 
 from tq import ids
+from tq.broker.api.asking import TIMEOUT_S, Ask
 from tq.broker.api.errors import renamed
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse_checked, unary_handler
 from tq.broker.api.grpc.precheck import check_workflow_size
 from tq.broker.api.grpc.runtime.call import Handler
+from tq.broker.api.grpc.task_service import seconds_to_wait
 from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
+from tq.broker.backend import NullPeer
 from tq.errors import BadRequest, PayloadTooLarge, TqError
-from tq.json_views.workflows import STEP_KINDS, STEP_STATUSES, decodable_steps, with_parents
-from tq.limits import SCHEDULE_NODES_MAX
-from tq.messages import GetWorkflow, ListSteps, Signal, Step, StepPage, SubmitWorkflow, TaskRef, WorkflowTree
+from tq.json_views.workflows import ANSWER_STATUSES, STEP_KINDS, STEP_STATUSES, decodable_steps, with_parents
+from tq.limits import GET_WAIT_MS_MAX, SCHEDULE_NODES_MAX
+from tq.messages import (
+    Answer,
+    GetWorkflow,
+    ListSteps,
+    Reply,
+    Request,
+    Signal,
+    Step,
+    StepPage,
+    SubmitWorkflow,
+    TaskRef,
+    WorkflowTree,
+)
+from tq.messages.answers import REPLIED
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
 from tq.payloads import pack_value, parse_json, readable_result
 from tq.proto import workflows_pb2 as pb
@@ -51,6 +68,7 @@ class Workflows:
             "GetWorkflow": unary_handler(calls, pb.GetWorkflowRequest, _get_of, _tree, needs=GetWorkflow),
             "ListSteps": unary_handler(calls, pb.ListStepsRequest, _list_of, _steps, needs=ListSteps),
             "SendSignal": unary_handler(calls, pb.SendSignalRequest, self._signal_of, _sent, needs=Signal),
+            "Ask": calls.unary(self._ask),
         }
 
     def stop(self) -> None:
@@ -80,16 +98,68 @@ class Workflows:
         )
 
     def _signal_of(self, message: pb.SendSignalRequest, _headers: Mapping[str, str]) -> Signal:
-        value = message.value
-        if message.HasField("value_json"):
-            if len(message.value_json) > SIGNAL_JSON_CHARS_MAX:
-                raise PayloadTooLarge(
-                    f"value_json: is longer than {SIGNAL_JSON_CHARS_MAX} characters; send msgpack in value"
-                )
-            value = pack_value(parse_json(message.value_json, "value_json"), "value_json")
-        task_id = decode.read_id(message.task_id, "task_id")
+        value, task_id = _value_of(message), decode.read_id(message.task_id, "task_id")
         signal_id = decode.read_id(message.signal_id, "signal_id") if message.signal_id else self._new_id()
         return decode.FieldErrors().check(Signal(task_id, message.name, signal_id, value))
+
+    async def _ask(self, context: Context, data: bytes) -> pb.Answer:
+        caller, service = await self._calls.permit(context, Signal), context.service
+        try:
+            message = parse_checked(pb.AskRequest, data)
+            task_id, key = (
+                decode.read_id(message.task_id, "task_id"),
+                message.key or ids.to_text(self._new_id()),
+            )
+            ask, timeout_ms = Ask.of(task_id, message.name, _value_of(message), key), _timeout_ms_of(message)
+        except TqError as error:
+            raise self._calls.charged(caller, error) from None
+        peer = _AskingPeer()
+
+        async def call(request: Request) -> Reply:
+            return await service.call(
+                caller._replace(peer=peer, is_charged=request is not ask.signal), request
+            )
+
+        with self._calls.connected(context, peer, caller):
+            asking = asyncio.ensure_future(ask.run(call, seconds_to_wait(context, timeout_ms)))
+            try:
+                await asyncio.wait((asking, peer.ended), return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                asking.cancel()
+                service.disconnected(peer)
+        if not asking.done():
+            raise ask.unknown(peer.ended.result().text)
+        return _answer(Answer(REPLIED, asking.result()))
+
+
+class _AskingPeer(NullPeer):
+    """ended: gets the reason if the broker stops, the key is revoked or the namespace is deleted."""
+
+    def __init__(self) -> None:
+        self.ended: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
+
+    def end(self, error: TqError) -> None:
+        if not self.ended.done():
+            self.ended.set_result(error)
+
+
+def _value_of(message: pb.SendSignalRequest | pb.AskRequest) -> bytes:
+    if not message.HasField("value_json"):
+        return message.value
+    if len(message.value_json) > SIGNAL_JSON_CHARS_MAX:
+        raise PayloadTooLarge(
+            f"value_json: is longer than {SIGNAL_JSON_CHARS_MAX} characters; send msgpack in value"
+        )
+    return pack_value(parse_json(message.value_json, "value_json"), "value_json")
+
+
+def _timeout_ms_of(message: pb.AskRequest) -> int:
+    if not message.HasField("timeout_seconds"):
+        return TIMEOUT_S * 1000
+    problems = decode.FieldErrors()
+    timeout_ms = problems.ms(message.timeout_seconds, "timeout_seconds", GET_WAIT_MS_MAX)
+    problems.raise_if_any()
+    return timeout_ms
 
 
 def read_workflow(data: bytes, spare_id: bytes, headers: Mapping[str, str]) -> PlannedWorkflow:
@@ -202,7 +272,6 @@ def _steps(request: ListSteps, page: StepPage) -> pb.ListStepsResponse:
 
 
 def _step(step: Step) -> pb.Step:
-    readable = readable_result(step.value or b"", is_call=True)
     return pb.Step(
         kind=STEP_KINDS[step.kind],
         name=step.name,
@@ -219,8 +288,23 @@ def _step(step: Step) -> pb.Step:
         error=step.error,
         value_bytes=step.value_bytes if step.value_bytes >= 0 else None,
         value=step.value,
-        value_json=json.dumps(readable.value) if readable else "",
+        value_json=_json_of(step.value or b""),
+        answer=None if step.answer is None else _answer(step.answer),
     )
+
+
+def _answer(answer: Answer) -> pb.Answer:
+    return pb.Answer(
+        status=ANSWER_STATUSES[answer.state],
+        value=answer.value,
+        value_json=_json_of(answer.value),
+        reason=answer.reason,
+    )
+
+
+def _json_of(value: bytes) -> str:
+    readable = readable_result(value, is_call=True)
+    return json.dumps(readable.value) if readable else ""
 
 
 def _sent(_request: Signal, task: TaskRef) -> pb.SendSignalResponse:

@@ -6,15 +6,14 @@ look-ups, done on the loop. Readers that wake together share one page, and get i
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, TimerHandle
+from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import partial
 from operator import call
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
+from tq.broker.engine.waiting_reads import WaitingReads
 from tq.broker.machine.commands import COMMANDS, AppendValues
 from tq.broker.machine.effects import ApplyResult, StreamExtended
 from tq.broker.machine.progress import read_progress
@@ -34,15 +33,6 @@ VALUES_PER_TASK = 100
 """Appending this many values takes about as long as changing one task."""
 
 
-@dataclass(eq=False)
-class _Poll:
-    peer: Peer
-    request: ReadStream
-    on_reply: ReplyCallback
-    timer: TimerHandle | None = None
-    stop_waiting: Callable[[], None] | None = None
-
-
 class Streams(Component):
     cluster_version = COMMANDS[AppendValues].version
 
@@ -56,41 +46,35 @@ class Streams(Component):
         pace: Callable[[Callable[[], None]], None] = call,
     ) -> None:
         """pace: runs a job once the event loop has time for it."""
-        self._pace = pace
         self._last_read: tuple[tuple[int, int, int], Segment] | None = None
         """((log index, task's seq, after), items)"""
-        self._loop = loop
         self._state = state
         self._rows = state.workflows.stored
         self._proposer = proposer
-        self._waiters = waiters
         self._registry = registry
-        self._polls_of_task: dict[bytes, dict[_Poll, None]] = {}
-        self._polls_of_peer: dict[Peer, dict[_Poll, None]] = {}
-        self._woken: dict[_Poll, None] = {}
+        self._waiting = WaitingReads(loop, waiters, self._page, pace)
 
     def handlers(self) -> HandlerTable:
         return {Emit: self._emit, ReadStream: self._read}
 
     def disconnected(self, peer: Peer) -> None:
-        for poll in list(self._polls_of_peer.get(peer, ())):
-            self._end(poll, BrokerUnavailable("the client disconnected"))
+        self._waiting.release(peer)
 
     def on_effects(self, outcome: ApplyResult) -> None:
-        for effect in outcome.effects if self._polls_of_task else ():
+        for effect in outcome.effects if self._waiting.count else ():
             if isinstance(effect, StreamExtended):
-                self._notify(effect.task_id)
+                self._waiting.notify(effect.task_id)
 
     def on_step_down(self) -> None:
-        self._end_all(stepped_down_error())
+        self._waiting.end_all(stepped_down_error())
 
     def stop(self) -> None:
-        self._end_all(BrokerUnavailable("the broker is stopping; try again"))
+        self._waiting.end_all(BrokerUnavailable("the broker is stopping; try again"))
 
     def _emit(self, peer: Peer, request: Emit, on_reply: ReplyCallback) -> None:
         def on_appended(reply: Reply | TqError) -> None:
             on_reply(reply)
-            self._notify(request.task_id)
+            self._waiting.notify(request.task_id)
 
         size = sum(map(len, request.values))
         if size > EMIT_BYTES_MAX:
@@ -106,46 +90,8 @@ class Streams(Component):
         page = self._page(request)
         if isinstance(page, TqError) or page.item_count or page.state >= COMPLETED or not request.wait_ms:
             on_reply(page)
-            return
-        poll = _Poll(peer, request, on_reply)
-        poll.timer = self._loop.call_later(request.wait_ms / 1000, self._end, poll)
-        poll.stop_waiting = self._waiters.add_callback(request.task_id, partial(self._end, poll))
-        self._polls_of_task.setdefault(request.task_id, {})[poll] = None
-        self._polls_of_peer.setdefault(peer, {})[poll] = None
-
-    def _notify(self, task_id: bytes) -> None:
-        for poll in list(self._polls_of_task.get(task_id, ())):
-            self._end(poll)
-
-    def _end(self, poll: _Poll, error: TqError | None = None) -> None:
-        """Reply with the present page, or with the error."""
-        task_id = poll.request.task_id
-        if poll.timer is None or poll.stop_waiting is None:
-            return  # it ended while the finished task was being read
-        poll.timer.cancel()
-        poll.stop_waiting()
-        poll.timer = poll.stop_waiting = None
-        del self._polls_of_task[task_id][poll], self._polls_of_peer[poll.peer][poll]
-        if not self._polls_of_task[task_id]:
-            del self._polls_of_task[task_id]
-        if not self._polls_of_peer[poll.peer]:
-            del self._polls_of_peer[poll.peer]
-        if error is None:
-            self._woken[poll] = None
-            self._pace(partial(self._reply, poll))
         else:
-            poll.on_reply(error)
-
-    def _reply(self, poll: _Poll, error: TqError | None = None) -> None:
-        if poll in self._woken:
-            del self._woken[poll]
-            poll.on_reply(error or self._page(poll.request))
-
-    def _end_all(self, error: TqError) -> None:
-        for poll in [poll for polls in self._polls_of_task.values() for poll in polls]:
-            self._end(poll, error)
-        for poll in list(self._woken):
-            self._reply(poll, error)
+            self._waiting.add(peer, request.task_id, request, on_reply)
 
     # ------------------------------------------------------------ pages
 

@@ -7,6 +7,7 @@ from itertools import islice
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
+from tq.broker.engine.workflows.answers import read_answer
 from tq.broker.engine.workflows.listing import listed_steps
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import EndedRecord, LiveTask, Member
@@ -14,6 +15,7 @@ from tq.broker.machine.versions import CODE_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.inboxes import names_bytes
 from tq.broker.machine.workflows.owners import find_leased
+from tq.broker.machine.workflows.past_signals import answer_bytes
 from tq.broker.machine.workflows.rows import Composite, Durable, Owner, StepRecord
 from tq.broker.machine.workflows.steps import running_code, step_view
 from tq.errors import TaskNotFound, TqError
@@ -152,6 +154,11 @@ class WorkflowReader(Component):
         budget = PAGE_BYTES_MAX
         for number, record in islice(listed_steps(self._rows, owner, offset), PAGE_STEPS_MAX):
             step = self._step(owner.seq, number, record, value_bytes_max)
+            if record.is_asked and value_bytes_max != PAYLOAD_BYTES_MAX:  # a replay needs no answers
+                answer = read_answer(self._rows, owner.task_id, task, record.signal_id)
+                budget -= answer_bytes(answer)
+                is_shown = len(answer.value) <= value_bytes_max
+                step = step._replace(answer=answer if is_shown else answer._replace(value=b""))
             budget -= len(step.value or b"") + len(step.emitted) + len(step.emitted_before)
             budget -= names_bytes(step.signals) + len(step.signature)
             steps.append(step if step.value_bytes <= value_bytes_max else step._replace(value=None))

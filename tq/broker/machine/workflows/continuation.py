@@ -60,4 +60,6 @@ def begin_rewind(state: MachineState, owner: Durable, rewind: Rewind) -> None:
     """The caller holds the task."""
     owner.rewind, owner.continuation = rewind, None
     owner.waits, owner.failed_steps = (), ()
+    if owner.closing_wait is not None and owner.discards(owner.closing_wait):
+        owner.closing_wait = None
     state.continue_pass(owner)

@@ -35,6 +35,7 @@ class Arrival(NamedTuple):
     number: int
     name: str
     signal_id: bytes
+    is_asked: bool
 
 
 def names_of(step: StepRecord) -> tuple[str, ...]:
@@ -99,11 +100,17 @@ def rename_wait(
     if oldest is None:
         _listen(state, owner, number, wait, added)
     elif not 0 < wait.due_ms <= oldest[0].ended_ms:
-        unread, unread_number = oldest
-        store(state, owner, unread.name, signal_queues.without_first(added[unread.name], unread))
-        owner.depth = owner.highest_depth
-        _pass_to_wait(state, owner, unread_number, unread, number)
+        _take_unread(state, owner, number, added, *oldest)
     return None
+
+
+def _take_unread(
+    state: MachineState, owner: Durable, to: int, found: dict[str, Inbox], unread: StepRecord, number: int
+) -> None:
+    """Give an open wait the first signal of one of these inboxes."""
+    store(state, owner, unread.name, signal_queues.without_first(found[unread.name], unread))
+    owner.depth = owner.highest_depth
+    _pass_to_wait(state, owner, number, unread, to)
 
 
 def _pass_to_wait(state: MachineState, owner: Durable, number: int, unread: StepRecord, to: int) -> None:
@@ -116,7 +123,7 @@ def _pass_to_wait(state: MachineState, owner: Durable, number: int, unread: Step
 
 
 def _arrival(step: StepRecord) -> Arrival:
-    return Arrival(step.ended_ms, step.arrival, step.signal or step.name, step.signal_id)
+    return Arrival(step.ended_ms, step.arrival, step.signal or step.name, step.signal_id, step.is_asked)
 
 
 def return_signal(state: MachineState, owner: Durable, number: int, step: StepRecord) -> None:
@@ -156,7 +163,14 @@ def reopen_wait(state: MachineState, owner: Durable, number: int, wait: StepReco
     if any(inbox.has_unread for inbox in found.values()):
         return False
     _listen(state, owner, number, wait, found)
+    undo_closing(owner, number)
     return True
+
+
+def undo_closing(owner: Durable, number: int) -> None:
+    """Call when a wait is repeated, or when the code has cancelled it and so goes on without its timeout."""
+    if owner.closing_wait == number:
+        owner.closing_wait = None
 
 
 def deliver(state: MachineState, owner: Durable, signal: Arrival, value: bytes) -> None:
@@ -189,6 +203,7 @@ def _with_signal(step: StepRecord, signal: Arrival, value_bytes: int) -> StepRec
         value_bytes=value_bytes,
         arrival=signal.number,
         signal_id=signal.signal_id,
+        is_asked=signal.is_asked,
         signal=signal.name if step.signals else "",
     )
 
@@ -215,7 +230,7 @@ def cancel_wait(state: MachineState, owner: Durable, number: int, step: StepReco
         table.rows[key] = None
         owner.value_bytes -= len(value)
         deliver(state, owner, _arrival(step), value)
-    emptied = step._replace(value_bytes=-1, signal_id=b"", signal="", arrival=0)
+    emptied = step._replace(value_bytes=-1, signal_id=b"", signal="", arrival=0, is_asked=False)
     return emptied._replace(state=FAILED, ended_ms=state.clock_ms, error=CANCELLED_TEXT)
 
 
@@ -223,10 +238,22 @@ def apply_deadline(state: MachineState, owner: Durable, number: int, step: StepR
     """End a sleep or the wait for a signal, if it is due."""
     if step.state != WAITING or not _is_overdue(state, step):
         return step
+    if step.closes and _take_late_signal(state, owner, number, step):
+        return state.workflows.step(owner.seq, number)
+    if step.closes and owner.closing_wait is None:
+        owner.closing_wait = number
     if step.kind == SIGNAL and state.version >= INBOX_VERSION:
         _stop_listening(state, owner, number, step)
     end = DONE if step.kind == SLEEP else TIMED_OUT
     return state.workflows.write_step(owner, number, step._replace(state=end, ended_ms=step.due_ms))
+
+
+def _take_late_signal(state: MachineState, owner: Durable, number: int, wait: StepRecord) -> bool:
+    """The task has accepted the signals that came after the deadline, so it must not close before them."""
+    found = {name: load(state, owner, name) for name in names_of(wait)}
+    if (oldest := _find_oldest(state, owner, found)) is not None:
+        _take_unread(state, owner, number, found, *oldest)
+    return oldest is not None
 
 
 def _is_overdue(state: MachineState, step: StepRecord) -> bool:

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_discarded_step
-from tq.broker.machine.workflows import inboxes, members, rows, signal_queues
-from tq.broker.machine.workflows.cleanup import INBOXES_PER_VISIT, forget_past_signal
+from tq.broker.machine.workflows import inboxes, members, past_signals, rows, signal_queues
+from tq.broker.machine.workflows.cleanup import INBOXES_PER_VISIT
 from tq.broker.machine.workflows.members import BYTES_PER_WORK, cancel_member, ended_member, release_hold
-from tq.broker.machine.workflows.rows import IDLE, NO_STEP, Durable, Rewind, StepRecord
+from tq.broker.machine.workflows.rows import IDLE, Durable, Rewind, StepRecord
 from tq.broker.machine.workflows.steps import release_value, void_step, with_child_outcome
 from tq.ids import to_text
 from tq.limits import RESTART_STEPS_KEPT_MAX, WAITS_MAX
@@ -106,7 +106,7 @@ def _visit_row(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rew
     step = state.workflows.step(owner.seq, number)
     work = (SIGNAL_WORK if step.kind == SIGNAL else 1) + len(step.signals) // INBOXES_PER_VISIT
     if rewind.is_removed(number, step):
-        _remove(state, owner, number, step)
+        work += _remove(state, owner, number, step)
         return rewind._replace(cursor=number + 1, holes=rewind.holes + 1), work
     if rewind.is_returned(number, step):
         inboxes.return_signal(state, owner, number, step)
@@ -127,17 +127,13 @@ def _visit_row(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rew
     return _next(rewind, work)
 
 
-def _remove(state: MachineState, owner: Durable, number: int, step: StepRecord) -> None:
+def _remove(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
+    """Return the work that it took to remember a signal."""
     table, seq = state.workflows, owner.seq
     release_value(state, owner, number, step)
     table.rows[rows.step_key(seq, number)] = None
     _release_name(state, owner, number, step)
-    if step.signal_id:
-        if owner.past_signals >= rows.PAST_SIGNALS_MAX:
-            forget_past_signal(state, owner)
-        table.rows[rows.past_signal_key(seq, owner.past_signals)] = step.signal_id
-        table.rows[rows.signal_id_key(seq, step.signal_id)] = rows.pack_small(NO_STEP)
-        owner.past_signals += 1
+    return past_signals.remember(state, owner, step) if step.signal_id else 0
 
 
 def _release_name(state: MachineState, owner: Durable, number: int, step: StepRecord) -> None:

@@ -22,7 +22,7 @@ RETRY_MS = 100
 
 
 def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
-    task_id, name, signal_id, value, is_forwarded = command
+    task_id, name, signal_id, value, is_forwarded, is_asked = command
     table, task = state.workflows, state.live_tasks.get(task_id)
     found = task or state.find_ended(task_id)
     if found is None:
@@ -42,7 +42,8 @@ def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
         return refusal
     owner.signals += 1
     if state.version >= INBOX_VERSION:
-        inboxes.deliver(state, owner, inboxes.Arrival(state.clock_ms, owner.signals, name, signal_id), value)
+        arrival = inboxes.Arrival(state.clock_ms, owner.signals, name, signal_id, is_asked)
+        inboxes.deliver(state, owner, arrival, value)
     else:
         _bind_to_occurrence(state, owner, command)
     return TaskRef(task_id, task.state)
@@ -71,6 +72,8 @@ def _check_receiver(owner: Durable) -> TqError | None:
     task = f"task {to_text(owner.task_id)}"
     if owner.is_restarting:
         return BrokerUnavailable(f"{task} is discarding its steps; try again", retry_after_ms=RETRY_MS)
+    if owner.closing_wait is not None:
+        return InvalidStatus(f"{task} was idle and has closed, so it takes no more signals")
     if owner.signals - owner.earlier_signals >= SIGNALS_MAX:
         return BadRequest(f"{task} has received {SIGNALS_MAX:,} signals, which is the limit")
     return None
@@ -78,7 +81,7 @@ def _check_receiver(owner: Durable) -> TqError | None:
 
 def _bind_to_occurrence(state: MachineState, owner: Durable, command: AddSignal) -> None:
     """Give the value to the name's first occurrence that has neither a signal nor a passed deadline."""
-    _, name, signal_id, value, _ = command
+    _, name, signal_id, value = command[:4]
     table = state.workflows
     number, step = _next_receiver(state, owner, name)
     received = step._replace(state=DONE, ended_ms=state.clock_ms, value_bytes=len(value), signal_id=signal_id)

@@ -86,6 +86,19 @@ def test_waiting_task_shows_its_steps_and_takes_a_signal(tab, site):
     tab.find("result").get_by_text("{'n': 9007199254740993}").wait_for()
 
 
+def test_each_message_is_shown_with_its_answer(tab, site):
+    task_id = submit(site, task("cart"))
+    for item in (b"\xa3tea", b"\xa4gold"):
+        site.client.answers.ask(task_id, "add", item, DEADLINE_S)
+    site.client.answers.ask(task_id, "leave", timeout=DEADLINE_S)
+    tab.open(f"/tasks/{task_id}", "task")
+
+    steps = " ".join(tab.find("steps").inner_text().split())
+    assert (
+        'replied {"items": ["tea"]}' in steps and "rejected <b>sold out</b>" in steps and "no reply" in steps
+    )
+
+
 def failed_run(site, key, **options):
     """Fail `group | total` inside a call."""
     body = {"task_type": "ingest", "queue": "flows", "payload_json": {"keys": ["good", key], **options}}

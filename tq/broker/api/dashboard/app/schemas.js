@@ -9,6 +9,15 @@
  */
 
 /**
+ * The answer to a signal that was asked. `reason` says why it is `rejected` or `no_reply`.
+ * @typedef {object} AnswerShown
+ * @property {'unanswered'|'replied'|'rejected'|'no_reply'} status
+ * @property {string|null} value_base64
+ * @property {DecodedValue|null} value_decoded
+ * @property {string|null} reason
+ */
+
+/**
  * One attempt. `outcome` is null while it runs. `logs` has a failed one's last log lines.
  * @typedef {object} AttemptShown
  * @property {number} number
@@ -536,7 +545,7 @@
 /**
  * `awaited` is false for a signal that the task has not asked for yet. `cancelled` is true if the task's own
  * code cancelled the step or wait, whatever its `status`. A select lists the `signals` that it is waiting
- * for, and then names the `signal` that it received.
+ * for, and then names the `signal` that it received. `answer` is null unless the signal was asked.
  * @typedef {object} StepShown
  * @property {'step'|'sleep'|'call'|'signal'|'compensation'} kind
  * @property {string} name
@@ -554,6 +563,7 @@
  * @property {boolean} cancelled
  * @property {string|null} signal
  * @property {Array<string>} signals
+ * @property {AnswerShown|null} answer
  */
 
 /**

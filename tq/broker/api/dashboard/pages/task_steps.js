@@ -24,6 +24,10 @@ const KINDS = {
   'not needed': 'cancelled',
   abandoned: 'cancelled',
   cancelled: 'cancelled',
+  unanswered: 'blocked',
+  replied: 'completed',
+  rejected: 'failed',
+  'no reply': 'cancelled',
 };
 
 /**
@@ -59,6 +63,7 @@ export function stepsSection(view, taskStatus, page, offsets) {
         { title: 'Status', cell: (step) => badge(label(step, taskStatus)) },
         { title: 'When', minScreen: 'wide', cell: (step) => ago(step.ended_at ?? step.created_at) },
         { title: 'Detail', grows: true, cell: (step) => detail(step, label(step, taskStatus)) },
+        ...(page.steps.some((step) => step.answer) ? [{ title: 'Answer', grows: true, cell: answer }] : []),
       ],
     }),
     next === null && offset === 0
@@ -119,7 +124,19 @@ function detail(step, status) {
       return [...child, step.kind === 'sleep' ? 'ends ' : ' times out ', ago(step.due_at)];
     return step.kind === 'signal' ? 'no timeout' : child;
   }
-  const text = step.value_base64 === null ? null : msgpackText(fromBase64(step.value_base64));
-  if (text === null) return [...child, step.value_bytes ? bytes(step.value_bytes) : null];
-  return [...child, h('code', { title: text }, truncate(text, DETAIL_CHARS_MAX))];
+  return [...child, value(step.value_base64) ?? (step.value_bytes ? bytes(step.value_bytes) : null)];
+}
+
+/** @param {Step} step @returns {import('../app/dom.js').Children} */
+function answer({ answer: given }) {
+  if (!given) return null;
+  if (given.status === 'no_reply') return badge('no reply');
+  const reason = given.reason && h('bdi', { title: given.reason }, truncate(given.reason, DETAIL_CHARS_MAX));
+  return h('span', null, badge(given.status), ' ', reason ?? value(given.value_base64));
+}
+
+/** @param {string | null} base64 */
+function value(base64) {
+  const text = base64 === null ? null : msgpackText(fromBase64(base64));
+  return text === null ? null : h('code', { title: text }, truncate(text, DETAIL_CHARS_MAX));
 }

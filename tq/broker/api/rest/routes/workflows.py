@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import Field
 from starlette.requests import Request
@@ -15,28 +15,24 @@ from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, check_media_type
 from tq.broker.api.rest.dispatch import service_of
 from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.parameters import DIGITS, NoParameters, ReadQuery
-from tq.broker.api.rest.models.requests import StrictBody
-from tq.broker.api.rest.models.types import NO_ID, Base64, Name, NewId
+from tq.broker.api.rest.models.types import NO_ID, NewId
 from tq.broker.api.rest.models.workflows import NewWorkflow, read_workflow
 from tq.broker.api.rest.openapi import route_spec
 from tq.broker.api.rest.router import Router
+from tq.broker.api.rest.routes.asking import SignalBody
 from tq.broker.api.workflows import INLINE_BYTES_MAX, send_parts
-from tq.errors import BadRequest, InvalidStatus, QueueFull, TaskNotFound
+from tq.errors import InvalidStatus, QueueFull, TaskNotFound
 from tq.ids import to_text
 from tq.json_views.tasks import TASK_REF
 from tq.json_views.timeline import TIMELINE
 from tq.json_views.workflows import STEP_PAGE, WORKFLOW, decodable_steps
 from tq.limits import GROUP_MEMBERS_MAX, PAGE_NODES_MAX, SIGNALS_MAX, STEP_BYTES_MAX, STEPS_MAX
 from tq.messages import GetTimeline, GetWorkflow, ListSteps, Signal, SubmitWorkflow, TaskRef
-from tq.payloads import pack_value
 from tq.protocol.validate import check_request
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 
 
-class NewSignal(StrictBody):
-    name: Annotated[Name, Field(description="The name that the task waits for.")]
-    value: Annotated[Any, Field(description="Any JSON value. A Python task receives it decoded.")] = None
-    value_base64: Annotated[Base64, Field(description="Instead of value: bytes to deliver unchanged.")] = None
+class NewSignal(SignalBody):
     signal_id: Annotated[NewId, Field(description="A UUID makes the call idempotent.")] = NO_ID
 
 
@@ -101,10 +97,7 @@ def add_workflow_routes(api: Router, parser: ParserProcess, new_id: Callable[[],
     @api.translate("POST /tasks/{task_id}/signals", TASK_REF, errors=[TaskNotFound, InvalidStatus])
     def send_signal(task_id: bytes, body: NewSignal) -> Signal:
         """Send a signal to an unfinished task, which keeps it until it waits for that name."""
-        if body.value_base64 is not None and body.value is not None:
-            raise BadRequest("value: cannot be combined with value_base64")
-        value = pack_value(body.value, "value") if body.value_base64 is None else body.value_base64
-        return check_request(Signal(task_id, body.name, body.signal_id or new_id(), value))
+        return check_request(Signal(task_id, body.name, body.signal_id or new_id(), body.packed_value()))
 
 
 def _trace_headers(request: Request) -> dict[str, str]:
