@@ -85,8 +85,11 @@ def test_a_wait_with_a_timeout_runs_nothing(tq_app):
 async def test_an_async_wait_leaves_the_drain_to_the_test_and_can_time_out(tq_app, monkeypatch):
     monkeypatch.setattr(inline, "OTHERS_FIRST_S", DEADLINE_S)
     handle = add.send(1, 1)
-    waiting = asyncio.create_task(handle.aresult())
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.05):
+            await handle.aresult()
 
+    waiting = asyncio.create_task(handle.aresult())
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(handle.aresult(), 0.05)
 
