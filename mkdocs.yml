@@ -24,6 +24,7 @@ nav:
       - Process items in batches: batches.md
       - Build workflows: workflows.md
       - Write durable tasks: durable-tasks.md
+      - Ask a running task: asking.md
       - Deploy changes to durable tasks: deploying-changes.md
       - Flow control: flow-control.md
       - Streaming output and progress: streams.md
