@@ -47,6 +47,7 @@ MEASURES = {
     ),
     "drain": (("drain by one worker, per second",), "rates_of(drain.measure_one(quick=False))"),
     "steps": (("steps of 100 concurrent tasks, per second",), "[step_rate()]"),
+    "signals": (("signals received by 100 concurrent tasks, per second",), "[signal_rate()]"),
     "emits": (("values emitted by one task, per second",), "[emit_rate()]"),
     "result": (("send to result, p50 in ms", "the same, p99"), "result_latency(1)"),
     "cluster": (("send to result on three nodes, p50 in ms", "the same, p99"), "result_latency(3)"),
@@ -84,6 +85,11 @@ def step_rate(tasks=100, steps=200):
         for handle in count_to.send_many([(steps,)] * tasks):
             assert handle.result(WAIT_S) == steps
         return tasks * steps / (time.perf_counter() - started_s)
+
+def signal_rate():
+    with unbatched.serving(1):
+        unbatched.signal_rate(10, 10)
+        return unbatched.signal_rate(100, 20)
 
 def emit_rate(values=200_000):
     from benchmarks.harness import lab, median

@@ -1,9 +1,7 @@
-// One measurement of `python -m benchmarks.typescript`:  node typescript.mjs tq|bullmq ADDRESS MEASURE COUNT
-import { Queue, Worker } from "bullmq";
-
-import { App } from "../packaging/typescript/dist/index.mjs";
-
+// One measurement of `python -m benchmarks.typescript`:  node typescript.mjs SDK|bullmq ADDRESS MEASURE COUNT
 const [system, address, measure, total] = process.argv.slice(2);
+const isTq = system !== "bullmq";
+const { App, Queue, Worker } = await import(isTq ? `${system}/dist/index.mjs` : system);
 const [INPUT, CONCURRENCY, IN_FLIGHT, BATCH] = [{ text: "x".repeat(200) }, 100, 256, 1_000];
 
 /** `drain` resolves once the server has the results of `count` tasks. */
@@ -35,7 +33,7 @@ const systems = {
   },
 };
 
-const { send, sendMany, drain } = systems[system]();
+const { send, sendMany, drain } = systems[isTq ? "tq" : system]();
 
 async function sendFrom(senders, count) {
   const sender = async () => {

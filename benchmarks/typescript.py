@@ -3,6 +3,8 @@
 Each measurement has a new server and one Node process, and the sides alternate. A task has a 200-byte string
 and does nothing. Both keep finished tasks. A drain begins with a cold worker of 100 slots, and ends when the
 server has every result. Concurrent sends keep 256 in flight. CPU time is that of Node and the server.
+
+With `--release`, the other side is the last release's SDK on this tree's broker.
 """
 
 from __future__ import annotations
@@ -16,8 +18,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.harness import lab, median
+from benchmarks.harness import ROOT, SCRATCH, lab, median
 from benchmarks.pages import rounded
+from benchmarks.release import LAST_RELEASE, RELEASES
 from benchmarks.unbatched import cpu_ns_of
 from lab.processes import stop_on_signals
 from lab.servers import RedisServer, binary
@@ -28,8 +31,8 @@ MEASURES = {
     "single": ("Sends, one at a time", 1_500),
     "concurrent": ("Sends, 256 at a time", 20_000),
 }
-SYSTEMS = ("tq", "bullmq")
-DRAIN_RATIO_MIN = 1.5
+SDK = ROOT / "packaging" / "typescript"
+DRAIN_RATIO_MIN, RELEASE_DRAIN_RATIO_MIN = 1.5, 0.95
 SECONDS_MAX = 300
 
 
@@ -41,7 +44,7 @@ class Figures(NamedTuple):
 @contextmanager
 def server_of(system: str) -> Iterator[tuple[str, int]]:
     """Yield the address and process id."""
-    if system == "tq":
+    if system != "bullmq":
         with lab() as opened:
             yield opened.address, opened.broker.pid
     else:
@@ -49,7 +52,20 @@ def server_of(system: str) -> Iterator[tuple[str, int]]:
             yield redis.url, redis.pid
 
 
+def build_release() -> Path:
+    """Return the last release's SDK, built with this tree's compiler."""
+    sdk = SCRATCH / LAST_RELEASE / SDK.relative_to(ROOT)
+    if not (sdk / "dist").exists():
+        sdk.mkdir(parents=True, exist_ok=True)
+        archive = subprocess.check_output(["git", "archive", RELEASES[LAST_RELEASE], "."], cwd=SDK)
+        subprocess.run(["tar", "-x"], input=archive, cwd=sdk, check=True)
+        (sdk / "node_modules").symlink_to(SDK / "node_modules")
+        subprocess.run([binary("npm"), "run", "--silent", "build"], cwd=sdk, check=True)
+    return sdk
+
+
 def measure(system: str, name: str, count: int) -> Figures:
+    """system: `bullmq`, or the directory of an SDK."""
     with server_of(system) as (address, pid):
         command = [binary("node"), str(PROGRAM), system, address, name, str(count)]
         pipe = subprocess.PIPE
@@ -72,16 +88,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5, help="default: %(default)s")
     parser.add_argument("--quick", dest="rounds", action="store_const", const=1, help="one round")
-    rounds, ratios = parser.parse_args().rounds, {}
+    parser.add_argument("--release", action="store_true", help="compare with the last release's SDK")
+    options, ratios = parser.parse_args(), {}
+    other, rival = (str(build_release()), LAST_RELEASE) if options.release else ("bullmq", "BullMQ")
+    systems = str(SDK), other
     print(
-        "| Per second | tq | BullMQ | Ratio (range) | CPU per task, µs: tq | BullMQ |\n|---"
+        f"| Per second | tq | {rival} | Ratio (range) | CPU per task, µs: tq | {rival} |\n|---"
         + "|--:" * 5
         + "|"
     )
     for name, (title, count) in MEASURES.items():
-        runs: dict[str, list[Figures]] = {system: [] for system in SYSTEMS}
-        for number in range(rounds):
-            for system in SYSTEMS[::-1] if number % 2 else SYSTEMS:
+        runs: dict[str, list[Figures]] = {system: [] for system in systems}
+        for number in range(options.rounds):
+            for system in systems[::-1] if number % 2 else systems:
                 runs[system].append(measure(system, name, count))
         by_round = [ours.rate / theirs.rate for ours, theirs in zip(*runs.values(), strict=True)]
         ratios[name] = median(by_round)
@@ -91,7 +110,7 @@ def main() -> int:
             *(rounded(median([each.cpu_us for each in own])) for own in runs.values()),
         )
         print(f"| {title} | {' | '.join(cells)} |", flush=True)
-    return ratios["drain"] < DRAIN_RATIO_MIN
+    return ratios["drain"] < (RELEASE_DRAIN_RATIO_MIN if options.release else DRAIN_RATIO_MIN)
 
 
 if __name__ == "__main__":

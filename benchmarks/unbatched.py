@@ -18,7 +18,7 @@ from typing import NamedTuple
 from benchmarks.cluster_lab import cluster_lab
 from benchmarks.harness import ROOT, lab, percentile, until
 from lab.processes import start_worker
-from tq import App, AsyncClient, Client
+from tq import App, AsyncClient, Client, current
 
 PAYLOAD = "x" * 200
 WARM_UP = 300
@@ -46,6 +46,12 @@ async def async_noop(payload: str) -> None:
 @app.task(name="started")
 def started(payload: str) -> int:
     return time.monotonic_ns()
+
+
+@app.task(name="listen")
+def listen(signals: int) -> None:
+    for _ in range(signals):
+        current().wait_for_signal("go")
 
 
 class Deployment(NamedTuple):
@@ -100,6 +106,17 @@ def send_rate(total: int) -> float:
     for _ in range(total):
         unserved.send(PAYLOAD)
     return total / (time.perf_counter() - began)
+
+
+def signal_rate(tasks: int, signals: int) -> float:
+    """Signal the tasks in turn, so that most signals wake their task and make it replay."""
+    handles = listen.send_many([(signals,)] * tasks)
+    started_s = time.perf_counter()
+    for handle in handles * signals:
+        handle.signal("go")
+    for handle in handles:
+        handle.result(WAIT_S)
+    return tasks * signals / (time.perf_counter() - started_s)
 
 
 def with_cost(deployment: Deployment, total: int, measure: Callable[[int], float]) -> list[float]:
