@@ -60,6 +60,7 @@ def test_a_wait_runs_the_due_tasks(tq_app, caplog):
 
 async def test_the_waits_of_an_async_test_run_the_due_tasks(tq_app, caplog, monkeypatch):
     monkeypatch.setattr(inline, "OTHERS_FIRST_S", 0.01)
+    monkeypatch.setattr(inline, "TIMEOUT_FIRST_S", 0.01)  # this suite puts every async test inside a timeout
 
     assert await (await add.asend(1, 1)).aresult() == 2
     assert await asyncio.gather(*(add.send(1, b).aresult() for b in (2, 3))) == [3, 4]
@@ -95,6 +96,16 @@ async def test_an_async_wait_leaves_the_drain_to_the_test_and_can_time_out(tq_ap
 
     assert len(await tq_app.adrain()) == 1
     assert await waiting == 2
+    await tq_app.aclose()
+
+
+async def test_an_async_wait_inside_a_timeout_runs_nothing(tq_app, monkeypatch):
+    monkeypatch.setattr(inline, "OTHERS_FIRST_S", 0)
+    handle = add.send(1, 1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(handle.aresult(), 0.2)
+
+    assert handle.status() == "pending"
     await tq_app.aclose()
 
 
