@@ -314,7 +314,7 @@ ROWS = (
         evidence=CHANGES, in_tenant=lambda t: Forms(
             m.Signal(RUNNING, "s", NEW), Http("POST", f"/tasks/{to_text(RUNNING)}/signals", {"name": "s"}),
             Rpc("SendSignal", workflows_pb2.SendSignalRequest(task_id=to_text(RUNNING), name="s")))),
-    # REST and gRPC read an answer only after a signal, so `test_asking.py` checks their permissions.
+    # REST and gRPC read an answer only after a signal, so their own tests check its permission.
     Sample(m.ReadAnswer(TASK_ID, ASKED), (97, "READ_ANSWER"), "read_tasks",
         in_engine=lambda s: m.ReadAnswer(s.waiting, ASKED), large=lambda s: m.ReadAnswer(s.lease[0], ASKED),
         evidence=SHOWS, in_tenant=lambda t: Forms(m.ReadAnswer(RUNNING, ASKED))),

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tq import App, Encryption, current
+from tq import App, Encryption, Rejected, current
 from tq.errors import BadRequest
 from tq.worker.main import main
 from tq.worker.replay_check import command, histories
@@ -182,3 +182,25 @@ def test_a_type_with_saved_steps_that_the_code_lacks_gets_a_warning_and_is_not_s
     assert warning.startswith("warning: load has unfinished tasks") and "aliases=" in warning
     assert (report.mismatches, list(tmp_path.iterdir())) == (0, [])
     assert "warning" not in "".join(check(loader(tq_app, 4, "moved", aliases=["load"])[0]).lines())
+
+
+@pytest.mark.parametrize(("answer", "mismatches"), [("reply", 0), ("reject", 1)])
+def test_a_check_compares_only_the_kind_of_an_answer(tq_app, answer, mismatches):
+    def define(answer, value):
+        app = App(tq_app.address)
+
+        @app.task(name="session")
+        def session():
+            while message := current().receive("next", {"say": int}):
+                getattr(message, answer)(value)
+
+        return app, session
+
+    handle = define("reply", "old")[1].send()
+    handle.ask("say", 1)
+    with pytest.raises(Rejected):
+        handle.ask("say", [])
+    before = tq_app.client.list_steps(handle.id)
+
+    assert check(define(answer, "new")[0]).mismatches == mismatches
+    assert tq_app.client.list_steps(handle.id) == before

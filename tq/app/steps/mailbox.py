@@ -7,14 +7,15 @@ broker stores the answer's value apart from the step, so a replay neither loads 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from tq import ids
 from tq.app.control import mark_final
 from tq.app.message import Message
+from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.deadlines import Deadline
 from tq.app.steps.exceptions import safe_text, summary
 from tq.app.steps.exchanges import Exchange
@@ -22,15 +23,37 @@ from tq.app.steps.fingerprinting import optional_steps
 from tq.app.steps.fingerprints import RECEIVES
 from tq.app.steps.keys import Key, answer_name, refusal
 from tq.app.steps.operations import Operation
-from tq.app.steps.waits import Accepted, Received, signal_names
+from tq.app.steps.replay import Replay
+from tq.app.steps.waits import Accepted, Received, Waits, signal_names
 from tq.app.values.classes import ValueTypes
 from tq.app.values.typed import check_hint, with_class_of
 from tq.errors import BadRequest, TqError, Unsupported
 from tq.messages.answers import REJECTED, REPLIED, NewAnswer
 from tq.messages.workflows import DONE, STEP
 
-if TYPE_CHECKING:
-    from tq.app.steps.runner import Steps
+
+class Runner(Protocol):
+    """The part of `Steps` that messages use."""
+
+    replay: Replay
+    checker: ReplayChecker
+    waits: Waits
+
+    def enclosing(self) -> Sequence[Key]: ...
+
+    def perform(self, kind: int, name: str, body: Callable[..., Awaitable[None]], *args: object) -> None: ...
+
+    def aperform(
+        self, kind: int, name: str, body: Callable[..., Awaitable[None]], *args: object
+    ) -> Awaitable[None]: ...
+
+    async def step(
+        self,
+        op: Operation,
+        function: Callable[..., Any],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+    ) -> Any: ...
 
 
 def reply() -> None:
@@ -44,7 +67,7 @@ def reject() -> None:
 class Mailbox:
     """Receives and answers the messages of one run."""
 
-    def __init__(self, steps: Steps, types: ValueTypes) -> None:
+    def __init__(self, steps: Runner, types: ValueTypes) -> None:
         self._steps = steps
         self._replay = steps.replay
         self._types = types
@@ -56,7 +79,10 @@ class Mailbox:
         accepted = Accepted(_hints_of(op.key, signals), is_select=True, is_receive=True, closes=bool(closes))
         if (received := await self._steps.waits.next_signal(op, accepted, timeout)) is None:
             return None
-        if (signal_id := received.step.signal_id) is None:
+        signal_id = received.step.signal_id
+        if signal_id is None and self._steps.checker.is_dry:  # an earlier release has saved this history
+            signal_id = bytes(ids.ID_BYTES)
+        if signal_id is None:
             raise refusal(op.key, Unsupported("ctx.receive needs a broker of tq 0.6.0 or later"))
         return Message(ids.to_text(signal_id), received.name, received.value, _Answerer(self, received))
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple
 
 from tq.errors import NoReply, Outcome, OutcomeUnknown, Rejected, TqError
 from tq.messages import LINEARIZABLE, Answer, ReadAnswer, Reply, Request, Signal
@@ -14,23 +13,23 @@ from tq.protocol.validate import check_request
 TIMEOUT_S = 30
 
 
-class Ask(NamedTuple):
-    """key: the caller's, or a generated one, with which the caller can ask again for the same answer."""
+class Ask:
+    """One message. Raises BadRequest or PayloadTooLarge.
 
-    signal: Signal
-    key: str
+    key: the caller's, or a generated one, with which the caller can ask again for the same answer.
+    """
 
-    @classmethod
-    def of(cls, task_id: bytes, name: str, value: bytes, key: str) -> Ask:
-        """Raises BadRequest or PayloadTooLarge."""
-        return cls(check_request(Signal(task_id, name, message_id(task_id, key), value, is_asked=True)), key)
+    def __init__(self, task_id: bytes, name: str, value: bytes, key: str) -> None:
+        self._signal = check_request(Signal(task_id, name, message_id(task_id, key), value, is_asked=True))
+        self._key = key
 
     async def run(self, call: Callable[[Request], Awaitable[Reply]], timeout_s: float) -> bytes:
         """Return the reply. Raises Rejected, NoReply, OutcomeUnknown, or an error that refuses the signal."""
         try:
-            await call(self.signal)
+            await call(self._signal)
         except TqError as error:
             raise self.unknown(error.text) if error.outcome is Outcome.UNKNOWN else error from None
+        self._signal = self._signal._replace(value=b"")  # a caller that waits must not hold a megabyte
         try:
             answer = await self._wait(call, timeout_s)
         except TqError as error:  # whatever it says, the message may have effects
@@ -49,12 +48,15 @@ class Ask(NamedTuple):
 
     def unknown(self, cause: str) -> OutcomeUnknown:
         return OutcomeUnknown(
-            f"{cause}; the task may still act on the message, so ask again with the key {self.key!r}"
+            f"{cause}; the task may still act on the message, so ask again with the key {self._key!r}"
         )
 
     async def _wait(self, call: Callable[[Request], Awaitable[Reply]], timeout_s: float) -> Answer:
         """The routing layer repeats a read through a failover."""
-        now_s, read = asyncio.get_running_loop().time, ReadAnswer(self.signal.task_id, self.signal.signal_id)
+        now_s, read = (
+            asyncio.get_running_loop().time,
+            ReadAnswer(self._signal.task_id, self._signal.signal_id),
+        )
         deadline = now_s() + timeout_s
         while True:
             wait_ms = max(0, round((deadline - now_s()) * 1000))

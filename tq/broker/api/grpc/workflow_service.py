@@ -110,14 +110,14 @@ class Workflows:
                 decode.read_id(message.task_id, "task_id"),
                 message.key or ids.to_text(self._new_id()),
             )
-            ask, timeout_ms = Ask.of(task_id, message.name, _value_of(message), key), _timeout_ms_of(message)
+            ask, timeout_ms = Ask(task_id, message.name, _value_of(message), key), _timeout_ms_of(message)
         except TqError as error:
             raise self._calls.charged(caller, error) from None
         peer = _AskingPeer()
 
         async def call(request: Request) -> Reply:
             return await service.call(
-                caller._replace(peer=peer, is_charged=request is not ask.signal), request
+                caller._replace(peer=peer, is_charged=type(request) is not Signal), request
             )
 
         with self._calls.connected(context, peer, caller):

@@ -28,6 +28,7 @@ from tq.ids import new_id
 from tq.messages import Submit
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
+from tq.proto import workflows_pb2
 from tq.task import TaskSpec
 
 SUBMIT, READ, CANCEL, WORK = (
@@ -139,7 +140,13 @@ async def test_malformed_request_is_authorized_and_rate_limited_before_validatio
 
 @pytest.mark.parametrize(
     ("method", "permission"),
-    [("SubmitWorkflow", SUBMIT), ("GetWorkflow", READ), ("ListSteps", READ), ("SendSignal", SUBMIT)],
+    [
+        ("SubmitWorkflow", SUBMIT),
+        ("GetWorkflow", READ),
+        ("ListSteps", READ),
+        ("SendSignal", SUBMIT),
+        ("Ask", SUBMIT),
+    ],
 )
 async def test_malformed_workflow_request_is_authorized_and_rate_limited(method, permission):
     access = keyring(key("ci", "secret", (permission,), rate=1), key("w", "worker", (WORK,)))
@@ -267,3 +274,15 @@ async def test_wait_and_update_stream_each_count_as_one_request() -> None:
         assert (await updates.read()).status == pb.TASK_STATUS_CANCELLED
         assert (await limited.ask(wait)).status == pb.TASK_STATUS_CANCELLED
         assert (await refused(limited.ask(wait))).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize(
+    ("permissions", "code"),
+    [((SUBMIT,), "PERMISSION_DENIED"), ((READ,), "PERMISSION_DENIED"), ((SUBMIT, READ), "NOT_FOUND")],
+)
+async def test_asking_needs_both_permissions_before_anything_is_sent(permissions, code):
+    request = workflows_pb2.AskRequest(task_id=ID, name="add").SerializeToString()
+    async with serving(access=keyring(key("ci", "secret", permissions))) as api:
+        error = await refused(api.connect("secret").raw("taskqueue.v1.Workflows", "Ask", request))
+
+    assert error.code().name == code

@@ -248,3 +248,11 @@ async def test_a_task_id_is_hexadecimal_digits_and_not_whatever_python_reads_as_
 
     assert answer.status_code == 400
     assert "task_id: should be a UUID" in answer.json()["error"]
+
+
+@pytest.mark.parametrize("key", ["submit_tasks", "read_tasks"])
+async def test_asking_needs_both_permissions(key: str) -> None:
+    async with scripted(access=Keys()) as server:
+        path, headers = f"{TASKS}/{'0' * 32}/ask", {"authorization": f"Bearer {key}"}
+        response = await server.http.post(path, json={"name": "add"}, headers=headers)
+    assert response.status_code == 403

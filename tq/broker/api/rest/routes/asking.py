@@ -66,14 +66,18 @@ class NewAsk(SignalBody):
 def add_ask_route(api: Router, new_id: Callable[[], bytes], stopping: asyncio.Event) -> None:
     errors = [TaskNotFound, InvalidStatus, Rejected, NoReply, TooManyConnections]
 
+    async def read_ask(request: Request, task_id: bytes) -> tuple[Ask, float]:
+        """The body is freed on return, before the wait."""
+        body = await api.bodies.model(request, NewAsk)
+        return Ask(task_id, body.name, body.packed_value(), body.key or to_text(new_id())), body.timeout
+
     @api.handle(
         "POST /tasks/{task_id}/ask",
         route_spec(messages.Signal, ANSWER, "The reply", errors=errors, body=NewAsk),
     )
     async def ask_task(request: Request, task_id: TaskIdPath, query: Annotated[NoQuery, Query()]) -> Response:
         """Send a signal to an unfinished task, and wait for its answer. It also needs `read_tasks`."""
-        wanted, body = parse_task_id(task_id), await api.bodies.model(request, NewAsk)
-        ask = Ask.of(wanted, body.name, body.packed_value(), body.key or to_text(new_id()))
+        ask, timeout_s = await read_ask(request, parse_task_id(task_id))
         service, peer = (
             service_of(request),
             StreamPeer(lambda _: None),
@@ -84,7 +88,7 @@ def add_ask_route(api: Router, new_id: Callable[[], bytes], stopping: asyncio.Ev
         async def call(message: messages.Request) -> messages.Reply:
             return await api.dispatcher.call(request, message, REPLY_OF[type(message)], peer=peer)
 
-        asking = asyncio.ensure_future(ask.run(call, body.timeout))
+        asking = asyncio.ensure_future(ask.run(call, timeout_s))
         try:
             await wait_while_connected(asking, request, stopping, seconds=None)
         except BrokerUnavailable as error:
