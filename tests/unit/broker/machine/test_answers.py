@@ -133,8 +133,7 @@ def test_the_oldest_answers_are_forgotten_but_their_keys_are_not(session, monkey
 
 
 def test_plain_signals_do_not_displace_an_answer(session, monkeypatch):
-    for module in (rows, past_signals):
-        monkeypatch.setattr(module, "PAST_SIGNALS_MAX", 2)
+    monkeypatch.setattr(rows, "PAST_SIGNALS_MAX", 2)
     session.handle(7)
     for occurrence in range(2, 6):
         session.signal(1, "say", signal_id=100 + occurrence)

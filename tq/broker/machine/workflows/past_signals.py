@@ -11,7 +11,7 @@ from tq.broker.machine.effects import AnswerDecided
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.members import BYTES_PER_WORK
-from tq.broker.machine.workflows.rows import NO_STEP, PAST_SIGNALS_MAX, Durable, KeptAnswer, StepRecord
+from tq.broker.machine.workflows.rows import NO_STEP, Durable, KeptAnswer, StepRecord
 from tq.limits import KEPT_ANSWERS_BYTES_MAX, KEPT_ANSWERS_MAX
 from tq.messages.answers import Answer
 
@@ -47,7 +47,7 @@ def forget_one(state: MachineState, owner: Durable) -> None:
     if owner.kept_answers:
         _forget_oldest_answer(state, owner)
     else:
-        owner.past_signals = min(owner.past_signals, PAST_SIGNALS_MAX) - 1
+        owner.past_signals = min(owner.past_signals, rows.PAST_SIGNALS_MAX) - 1
         _empty_next_slot(state, owner)
 
 
@@ -62,7 +62,7 @@ def _forget_oldest_answer(state: MachineState, owner: Durable) -> None:
 
 
 def _remember_id(state: MachineState, owner: Durable, signal_id: bytes) -> None:
-    if owner.past_signals >= PAST_SIGNALS_MAX:
+    if owner.past_signals >= rows.PAST_SIGNALS_MAX:
         _empty_next_slot(state, owner)
     state.workflows.rows[rows.past_signal_key(owner.seq, owner.past_signals)] = signal_id
     owner.past_signals += 1
