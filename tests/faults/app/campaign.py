@@ -37,6 +37,7 @@ from tests.faults.app.judge import (
 from tests.faults.app.large_values import LargeValues
 from tests.faults.app.releases import AUDITS
 from tests.faults.app.restores import RESTORE, SURVIVED, Restores
+from tests.faults.app.sessions import SessionUsers
 
 EXTRA_FAULTS_MAX = 24
 """For missing evidence. It is a count and not a time, so that a slow machine gets as many chances."""
@@ -115,7 +116,10 @@ def run(
         production = _Environment(live, customers, DIGEST_INTERVAL)
         staging = _Environment(copy, testers, STAGING_DIGEST_INTERVAL)
         agents = stack.enter_context(closing(AgentUsers(live, cluster.production, rng)))
-        campaign = _Campaign(production, staging, agents, restores, rng, report)
+        sessions = stack.enter_context(
+            closing(SessionUsers(sender, live.directory, cluster.gates.streams, random.Random(seed)))
+        )
+        campaign = _Campaign(production, staging, (agents, sessions), restores, rng, report)
         violations = []
         try:
             campaign.inject_faults(seconds)
@@ -124,7 +128,7 @@ def run(
         except ProcessFailed as error:
             violations.append(str(error))
         violations += [*production.judge(), *(f"in staging, {each}" for each in staging.judge())]
-        violations += agents.judge() + restores.judge()
+        violations += agents.judge() + sessions.judge() + restores.judge()
         words = {word for order in (*customers.orders, *testers.orders) for word in order.index}
         if readable := words & cluster.find_words(WORD_CHARS):
             violations.append(
@@ -195,12 +199,12 @@ class _Campaign:
         self,
         production: _Environment,
         staging: _Environment,
-        agents: AgentUsers,
+        users: tuple[AgentUsers, SessionUsers],
         restores: Restores,
         rng: random.Random,
         report: Callable[[str], None],
     ) -> None:
-        self._environments, self._agents = (production, staging), agents
+        self._environments, self._users = (production, staging), users
         self._deployment, self._rng, self._report = production.deployment, rng, report
         self._restores, self._injectors = restores, FAULTS | {RESTORE: restores.inject}
         self._faults = Counter(dict.fromkeys(self._injectors, 0))
@@ -223,7 +227,8 @@ class _Campaign:
         self._report("no more faults; waiting for the last documents")
         for environment in self._environments:
             environment.stop_new_work()
-        self._agents.finish(FINISH_SECONDS_MAX)
+        for users in self._users:
+            users.finish(FINISH_SECONDS_MAX)
         for environment in self._environments:
             environment.wait_until_idle()
         self._check_programs()
@@ -234,7 +239,9 @@ class _Campaign:
     def evidence(self) -> dict[str, int]:
         production, staging = (each.read_history() for each in self._environments)
         found = {**self._faults, **count_evidence(production), **count_staging_evidence(production, staging)}
-        return found | self._agents.count_evidence() | self._restores.evidence()
+        for users in self._users:
+            found |= users.count_evidence()
+        return found | self._restores.evidence()
 
     def _inject(self, name: str) -> None:
         self._report(name)

@@ -38,8 +38,8 @@ def write_release(directory: Path, name: str, number: int, *, replays_failures: 
     Each later one adds a patched step before the saved ones, and has a field more in the result of a child.
     """
     source = _SOURCE.read_text() + (
-        "\nfrom tests.faults.app import agent_task, large_values, survivor\n"
-        "\nagent_task.register(app)\nlarge_values.declare(app)\nsurvivor.declare(app)\n"
+        "\nfrom tests.faults.app import agent_task, large_values, session_task, survivor\n"
+        "\nagent_task.register(app)\nlarge_values.declare(app)\nsession_task.declare(app)\nsurvivor.declare(app)\n"
     )
     for each in range(2, number + 1):
         source = _insert_before(source, "    sizes = ctx.step(", _PATCH.format(each, each == number))
