@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from math import inf
 from typing import cast
 from uuid import UUID
@@ -29,7 +29,14 @@ RETRY_SECONDS = 0.1
 class AsyncAnswers:
     """Asks running tasks, with values as msgpack. `Handle.ask` encodes and decodes them."""
 
-    def __init__(self, transport: Callable[[], ClientTransport], call_timeout_s: float) -> None:
+    def __init__(
+        self,
+        transport: Callable[[], ClientTransport],
+        call_timeout_s: float,
+        describe: Callable[[bytes], Awaitable[str]],
+    ) -> None:
+        """describe: says what the task with this id is doing."""
+        self._describe = describe
         self._transport = transport
         self._call_timeout_s = call_timeout_s
 
@@ -60,8 +67,8 @@ class AsyncAnswers:
         try:
             return await self._wait(ReadAnswer(wanted, signal.signal_id), deadline)
         except TimeoutError as error:
-            text = f"task {ids.to_text(wanted)} has not answered {name!r} within {timeout_s:g} s{error}"
-            raise TimeoutError(f"{text}; it keeps the message, so {advice}") from None
+            problem = f"no answer to {name!r} came within {timeout_s:.3g} s{error}"
+        raise TimeoutError(f"{problem}; {await self._describe(wanted)}; it keeps the message, so {advice}")
 
     async def _wait(self, request: ReadAnswer, deadline: float) -> Answer:
         """The text of its TimeoutError names the last outage, if any."""

@@ -1,4 +1,4 @@
-"""The blocking `client.answers`.
+"""The blocking client for asking tasks.
 
 Generated from `tq/client/aio_answers.py` by `scripts/unasync.py`. Do not edit.
 """
@@ -32,7 +32,14 @@ RETRY_SECONDS = 0.1
 class Answers:
     """Asks running tasks, with values as msgpack. `Handle.ask` encodes and decodes them."""
 
-    def __init__(self, transport: Callable[[], ClientTransport], call_timeout_s: float) -> None:
+    def __init__(
+        self,
+        transport: Callable[[], ClientTransport],
+        call_timeout_s: float,
+        describe: Callable[[bytes], str],
+    ) -> None:
+        """describe: says what the task with this id is doing."""
+        self._describe = describe
         self._transport = transport
         self._call_timeout_s = call_timeout_s
 
@@ -63,8 +70,8 @@ class Answers:
         try:
             return self._wait(ReadAnswer(wanted, signal.signal_id), deadline)
         except TimeoutError as error:
-            text = f"task {ids.to_text(wanted)} has not answered {name!r} within {timeout_s:g} s{error}"
-            raise TimeoutError(f"{text}; it keeps the message, so {advice}") from None
+            problem = f"no answer to {name!r} came within {timeout_s:.3g} s{error}"
+        raise TimeoutError(f"{problem}; {self._describe(wanted)}; it keeps the message, so {advice}")
 
     def _wait(self, request: ReadAnswer, deadline: float) -> Answer:
         """The text of its TimeoutError names the last outage, if any."""

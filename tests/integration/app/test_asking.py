@@ -81,7 +81,7 @@ def test_the_message_outlives_a_timeout_and_the_error_names_its_key(tq_app, app,
         message.reply(current().step("work", effects, message.value))
 
     handle = serving(app, slowly).send()
-    with pytest.raises(TimeoutError, match="ask again with key=") as timeout:
+    with pytest.raises(TimeoutError, match=r"is scheduled.*think.*ask again with key=") as timeout:
         handle.ask("say", "tea", timeout=0)
     tq_app.advance("1m")
 
