@@ -33,6 +33,15 @@ export class TaskFailed extends TqError {
   }
 }
 
+/** The task has rejected a message. */
+export class Rejected extends TqError {
+  override name = "Rejected";
+  override readonly code = "MESSAGE_REJECTED";
+  override readonly outcome = "rejected";
+  /** What the task gave to `message.reject`, or why the value does not fit the task's schema. */
+  readonly reason: string = this.message;
+}
+
 /** A task's input does not match its schema. */
 export class InvalidInput extends BadRequest {
   override name = "InvalidInput";
@@ -50,7 +59,7 @@ export class OffloadFailed extends BadRequest {
   override name = "OffloadFailed";
 }
 
-/** A result, stream, signal or call did not come within its `timeout`. */
+/** A result, stream, signal, call or answer did not come within its `timeout`. */
 export class TimeoutError extends Error {
   override name = "TimeoutError";
 }
@@ -66,6 +75,7 @@ shareClasses({
   ...brokerErrors,
   TqError,
   TaskFailed,
+  Rejected,
   InvalidInput,
   DecryptionFailed,
   OffloadFailed,

@@ -7,7 +7,7 @@ import { show } from "./text.js";
 
 const UUID = /^[\da-f]{8}(-?[\da-f]{4}){3}-?[\da-f]{12}$/i;
 
-const ID_BYTES = 16;
+export const ID_BYTES = 16;
 let entropy = Buffer.alloc(0);
 
 /** Return a UUIDv7. Its time order keeps the broker's writes close together. */

@@ -8,6 +8,7 @@ export {
   InvalidInput,
   InvalidStatus,
   NamespaceNotFound,
+  NoReply,
   NotLeader,
   OffloadFailed,
   type Outcome,
@@ -17,6 +18,7 @@ export {
   ProtocolError,
   QueueFull,
   RateLimited,
+  Rejected,
   StoreDamaged,
   TaskFailed,
   TaskNotFound,
@@ -27,6 +29,7 @@ export {
   Unsupported,
 } from "./errors.js";
 export { directoryStore, type ObjectStore, type OffloadOptions, s3Store } from "./offload/stores.js";
+export type { AskOptions, DeliveryOptions } from "./sending/asking.js";
 export type { ChainMismatch } from "./sending/chain-types.js";
 export type { Breaker, Concurrency, Debounce, Rate } from "./sending/flow.js";
 export { Handle, type Progress, Restarted, type TaskStatus, type WaitOptions } from "./sending/handle.js";
@@ -37,6 +40,14 @@ export { chain, group, Workflow, type WorkflowOptions } from "./sending/workflow
 export type { TlsOptions } from "./transport/settings.js";
 export type { Saved } from "./values/saved.js";
 export type { Schema } from "./values/schemas.js";
-export type { Context, Handler, Middleware, ProbeOptions, WorkOptions } from "./working/context.js";
+export type {
+  Context,
+  Handler,
+  Middleware,
+  ProbeOptions,
+  ReceiveOptions,
+  WorkOptions,
+} from "./working/context.js";
 export type { Logger } from "./working/log.js";
+export type { Message, MessageOf, SignalSchemas } from "./working/message.js";
 export { Fatal, RetryLater, Snooze, Stopped } from "./working/outcomes.js";

@@ -3,6 +3,7 @@
 import { inspect } from "node:util";
 
 import { NAME_CHARS_MAX } from "./generated/constants.js";
+import { BadRequest } from "./generated/errors.js";
 
 const UNPRINTABLE = /[\p{C}\p{Z}](?<! )/u;
 /** What the broker refuses in a name: control characters and lone surrogates. */
@@ -25,6 +26,13 @@ export function shorten(text: string, length: number): string {
 /** Whether the text is printable, as Python defines that, and short enough for a name or key. */
 export function fitsName(text: string): boolean {
   return isShortName(text) && !UNPRINTABLE.test(text);
+}
+
+export function checkSignalName(name: unknown): string {
+  if (typeof name === "string" && name && fitsName(name)) return name;
+  throw new BadRequest(
+    `a signal's name is ${show(name)}; it must have 1 to ${NAME_CHARS_MAX} printable characters`,
+  );
 }
 
 export function isShortName(text: string): boolean {

@@ -11,7 +11,13 @@ import { until } from "./serving.mjs";
 const VECTORS = JSON.parse(
   readFileSync(new URL("../../../tests/conformance/vectors/deploys.json", import.meta.url)),
 );
-const EVENTS = ["replay_mismatch", "step_not_reached", "step_function_changed", "step_arguments_changed"];
+const EVENTS = [
+  "replay_mismatch",
+  "step_not_reached",
+  "step_function_changed",
+  "step_arguments_changed",
+  "answer_ignored",
+];
 
 async function perform(calls, ctx, run) {
   for (const call of calls) {
@@ -28,7 +34,11 @@ async function perform(calls, ctx, run) {
     } else if (call.wait) {
       run.hasWaited = true;
       await ctx.waitForSignal(call.wait);
-    } else if (call.call) await ctx.call(call.call, run.child.s({ argument: call.argument }));
+    } else if (call.receive) {
+      run.message = await ctx.receive(call.receive, ["ask"]);
+      await perform(call.then, ctx, run);
+    } else if (call.answer) await run.message[call.answer]("no");
+    else if (call.call) await ctx.call(call.call, run.child.s({ argument: call.argument }));
     else if (call.branches) await Promise.all(call.branches.map((each) => perform(each, ctx, run)));
     else if (call.patched) await perform((await ctx.patched(call.patched)) ? call.then : [], ctx, run);
     else if (call.continueAsNew) await ctx.continueAsNew({});
@@ -58,7 +68,12 @@ async function verdictOf(vector, replay) {
     return [handle, status];
   }
 
-  const [handle, first] = await work("v1", vector.saved, (task) => task.send({}));
+  const [handle, first] = await work("v1", vector.saved, async (task) => {
+    const handle = await task.send({});
+    if (vector.saved[0]?.receive)
+      await assert.rejects(handle.ask("ask", null, { timeout: 0 }), tq.TimeoutError);
+    return handle;
+  });
   const [, second] = await work(vector.code === "same" ? "v1" : "v2", vector.calls, async () => {
     await (first === "dead_letter" ? handle.retry() : handle.signal("go"));
     return handle;

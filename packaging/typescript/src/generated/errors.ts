@@ -127,13 +127,6 @@ export class OutcomeUnknown extends TqError {
   override readonly outcome: Outcome = "unknown";
 }
 
-/** The task has rejected the message. */
-export class Rejected extends TqError {
-  override name = "Rejected";
-  override readonly code: string = "MESSAGE_REJECTED";
-  override readonly outcome: Outcome = "rejected";
-}
-
 /** The task has ended or dropped the message without answering, and the message may have had effects. */
 export class NoReply extends TqError {
   override name = "NoReply";
@@ -168,7 +161,6 @@ export const ERROR_OF_CODE: Record<string, typeof TqError> = {
   NOT_LEADER: NotLeader,
   TOO_MANY_CONNECTIONS: TooManyConnections,
   OUTCOME_UNKNOWN: OutcomeUnknown,
-  MESSAGE_REJECTED: Rejected,
   NO_REPLY: NoReply,
   STORE_DAMAGED: StoreDamaged,
 };

@@ -13,6 +13,7 @@ import { pack } from "../values/pack.js";
 import { mayHaveReferences } from "../values/references.js";
 import { unpack } from "../values/unpack.js";
 import { pause, within } from "../waiting.js";
+import { type AskOptions, Question } from "./asking.js";
 import type { Abortable } from "./options.js";
 import type { Sender } from "./sender.js";
 
@@ -101,7 +102,7 @@ export class Handle<Result = unknown> {
     await this.#sender.call("Retry", { taskId: this.#taskId, restart: options.restart }, options.signal);
   }
 
-  /** Send a value to the task's `waitForSignal(name)`. It is kept until the task asks for it. */
+  /** Send a value to the task's `waitForSignal` or `receive`. It is kept until the task asks for it. */
   async signal(name: string, value: unknown = null, options: Abortable = {}): Promise<void> {
     checkOptions(options, ["signal"], "signal");
     const { offloader } = this.#sender;
@@ -116,6 +117,23 @@ export class Handle<Result = unknown> {
       { taskId: this.#taskId, name, signalId: newId(), value: packed },
       options.signal,
     );
+  }
+
+  /**
+   * Send a signal to the task's `ctx.receive`, and wait for its reply, through any outage.
+   *
+   * Rejects with Rejected, with NoReply if the task ends without answering, and with InvalidStatus if it has ended or
+   * closed already. After a TimeoutError the task keeps the message, so ask again with the same `key`.
+   */
+  async ask<Reply = unknown>(
+    name: string,
+    value: unknown = null,
+    options: AskOptions<Reply> = {},
+  ): Promise<Reply> {
+    const question = new Question(this.#sender, name, value, options);
+    await question.store();
+    await question.sendTo(this.id);
+    return question.replyFrom(this.id);
   }
 
   async progress(options: Abortable = {}): Promise<Progress> {

@@ -1,4 +1,4 @@
-/** Checks a task's input with a Standard Schema, the interface that zod, valibot and others implement. */
+/** Checks a task's input, a message or a reply with a Standard Schema, the interface that zod, valibot and others implement. */
 
 import { BadRequest, InvalidInput } from "../errors.js";
 import { shorten, show } from "../text.js";
@@ -23,15 +23,15 @@ export interface Schema<Input = unknown, Output = Input> {
 const ISSUES_SHOWN_MAX = 5;
 const ISSUE_CHARS_MAX = 200;
 
-export function checkSchema(schema: Schema | undefined, taskType: string): void {
+export function checkSchema(schema: Schema | undefined, what: string, option = "input"): void {
   if (schema !== undefined && !(schema as Partial<Schema> | null)?.["~standard"])
     throw new BadRequest(
-      `${taskType}: input is ${show(schema)}; it must be a Standard Schema, as of zod or valibot`,
+      `${what}: ${option} is ${show(schema)}; it must be a Standard Schema, as of zod or valibot`,
     );
 }
 
 /** Return the schema's output, or throw InvalidInput. The result is a promise if the schema is asynchronous. */
-export function checkInput(schema: Schema, input: unknown, taskType: string): unknown {
+export function checkInput(schema: Schema, input: unknown, what: string, root = "input"): unknown {
   const conclude = (verdict: Verdict<unknown>): unknown => {
     if (!verdict.issues) return verdict.value;
     const issues = verdict.issues.map(({ message, path = [] }) => ({
@@ -40,8 +40,8 @@ export function checkInput(schema: Schema, input: unknown, taskType: string): un
     }));
     const shown = issues
       .slice(0, ISSUES_SHOWN_MAX)
-      .map(({ path, message }) => shorten(`input${path && "."}${path}: ${message}`, ISSUE_CHARS_MAX));
-    throw Object.assign(new InvalidInput(`${taskType}: ${shown.join("; ")}`), { issues });
+      .map(({ path, message }) => shorten(`${root}${path && "."}${path}: ${message}`, ISSUE_CHARS_MAX));
+    throw Object.assign(new InvalidInput(`${what}: ${shown.join("; ")}`), { issues });
   };
   const verdict = schema["~standard"].validate(input);
   return "then" in verdict ? verdict.then(conclude) : conclude(verdict);

@@ -21,11 +21,10 @@ import { Children } from "./children.js";
 import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
+import { AT_ONCE } from "./sequencer.js";
 import { checksum, identityOf, signatureOf } from "./signatures.js";
 
 const NO_TIMEOUT = -1;
-/** A compensation has no position. It comes first, before any other branch gets an outcome. */
-const AT_ONCE = 0;
 
 export function step(run: Run, name: string, work: () => unknown): Promise<unknown> {
   return run.operate(StepKind.STEP, name, async (op) => {
@@ -134,6 +133,12 @@ export function waitForSignal(run: Run, name: string, options: SignalOptions = {
         return failing(new TimeoutError(`the signal '${name}' did not arrive in time`));
       const value = await run.link.restore(step);
       const received = readable(() => decodeResult(value, false, `the ${op.toString()}`));
+      if (step.isAsked && !run.fit.isBehind) {
+        run.attempt.warn(
+          "message_not_answered",
+          `a caller waits for an answer to ${show(name)}, which waitForSignal cannot give; use ctx.receive`,
+        );
+      }
       return () => received;
     };
     // Inside a step, its name has that step's as a prefix.
@@ -251,7 +256,7 @@ function failing(error: Error): () => never {
   };
 }
 
-function timeoutMsOf({ timeout }: SignalOptions): number {
+export function timeoutMsOf({ timeout }: SignalOptions): number {
   return timeout === undefined ? NO_TIMEOUT : deadlineMs(timeout, "timeout");
 }
 

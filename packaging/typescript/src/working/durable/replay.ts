@@ -29,6 +29,8 @@ export class Replay {
   harmlessFailures = 0;
   /** The saved steps that the code which saved them would reach again, and this run has not. */
   readonly required = new Set<Step>();
+  /** The saved steps that may have handled a failure which has been retried since. */
+  readonly handledRetried = new Set<Step>();
   /** The saved compensations, and calls that have one, which this run has not asked for. */
   readonly unclaimed = new Set<Step>();
   /** Checksums of the true answers of `ctx.patched`: those that are final, and this run's since its last step. */
@@ -189,9 +191,10 @@ export class Replay {
   #add(step: Step): void {
     const signature = signatureOf(step);
     if (this.#isRequired(step, signature)) this.required.add(step);
+    else if (signature.failures) this.handledRetried.add(step);
     if (step.kind === StepKind.COMPENSATION || signature.undo) this.unclaimed.add(step);
-    if (step.state === StepState.FAILED && !step.isCancelled && step.kind !== StepKind.COMPENSATION)
-      this.#failed.add(keyOf(step));
+    const isRetriable = step.kind === StepKind.STEP || step.kind === StepKind.CALL;
+    if (step.state === StepState.FAILED && !step.isCancelled && isRetriable) this.#failed.add(keyOf(step));
     for (const answer of signature.follows ?? []) this.followed.add(answer);
     this.harmlessFailures = Math.max(this.harmlessFailures, signature.replayed ?? 0);
     if (!signature.isOptional) this.#unreached.add(step);

@@ -13,6 +13,9 @@
 
 import { onAbort } from "../../waiting.js";
 
+/** For an outcome without a position, such as a compensation. It comes before any other branch gets one. */
+export const AT_ONCE = 0;
+
 interface Entry {
   rank: number;
   isReady: boolean;

@@ -19,6 +19,8 @@ export interface Signature {
   replayed?: number;
   /** Checksums of the true answers of `ctx.patched` that came just before it, which it makes final. */
   follows?: string[];
+  /** It is a wait of `ctx.receive`, so the code that opened it can answer. */
+  canAnswer?: boolean;
   /** The workflow of a call. */
   child?: Identity;
   /** The workflow of a compensation, or of a call's `compensate`. */

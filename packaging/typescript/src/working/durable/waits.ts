@@ -18,12 +18,14 @@ const POLLERS_MAX = 5;
 
 export interface Wait {
   op: Operation;
-  /** For a signal, its name. */
+  /** For a signal, its name, or that of a `ctx.receive`. */
   signalName?: string;
   /** The caller's, which withdraws the wait. */
   signal: AbortSignal | undefined;
   /** Opens a new wait at the broker, and returns its state if that is known. */
   open(): Promise<Step | undefined>;
+  /** Returns what this code asks of a wait that an earlier run left open, if the broker is to follow that. */
+  update?(): Partial<AwaitStep> | undefined;
   /** Prepares the outcome. The function that it returns is called in the wait's turn. */
   read(step: Step): (() => unknown) | Promise<() => unknown>;
 }
@@ -161,7 +163,11 @@ export class Waits {
       await this.owner.fit.admit(op);
       step = await sequencer.hold(Promise.all(earlier).then(() => wait.open()));
     } else if (step.state === StepState.WAITING || step.state === StepState.FAILED) {
-      step = await sequencer.hold(this.#ask(op, {})); // after a manual retry, this also resumes a failed child
+      const mayUpdate = step.state === StepState.WAITING && wait.update !== undefined;
+      if (mayUpdate) await sequencer.start(); // the code may be about to reach other saved steps
+      const terms = mayUpdate && wait.update?.();
+      // After a manual retry, this also resumes a failed child.
+      step = await sequencer.hold(this.#ask(op, terms ? { ...terms, updatesWait: true } : {}));
     }
     for (
       let pollMs = POLL_FIRST_MS;
