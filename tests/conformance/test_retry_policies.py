@@ -174,3 +174,15 @@ def test_celery_delays_are_used_as_written(option, delay_s, tq_broker):
     # The broker's virtual clock has stood still since before the retry.
     earliest_s = min(before_s, tq_broker.clock.now_ms() / 1000) - (after_s - before_s)
     assert earliest_s - 1 <= sent.view.schedule_at_ms / 1000 - delay_s <= after_s + 1
+
+
+@pytest.mark.parametrize(
+    ("others", "is_used"), [({}, True), ({"jitter": 0}, True), ({"base_seconds": 1}, False)]
+)
+def test_a_list_of_delays_needs_no_strategy(others, is_used):
+    fields = {"delays_seconds": [HOUR_S, DAY_S], **others}
+    (in_rest,) = read_task(json.dumps({"task_type": "t", "retry": fields}).encode(), ids.new_id, False)
+    sent = pb.TaskSpec(task_type="t", retry=pb.RetryPolicy(**fields))
+    (in_grpc,) = submit_of([sent], new_id=ids.new_id, batch=False).tasks
+
+    assert [each.retry.strategy == CUSTOM for each in (in_rest, in_grpc)] == [is_used] * 2

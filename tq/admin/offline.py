@@ -21,7 +21,7 @@ from tq.admin.backups import sync_directory
 from tq.admin.output.progress import progress
 
 MARKER, LOCK, JOURNAL = "node.json", "LOCK", "journal"
-STORE, RESTORED = "store", "RESTORED"
+STORE, RESTORED, BACKUP_URL = "store", "RESTORED", "BACKUP_URL"
 SCRATCH = ".restoring"
 
 PROGRAM = (sys.executable, "-m", "tq.broker.offline")
@@ -148,13 +148,20 @@ def end_leases(directory: Path) -> int:
     return int(_run("end-leases", str(directory / STORE))["store_index"])
 
 
-def finish_restore(data_dir: Path, log_index: int, version: int, *, is_node: bool) -> None:
+def finish_restore(data_dir: Path, log_index: int, version: int, *, is_node: bool, url: str = "") -> None:
     """Turn a restored store into a data directory whose log continues after the backup.
 
     The marker is moved into place last, atomically. A broker refuses data without a marker, so it never
     starts on an interrupted restore. Set `is_node` for a cluster member. Raises OfflineFailed or OSError.
+
+    url: that of the continuous backup. If its directory is missing later, the broker does not create it.
     """
     scratch = data_dir / SCRATCH
+    if url:
+        with (data_dir / BACKUP_URL).open("wb") as file:
+            file.write(os.fsencode(url.rstrip("/")))
+            file.flush()
+            os.fsync(file.fileno())
     _run("begin-behind", str(scratch), str(log_index), *(["cluster"] if is_node else []))
     _run("raise-format", str(scratch), str(version))
     os.replace(scratch / JOURNAL, data_dir / JOURNAL)

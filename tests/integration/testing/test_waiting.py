@@ -176,3 +176,14 @@ def frozen():
 
 def test_time_may_be_frozen_before_the_broker_starts(frozen, tq_app):
     assert tq_app.finish(year.send()) == 2020
+
+
+def test_a_timeout_fires_although_time_is_frozen_and_says_what_to_do(tq_app):
+    with freezegun.freeze_time("2020-01-01"):
+        handle = add.send(1, 1)
+        with pytest.raises(TimeoutError, match="tq_app.finish"):
+            handle.result(timeout=0.01)
+        tq_app.drain()
+        assert handle.result(timeout=DEADLINE_S) == 2
+        with pytest.raises(TimeoutError):
+            add.options(delay="1h").send(1, 1).ask("anything", timeout=0.01)

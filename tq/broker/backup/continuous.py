@@ -74,7 +74,7 @@ class ContinuousBackup:
         self._source = source
         self._clock = clock
         self._has_room = has_room
-        self._url = settings.url
+        self._url = settings.url.rstrip("/")
         self._used_url = ""
         self._archive = Archive(settings.url)
         self._ownership = Ownership(self._archive, QUIET_INTERVALS * self._interval_s)

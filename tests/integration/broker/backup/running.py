@@ -86,6 +86,8 @@ async def restore(store, home, until_ms=None, number=None):
         shutil.rmtree(home, ignore_errors=True)
         target, options = home / "data" / "store", {"number": number, "ends_leases": True}
         rebuilt = from_archive(store.as_uri(), target, until_ms, lambda size: None, **options)
-        offline.finish_restore(home / "data", rebuilt.store_index, rebuilt.version, is_node=False)
+        offline.finish_restore(
+            home / "data", rebuilt.store_index, rebuilt.version, is_node=False, url=store.as_uri()
+        )
 
     await asyncio.to_thread(work)

@@ -95,3 +95,15 @@ async def test_a_copy_of_the_data_directory_does_not_displace_the_original(tmp_p
         await restored(store)
     assert await restored(store, number=1) == sent
     assert await restored(store, number=2) == {shared, in_staging}
+
+
+async def test_a_restored_broker_waits_for_the_share_that_it_was_restored_from(tmp_path, store):
+    sent = {await send(tmp_path / "old", store)}
+    await restore(store, tmp_path / "new")
+    store.rename(tmp_path / "share")
+    async with backing_up(tmp_path / "new", store) as broker:
+        sent.add(await broker.submit())
+        await problem(broker, "is missing; mount it")
+        (tmp_path / "share").rename(store)
+        await uploaded(broker, store, 2)
+    assert await restored(store) == sent

@@ -40,7 +40,7 @@ from tq.messages import (
 from tq.parsing import cost_permille, parse_rate
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import ERRORS_SHOWN_MAX, check_request, check_tasks
-from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
+from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
 from tq.task import (
     COST_MAX,
     DEFAULT_QUEUE,
@@ -327,7 +327,10 @@ def _ids_of(option: TaskOption, texts: Sequence[str], field: str, problems: Fiel
 
 def _policy_of(option: TaskOption, policy: pb.RetryPolicy, field: str, problems: FieldErrors) -> RetryPolicy:
     place = field + "."
-    decoded = DEFAULT_RETRY._replace(strategy=policy.strategy)
+    has_curve = policy.strategy or policy.HasField("base_seconds") or policy.HasField("factor")
+    decoded = DEFAULT_RETRY._replace(
+        strategy=CUSTOM if policy.delays_seconds and not has_curve else policy.strategy
+    )
     if policy.HasField("base_seconds"):
         decoded = decoded._replace(
             base_ms=problems.ms(policy.base_seconds, place + "base_seconds", DELAY_MS_MAX)

@@ -140,8 +140,11 @@ def _spec(task: NewTask, payload: bytes, new_id: Callable[[], bytes]) -> TaskSpe
 
 
 def _policy(body: RetryPolicyBody) -> RetryPolicy:
+    has_only_delays = body.delays_seconds and body.model_fields_set.isdisjoint(
+        ("strategy", "base_seconds", "factor")
+    )
     return RetryPolicy(
-        STRATEGIES.index(body.strategy),
+        CUSTOM if has_only_delays else STRATEGIES.index(body.strategy),
         body.base_seconds,
         body.factor,
         DEFAULT_CAP_MS if body.cap_seconds is None else body.cap_seconds,

@@ -81,7 +81,7 @@ def _policy_rules(schema: dict[str, Any]) -> None:
 
 
 class RetryPolicyBody(StrictBody):
-    """Retry backoff. The `custom` strategy uses `delays_seconds`."""
+    """Retry backoff. The `custom` strategy uses `delays_seconds`, which alone implies it."""
 
     model_config = ConfigDict(json_schema_extra=_policy_rules)
 
