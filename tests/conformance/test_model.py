@@ -1,7 +1,7 @@
-"""The short form of `python -m tests.model.real --typescript`, `typescript_deploys` and `typescript_bugs`."""
+"""The short form of `python -m tests.model.real --typescript` and of the `tests.model.typescript_*` runs."""
 
-from tests.model import typescript_bugs, typescript_deploys
-from tests.model.real import WAVE_PROGRAMS, run
+from tests.model import typescript_bugs, typescript_conversations, typescript_deploys
+from tests.model.real import EFFECT_KILL, WAVE_PROGRAMS, run
 from tests.model.typescript_workers import TypeScriptWorkers
 
 
@@ -24,3 +24,14 @@ def test_a_bad_deploy_only_parks_generated_programs_on_typescript_workers(tmp_pa
 
     assert violations == []
     assert counts["retries of parked tasks"]
+
+
+def test_generated_conversations_obey_the_seventh_rule_on_typescript_workers(tmp_path):
+    seeds = range(typescript_conversations.WAVE_CONVERSATIONS)
+
+    violations, counts = typescript_conversations.run_wave(tmp_path, seeds, EFFECT_KILL)
+
+    assert violations == []
+    assert counts[EFFECT_KILL]
+    assert counts["reply"]
+    assert counts["Rejected"]

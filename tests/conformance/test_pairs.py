@@ -29,6 +29,7 @@ OBSERVED = {
     "failures": [["dead_letter", "fatal", "1"], ["dead_letter", "error", "2"], "dead_letter"],
     "streams": [*"void", "restarted", *"ok"],
     "cancel": [0.5, "waiting", "cancelled"],
+    "asking": [2, 2, 6, "sold out", True, "NoReply", 6, "InvalidStatus", 1],
 }
 pairs = pytest.mark.parametrize(("sender", "worker"), list(product(LANGUAGES, repeat=2)))
 

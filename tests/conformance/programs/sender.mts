@@ -1,12 +1,13 @@
 // The scenarios of sender.py. The tests compile this beside the output of `tq-admin typescript`.
+import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
 import { setTimeout } from "node:timers/promises";
 
-import { App, chain, group, type Handle, Restarted, TaskFailed } from "tq-sdk";
+import { App, chain, group, type Handle, type Rejected, Restarted, TaskFailed } from "tq-sdk";
 
 import { declare } from "./tasks.mjs";
 
-const { add, checkout, fail, order, spell, total } = declare(new App());
+const { add, cart, checkout, fail, order, spell, total } = declare(new App());
 
 function say(event: string, fields: object): void {
   console.log(JSON.stringify({ event, ...fields }));
@@ -51,6 +52,23 @@ const scenarios: Record<string, () => Promise<unknown>> = {
     const { fraction, text } = await handle.progress();
     await handle.cancel();
     return [fraction, text, (await failureOf(handle))[0]];
+  },
+
+  async asking() {
+    const [session, line] = [cart.s({ user: randomUUID() }), (sku: string, count = 1) => ({ sku, count })];
+    const seen = [await session.ask("add", line("tea", 2), { key: "first" }), await session.ask("add", line("tea", 9), { key: "first" })];
+    const handle = await session.signal("add", line("milk"));
+    const errorOf = (name: string, value?: object) => handle.ask<never>(name, value).catch((error: Rejected) => error);
+    return [
+      ...seen,
+      await handle.ask("add", line("jam", 3)),
+      (await errorOf("add", line("gone"))).reason,
+      (await errorOf("add", { count: 1 })).reason.includes("does not fit"),
+      (await errorOf("leave")).name,
+      await handle.result(),
+      (await errorOf("leave")).name,
+      await session.ask("add", line("tea"), { key: "first" }),
+    ];
   },
 
   async faults() {

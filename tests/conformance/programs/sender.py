@@ -3,11 +3,12 @@
 import json
 import os
 import sys
+import uuid
 from datetime import UTC, datetime
 from pathlib import Path
 
 import tq
-from tests.conformance.programs.tasks import Line, add, checkout, fail, order, spell, total
+from tests.conformance.programs.tasks import Line, add, cart, checkout, fail, order, spell, total
 from tests.support.waiting import wait_until
 
 
@@ -53,6 +54,29 @@ def cancel():
     progress = handle.progress()
     handle.cancel()
     return [progress.fraction, progress.text, failure_of(handle)[0]]
+
+
+def error_of(ask, *arguments):
+    try:
+        return ask(*arguments)
+    except tq.TqError as error:
+        return error
+
+
+def asking():
+    session = cart.s(str(uuid.uuid4()))
+    seen = [session.ask("add", Line("tea", count), key="first") for count in (2, 9)]
+    handle = session.signal("add", Line("milk", 1))
+    return [
+        *seen,
+        handle.ask("add", Line("jam", 3)),
+        error_of(handle.ask, "add", Line("gone")).reason,
+        "does not fit" in error_of(handle.ask, "add", {"count": 1}).reason,
+        type(error_of(handle.ask, "leave")).__name__,
+        handle.result(),
+        type(error_of(handle.ask, "leave")).__name__,
+        session.ask("add", Line("tea"), key="first"),
+    ]
 
 
 def faults():

@@ -4,6 +4,7 @@ import os
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 import tq
 from tests.support.waiting import wait_until
@@ -91,6 +92,18 @@ def order(gate: str = "") -> str:
     approver = ctx.wait_for_signal("approved")
     ctx.emit("approved")
     return f"{charge} of {price}, approved by {approver}"
+
+
+@task(unique="{user}")
+def cart(user: str) -> int:
+    count = 0
+    while (message := tq.current().receive("next", {"add": Line, "leave": Any}, "1h", close=True)).value:
+        if message.value.sku == "gone":
+            message.reject("sold out")
+        else:
+            count += message.value.count
+            message.reply(count)
+    return count
 
 
 def pack(gate):

@@ -1,9 +1,11 @@
 // The tasks of tasks.py, in TypeScript's runtime.
 import { appendFileSync, existsSync } from "node:fs";
+import { createRequire } from "node:module";
 import { setTimeout } from "node:timers/promises";
 
 import { App, chain, Fatal, group, RetryLater } from "../../../packaging/typescript/dist/index.mjs";
 
+const { z } = createRequire(new URL("../../../packaging/typescript/", import.meta.url))("zod");
 const app = new App();
 const task = (name, handler) => app.task(name, { queue: "typescript" }, handler);
 
@@ -48,6 +50,15 @@ task("order", async ({ gate }, ctx) => {
   const approver = await ctx.waitForSignal("approved");
   await ctx.emit("approved");
   return `${charge} of ${price}, approved by ${approver}`;
+});
+
+task("cart", async (_, ctx) => {
+  const signals = { add: z.object({ sku: z.string(), count: z.number() }), leave: null };
+  for (let count = 0; ; ) {
+    const { value, reply, reject } = await ctx.receive("next", signals, { timeout: "1h", close: true });
+    if (!value) return count;
+    await (value.sku === "gone" ? reject("sold out") : reply((count += value.count)));
+  }
 });
 
 await app.work({ concurrency: 8 });
