@@ -10,7 +10,8 @@ import pytest
 from fastapi.testclient import TestClient
 
 from examples.agent import chat, fakes
-from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker
+from lab.processes import TCP_ONLY, broker_address, start_worker
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 
