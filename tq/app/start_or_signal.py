@@ -85,7 +85,8 @@ class StartOrSignal:
             raise InvalidStatus(f"{refusal}, and its unique_ttl keeps another task from starting") from None
         if (left_s := self._left_s()) == 0:
             raise InvalidStatus(
-                f"{refusal}, and no other task could start within {self._timeout_s:g} s"
+                f"{refusal}, and no other task could start within {self._timeout_s:g} s; that one must end"
+                f" first, and `tq-admin status {task_id}` shows what it waits for"
             ) from None
         self._wait_s = min(2 * self._wait_s, WAIT_SECONDS_MAX, left_s or WAIT_SECONDS_MAX)
 

@@ -346,7 +346,7 @@ class SettleItem(NamedTuple):
     key starts until the delay has passed.
     logs: the last lines that a failed attempt logged.
     progress: for any cause but DONE, the attempt's last report, which is stored with the task.
-    failed_steps: for ERROR and TIMEOUT, the names of the steps that the attempt started and did not save.
+    failed_steps: for ERROR, TIMEOUT and FATAL, the steps that the attempt started and did not save, by name.
     Saving one of them resets the task's count of failures, whatever its `StepRef.depth`.
     park_reason: why this worker's code cannot replay the task. The task is parked: it waits for other code,
     and uses no retry. `cause` must not be DONE, and says what a broker does that cannot park.

@@ -96,7 +96,7 @@ export async function startBroker(): Promise<TestBroker> {
     const timeoutMs = durationMs(timeout, "timeout");
     const late = (): Error =>
       new TimeoutError(
-        `${what} has waited ${show(timeout)} for task ${handle.id}; does it wait for a signal, or for a worker?`,
+        `${what} has waited ${timeoutMs / 1000} s for task ${handle.id}; does it wait for a signal, or for a worker?`,
       );
     connect(operator);
     const over = new AbortController();

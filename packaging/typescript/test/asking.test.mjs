@@ -23,14 +23,14 @@ const answering =
   };
 
 /** Run a task with a unique key until the test ends. `deploy` replaces its handler with that of another release. */
-function serve(t, handler, { offload, ...options } = {}) {
+function serve(t, handler, { offload, replay = "strict", ...options } = {}) {
   const [queue, log] = [randomUUID(), []];
   const note = ({ event }, message) => log.push(`${event}: ${message}`);
   const declared = { queue, unique: "{user}", ...options };
   let worker;
   async function deploy(release, code) {
     await worker?.stop();
-    const app = new tq.App({ replay: "strict", offload, logger: { info() {}, warn: note, error: note } });
+    const app = new tq.App({ replay, offload, logger: { info() {}, warn: note, error: note } });
     app.task("session", declared, code);
     const stop = new AbortController();
     const working = app.work({ queues: [queue], release, signals: false, signal: stop.signal });
@@ -44,6 +44,25 @@ function serve(t, handler, { offload, ...options } = {}) {
 }
 
 describe("asking", { concurrency: true }, () => {
+  test("a replay fails if a lost error class makes it reply to a message that it had rejected", async (t) => {
+    class Declined extends Error {}
+    const paying = answering((message, ctx) =>
+      ctx
+        .step("charge", () => Promise.reject(new Declined("declined")))
+        .catch((error) =>
+          error instanceof Declined ? message.reject("declined") : message.reply("pending"),
+        ),
+    );
+    const { session } = serve(t, paying, { replay: "lenient", maxRetries: 0 });
+    const handle = await session.send();
+    await assert.rejects(handle.ask("say"), tq.Rejected);
+    await reaches(handle, "blocked");
+
+    await handle.signal("say", "bye");
+
+    await assert.rejects(handle.result(), /lacks .*Declined.* replies to the message 'say'/);
+  });
+
   test("each caller gets the answer to its own message", async (t) => {
     const { session } = serve(
       t,

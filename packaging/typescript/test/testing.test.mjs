@@ -60,6 +60,9 @@ describe("skipping delays", () => {
   const race = shop.task("race", (_, ctx) =>
     Promise.race([ctx.sleep("limit", "1d"), ctx.call("child", nap.s({ time: "1h" }))]),
   );
+  const naps = shop.task("naps", (_, ctx) =>
+    Promise.all([ctx.sleep("long", "7d"), ctx.sleep("short", "1d")]),
+  );
   const approval = shop.task("approval", (_, ctx) => ctx.waitForSignal("go", { timeout: "1d" }));
   const broken = shop.task("broken", { retry, onExhausted: "park" }, async ({ isFatal }, ctx) => {
     await ctx.sleep("wait", "1d");
@@ -88,6 +91,11 @@ describe("skipping delays", () => {
 
   test("of the sleeps of several tasks, the one that is due first ends first", async () => {
     assert.equal(await broker.finish(await race.send()), "1h");
+  });
+
+  test("skipping the concurrent sleeps of one task warns that their order is lost", async () => {
+    const [[warning]] = await Promise.all([once(process, "warning"), broker.finish(await naps.send())]);
+    assert.match(warning.message, /sleeps of 'naps' are skipped together/);
   });
 
   test("the timeout of a wait is not skipped", async () => {

@@ -9,11 +9,13 @@ from tq import (
     App,
     BadRequest,
     Encryption,
+    Fatal,
     InvalidStatus,
     NoReply,
     Offload,
     PayloadTooLarge,
     Rejected,
+    TaskFailed,
     current,
 )
 from tq.ids import from_text
@@ -258,3 +260,48 @@ def test_a_stricter_type_parks_the_task_instead_of_rejecting_what_it_has_used(de
 
     deploys.serve(replying("old"))
     assert handle.status() == "completed"
+
+
+def test_a_reply_of_another_type_says_that_the_task_has_acted(tq_app, app):
+    with pytest.raises(BadRequest, match="has handled the message and replied, but .* type int"):
+        serving(app, echo).ask("say", "tea", type=int)
+
+
+@pytest.mark.parametrize("error", [OSError, Fatal])
+def test_a_retry_does_not_reopen_a_task_that_has_begun_to_act_on_its_timeout(tq_app, app, error):
+    errors = [error("the mail server hung up")]
+
+    def tell():
+        if errors:
+            raise errors.pop()
+
+    @app.task(max_retries=0)
+    def expense():
+        if current().receive("decision", ["approve"], "3d", close=True):
+            return "approved"
+        current().step("tell", tell)
+        return "expired"
+
+    handle = expense.send()
+    with pytest.raises(TaskFailed):
+        tq_app.finish(handle)
+    handle.retry()
+
+    with pytest.raises(InvalidStatus, match="has closed"):
+        handle.signal("approve")
+    assert handle.result() == "expired"
+
+
+def test_a_retry_reopens_a_task_that_failed_because_of_its_timeout(tq_app, app):
+    @app.task
+    def expense():
+        if not current().receive("decision", ["approve"], "3d", close=True):
+            raise Fatal("nobody has approved it")
+
+    handle = expense.send()
+    with pytest.raises(TaskFailed):
+        tq_app.finish(handle)
+    handle.retry()
+    handle.signal("approve")
+
+    assert handle.result() is None

@@ -80,3 +80,16 @@ def test_a_slow_quote_delays_no_other_and_is_answered_after_the_task_has_closed(
 
 def test_a_task_asks_the_cart(guide):
     assert guide.add_gift.send("ann").result() == 3
+
+
+def test_a_cart_that_ends_on_a_message_reads_what_it_has_accepted_and_then_refuses_more(tq_app, guide):
+    @guide.app.task
+    def checkout():
+        guide.close_cart()
+        tq.current().sleep("charge", "1m")
+
+    handle = checkout.send()
+    with pytest.raises(tq.Rejected, match="checked out"):
+        handle.ask("add", "tea")
+    with pytest.raises(tq.InvalidStatus, match="has closed"):
+        handle.signal("add", "milk")

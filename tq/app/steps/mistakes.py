@@ -110,5 +110,6 @@ class Mistakes:
         self._replay.warn(
             "signals_unread",
             f"the task returned with unread signals ({listed(unread) or self._replay.unread_signals}); call"
-            " ctx.continue_as_new to keep them, or pass them to a successor with ctx.forward_signals",
+            " ctx.continue_as_new to keep them, pass them to a successor with ctx.forward_signals, or read"
+            " them with ctx.receive(..., timeout=0, close=True) until it returns None",
         )

@@ -35,7 +35,9 @@ export async function startOrSignal<Started extends { id: string }>(
         throw new InvalidStatus(`${error.message}, and its uniqueTtl keeps another task from starting`);
       if (!outgoing.leftMs) {
         const seconds = outgoing.timeoutMs / 1000;
-        throw new InvalidStatus(`${error.message}, and no other task could start within ${seconds} s`);
+        throw new InvalidStatus(
+          `${error.message}, and no other task could start within ${seconds} s; that one must end first`,
+        );
       }
     }
     if (!(await endsWithin(task.id, Math.min(waitMs, outgoing.leftMs), outgoing))) continue;

@@ -5,7 +5,7 @@ import { PAGE_NODES_MAX, PARKED_PREFIX, Role, State, StepKind, StepState } from 
 import type { NodeView, Step } from "../generated/messages.js";
 import { idFromText, idToText } from "../ids.js";
 import type { Sender } from "../sending/sender.js";
-import { show } from "../text.js";
+import { show, warnOnce } from "../text.js";
 import { pause } from "../waiting.js";
 
 const POLL_MS = 5;
@@ -37,6 +37,7 @@ export class Delays {
       const tasks = nodes.filter(({ role, state }) => role === Role.TASK && state < State.COMPLETED);
       if (tasks.some(({ state }) => state === State.PENDING || state === State.IN_PROGRESS)) continue;
       const delayed = await this.#firstDue(tasks.filter((task) => !isParked(task)));
+      if (delayed) await this.#warnOfConcurrentSleeps(delayed);
       if (delayed && (await this.#runNow(delayed))) return true;
       const parked = tasks.find(isParked);
       if (parked && !delayed) await this.#tryParked(parked);
@@ -58,6 +59,18 @@ export class Delays {
       return Math.min(...waits.filter(({ kind }) => kind === StepKind.SLEEP).map(({ dueMs }) => dueMs));
     const task = await this.sender.call("GetTask", { taskId, withResult: false }, this.signal);
     return task.scheduleAtMs;
+  }
+
+  /** The broker can only end all the sleeps of a task at once. */
+  async #warnOfConcurrentSleeps({ taskId, taskType }: NodeView): Promise<void> {
+    const sleeps = (await this.#steps(taskId)).filter(
+      (step) => isOpenWait(step) && step.kind === StepKind.SLEEP,
+    );
+    if (sleeps.length < 2) return;
+    warnOnce(
+      `the concurrent sleeps of ${show(taskType)} are skipped together, so a longer one may end first;` +
+        " to test which one wins, make them short and await handle.result()",
+    );
   }
 
   async #steps(taskId: Uint8Array): Promise<Step[]> {

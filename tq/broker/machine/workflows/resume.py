@@ -241,6 +241,8 @@ def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:
     step = table.step(seq, owner.last_reached) if owner.reached and owner.rewind is None else None
     if step is None or step.state != TIMED_OUT or step.is_cancelled:
         return
+    if step.closes and owner.failed_steps:  # the task has begun to act on the timeout
+        return
     # Signals arrive in order, so a wait cannot be reopened once a later one has its signal.
     if step.kind == SIGNAL and state.version >= INBOX_VERSION:
         is_reopened = reopen_wait(state, owner, owner.last_reached, step)

@@ -64,7 +64,7 @@ function compare(run: Run, saved: Step, name: string, verb: Verb): void {
   const text = `this code ${now} the message ${show(name)}, which an earlier run ${before}`;
   if (run.replay.handledRetried.has(saved))
     run.attempt.warn("answer_ignored", `${text}; the caller keeps the first answer`);
-  else run.fit.refuse("replay_mismatch", text);
+  else run.fit.refuseAnswer(text);
 }
 
 /** It is serialized before anything is saved, so that the code can give another answer if this fails. */

@@ -115,6 +115,12 @@ export class Fit {
     if (this.mismatch) throw new EndRun(parked(this.mismatch));
   }
 
+  /** Like `refuse`, for a run that rejects a message which an earlier run replied to, or the reverse. */
+  refuseAnswer(text: string): void {
+    this.#reportDetour("replay_mismatch", text);
+    if (this.mismatch) throw new EndRun(parked(this.mismatch));
+  }
+
   /** Call before a step's result is saved, since no later run comes to the steps inside it then. */
   checkInside(op: Operation): void {
     const left = this.isBehind && this.replay.firstRequiredInside(op);
