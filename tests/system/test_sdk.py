@@ -72,6 +72,7 @@ ONLINE = [
         f"reschedule {TASK} 1h",
         "empty q --yes",
         f"signal {TASK} go",
+        f"ask {TASK} go",
         f"stream {TASK}",
         "purge --status completed --older-than 1h --yes",
     ),

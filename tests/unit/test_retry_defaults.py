@@ -90,8 +90,8 @@ def test_more_delays_than_the_default_retries_are_reported(send, name, warnings)
 
 
 @pytest.mark.parametrize("send", [through_rest, through_grpc])
-def test_delays_without_their_strategy_are_reported(send, name, warnings):
-    assert send(name, {"delays": [60]}).strategy == DEFAULT_RETRY.strategy
+def test_delays_beside_another_strategy_are_reported(send, name, warnings):
+    assert send(name, {"strategy": "exponential", "delays": [60]}).strategy == DEFAULT_RETRY.strategy
 
     (warning,) = warnings()
     assert "set the strategy to custom" in warning

@@ -216,6 +216,7 @@ def test_command_codes_are_never_reused() -> None:
         "AmendAttempt": 80,
         "DeclareParameters": 90,
         "ReplayTask": 95,
+        "RecordAnswer": 100,
         "AppendValues": 75,
         "SaveHistory": 85,
     }

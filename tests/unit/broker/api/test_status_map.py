@@ -19,7 +19,8 @@ def test_statuses_say_what_the_outcome_says(kind: type[TqError]) -> None:
 
     assert row.grpc in grpc.StatusCode.__members__
     assert (row.http in (429, 503)) == (kind.outcome is Outcome.UNAVAILABLE)
-    assert (row.http in (500, 504)) == (kind.outcome is Outcome.UNKNOWN or kind.code == "STORE_DAMAGED")
+    # 410 says that the outcome is unknown and will stay so.
+    assert (row.http in (410, 500, 504)) == (kind.outcome is Outcome.UNKNOWN or kind.code == "STORE_DAMAGED")
 
 
 def test_codes_of_the_contract_stand_as_written() -> None:
