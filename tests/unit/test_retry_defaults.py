@@ -91,7 +91,7 @@ def test_more_delays_than_the_default_retries_are_reported(send, name, warnings)
 
 @pytest.mark.parametrize("send", [through_rest, through_grpc])
 def test_delays_beside_another_strategy_are_reported(send, name, warnings):
-    assert send(name, {"strategy": "exponential", "delays": [60]}).strategy == DEFAULT_RETRY.strategy
+    assert send(name, {"strategy": "linear", "delays": [60]}).delays_ms == ()
 
     (warning,) = warnings()
     assert "set the strategy to custom" in warning
