@@ -4,7 +4,8 @@ A task that continues as new every 50 messages must answer its 10,000th about as
 those figures is the median of a whole round, and the two alternate: a second task, which has answered only 50
 messages, gets every other message of the measured rounds. Exits with 1 if the ratio exceeds 1.2.
 
-The second table is for a task that never continues, and so replays all its steps for each message.
+The second table is for a task that never continues. Each ask comes once the task has left its slot, so the
+task replays all its steps for it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from contextlib import closing
 from benchmarks.harness import lab, median
 from lab.processes import stop_on_signals
 from tq import App, Handle, current, ids
+from tq.limits import STEPS_MAX
 from tq.messages import Signal
 
 ROUND_MESSAGES = 50
@@ -42,6 +44,12 @@ def ask_ms(task: Handle[None]) -> float:
     started_s = time.perf_counter()
     task.ask("add", 1, "10m")
     return (time.perf_counter() - started_s) * 1000
+
+
+def waking_ask_ms(task: Handle[None]) -> float:
+    while task.status() != "blocked":
+        pass  # each call is a round trip
+    return ask_ms(task)
 
 
 def start(caller: App, round_messages: int, messages: int) -> Handle[None]:
@@ -72,11 +80,9 @@ def main() -> int:
         print(f"| Around message 100, ms | Around message {messages:,}, ms | Ratio |\n|--:|--:|--:|")
         print(f"| {early_ms:.1f} | {late_ms:.1f} | {ratio:.2f} |\n\n| Saved steps | ms |\n|--:|--:|")
         for steps in SAVED_STEPS:
-            task = start(caller, messages, max(1, steps // 2 - SAMPLES // 2))
-            print(
-                f"| {steps:,} | {median([ask_ms(task) for _ in range(min(SAMPLES, steps))]):.1f} |",
-                flush=True,
-            )
+            task = start(caller, STEPS_MAX, max(1, steps // 2 - SAMPLES // 2))
+            samples_ms = [waking_ask_ms(task) for _ in range(min(SAMPLES, steps))]
+            print(f"| {steps:,} | {median(samples_ms):.1f} |", flush=True)
     return ratio > RATIO_MAX
 
 

@@ -12,7 +12,7 @@ from tq.broker.api.grpc.decode import submit_of
 from tq.broker.api.rest.models.convert import read_task
 from tq.integrations.rustq import JobOptions
 from tq.proto import taskqueue_pb2 as pb
-from tq.retry import DEFAULT_RETRY, delay_ms
+from tq.retry import DEFAULT_RETRY, LINEAR, delay_ms
 
 HOUR_MS = 3_600_000
 
@@ -91,7 +91,7 @@ def test_more_delays_than_the_default_retries_are_reported(send, name, warnings)
 
 @pytest.mark.parametrize("send", [through_rest, through_grpc])
 def test_delays_beside_another_strategy_are_reported(send, name, warnings):
-    assert send(name, {"strategy": "linear", "delays": [60]}).delays_ms == ()
+    assert send(name, {"strategy": "linear", "delays": [60]}).strategy == LINEAR
 
     (warning,) = warnings()
     assert "set the strategy to custom" in warning

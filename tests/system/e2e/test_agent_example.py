@@ -11,7 +11,7 @@ from fastapi.testclient import TestClient
 
 from examples.agent import chat, fakes
 from lab.processes import TCP_ONLY, broker_address, start_worker
-from tests.support.brokers import start_broker
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -50,7 +50,7 @@ def say(browser, text, key):
 
 
 def test_a_chat_survives_a_kill_during_a_turn_and_repeats_no_finished_request(tmp_path, monkeypatch, browser):
-    with ThreadPoolExecutor(1) as pool, start_broker(tmp_path, *TCP_ONLY) as broker:
+    with ThreadPoolExecutor(1) as pool, start_broker(tmp_path, *TCP_ONLY, grace_s=SHORT_GRACE_S) as broker:
         address = broker_address(broker)
         monkeypatch.setenv("TQ_BROKER_ADDR", address)
 

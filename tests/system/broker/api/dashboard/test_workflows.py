@@ -94,9 +94,9 @@ def test_each_message_is_shown_with_its_answer(tab, site):
     tab.open(f"/tasks/{task_id}", "task")
 
     steps = " ".join(tab.find("steps").inner_text().split())
-    assert (
-        'replied {"items": ["tea"]}' in steps and "rejected <b>sold out</b>" in steps and "no reply" in steps
-    )
+    assert '"tea" replied {"items":["tea"]}' in steps
+    assert '"gold" rejected <b>sold out</b>' in steps
+    assert steps.endswith("no reply")
 
 
 def failed_run(site, key, **options):
