@@ -130,7 +130,9 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/emitted"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404]\n'
         '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/stream"\nenabled = false\n'
-        # Nor that a namespace exists already, that `confirm` repeats the name, or a rate's period.
+        # Such a task never answers either.
+        '[[operations]]\ninclude-name = "POST /api/v1/tasks/{task_id}/ask"\nenabled = false\n'
+        # A schema cannot say that a namespace exists, that `confirm` repeats the name, or a rate's period.
         '[[operations]]\ninclude-path-regex = "^/api/v1/namespaces"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404]\n'
         # This phase would repeat the cases of a task at every place in the tree.
