@@ -57,7 +57,7 @@ def test_the_examples_for_other_frameworks_are_right_or_refuse(tmp_path):
     assert " passed" in output and " skipped" not in output
 
 
-@pytest.mark.parametrize(("name", "steps", "requests"), [("openai", 2, 2), ("langgraph", 2, 0)])
+@pytest.mark.parametrize(("name", "steps", "requests"), [("openai", 4, 2), ("langgraph", 2, 0)])
 def test_another_framework_resumes_after_its_worker_is_killed(frameworks, tmp_path, name, steps, requests):
     calls = tmp_path / "calls"
     calls.touch()
@@ -69,6 +69,7 @@ def test_another_framework_resumes_after_its_worker_is_killed(frameworks, tmp_pa
         return Process(command, log_path=tmp_path / "worker.log", directory=tmp_path, env=env)
 
     def is_in_slow():
+        """The OpenAI example also saves, for each tool call, whether it needs approval."""
         return "slow" in calls.read_text() and len(saved_names(app.client, handle.id)) == steps
 
     with (
