@@ -118,7 +118,8 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
         assert client.kv.count("leaders") == (0 if old_version == 1 else 4)
         assert not logged(brokers, "state_diverged")
         if old_version < SUPPORTED_VERSION:
-            assert logged(brokers, "cluster_version_raised") == set(NAMES)
+            # Each node reports the new version at once, but logs it only at its next poll.
+            wait_until(lambda: logged(brokers, "cluster_version_raised") == set(NAMES))
             assert_cannot_return(brokers, old)
 
 
