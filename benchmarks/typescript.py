@@ -89,6 +89,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5, help="default: %(default)s")
     parser.add_argument("--quick", dest="rounds", action="store_const", const=1, help="one round")
     parser.add_argument("--release", action="store_true", help="compare with the last release's SDK")
+    parser.add_argument("--only", choices=MEASURES, help="take only this measurement")
     options, ratios = parser.parse_args(), {}
     other, rival = (str(build_release()), LAST_RELEASE) if options.release else ("bullmq", "BullMQ")
     systems = str(SDK), other
@@ -97,7 +98,8 @@ def main() -> int:
         + "|--:" * 5
         + "|"
     )
-    for name, (title, count) in MEASURES.items():
+    for name in [options.only] if options.only else MEASURES:
+        title, count = MEASURES[name]
         runs: dict[str, list[Figures]] = {system: [] for system in systems}
         for number in range(options.rounds):
             for system in systems[::-1] if number % 2 else systems:
@@ -106,10 +108,12 @@ def main() -> int:
         ratios[name] = median(by_round)
         cells = (
             *(rounded(median([each.rate for each in own])) for own in runs.values()),
-            f"{ratios[name]:.1f} ({min(by_round):.1f} to {max(by_round):.1f})",
+            f"{ratios[name]:.2f} ({min(by_round):.2f} to {max(by_round):.2f})",
             *(rounded(median([each.cpu_us for each in own])) for own in runs.values()),
         )
         print(f"| {title} | {' | '.join(cells)} |", flush=True)
+    if "drain" not in ratios:
+        return 0
     return ratios["drain"] < (RELEASE_DRAIN_RATIO_MIN if options.release else DRAIN_RATIO_MIN)
 
 
