@@ -1,5 +1,7 @@
 """Compare tq with other task queues. docs/comparison.md describes the method.
 
+The `durable` package has the comparison of durable functions.
+
 `systems` lists what is compared and with which settings. `trial` starts a server and runs `probe` against it
 in a new process. The probe imports one `*_peer` module, which is also the module that the workers load. Each
 reads its server's address from PEERS_ADDRESS and defines:

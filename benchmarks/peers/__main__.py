@@ -13,6 +13,8 @@ from pathlib import Path
 from benchmarks.harness import ROOT
 from benchmarks.pages import hardware, replace_generated
 from benchmarks.peers import report
+from benchmarks.peers.drain import DRAIN_S
+from benchmarks.peers.figures import describe_rounds
 from benchmarks.peers.options import parse_arguments
 from benchmarks.peers.systems import SYSTEMS, TQ, System
 from benchmarks.peers.trial import run_rounds
@@ -32,11 +34,22 @@ def main() -> None:
         default="always",
         help="Redis's appendfsync; only `always` is as durable as tq (default: %(default)s)",
     )
+    parser.add_argument(
+        "--drain-seconds",
+        type=float,
+        default=DRAIN_S,
+        help="how long a drain is measured (default: %(default)s)",
+    )
     arguments = parse_arguments(parser, list(SYSTEMS))
     systems = [SYSTEMS[name] for name in arguments.names]
     workloads = [arguments.workload] if arguments.workload else list(WORKLOADS)
-    conditions = _conditions(systems, arguments.rounds, arguments.redis_fsync)
-    results = run_rounds(report.plan(systems, workloads), arguments.rounds, redis_fsync=arguments.redis_fsync)
+    conditions = _conditions(systems, arguments.rounds, arguments.redis_fsync, arguments.drain_seconds)
+    results = run_rounds(
+        report.plan(systems, workloads),
+        arguments.rounds,
+        redis_fsync=arguments.redis_fsync,
+        drain_s=arguments.drain_seconds,
+    )
     sections = [conditions, report.results_table(systems, workloads, results)]
     if TQ in systems:
         sections += [
@@ -53,7 +66,7 @@ def main() -> None:
         PAGE.write_text(replace_generated(PAGE.read_text(), report.BEGIN, f"{image}\n\n{text}"))
 
 
-def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str) -> str:
+def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str, drain_s: float) -> str:
     software = [f"Python {platform.python_version()}"]
     software += [f"{system.package} {version(system.package)}" for system in systems]
     servers = {system.server for system in systems}
@@ -63,8 +76,10 @@ def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str) -> str
     if "rabbitmq" in servers:
         installation = str(Path(binary("rabbitmq-server")).resolve())
         software.append(f"RabbitMQ {_find(r'rabbitmq_server-([0-9.]+)', installation)}")
-    summary = f"the median of {rounds} rounds ± the largest deviation from it" if rounds > 1 else "one round"
-    return f"Tasks per second, except in the last column: {summary}. {hardware()}.\n{', '.join(software)}."
+    return (
+        f"Tasks per second, except in the last column. Each figure is {describe_rounds(rounds)}.\n"
+        f"Drains last up to {drain_s:g} s. {hardware()}.\n{', '.join(software)}."
+    )
 
 
 def _find(pattern: str, text: str) -> str:

@@ -13,13 +13,15 @@ from pathlib import Path
 import psutil
 
 from benchmarks.harness import ROOT, median
-from benchmarks.peers.systems import CORES, SYSTEMS, Workers
-from benchmarks.peers.workloads import CPU_S, STARTS_FILE
+from benchmarks.peers.drain import Drain
+from benchmarks.peers.systems import SYSTEMS, Workers
+from benchmarks.peers.workloads import STARTS_FILE
 from lab.processes import Process, ProcessFailed, program, stop_on_signals, wait_until
 
 WARM_UP_S = 0.3
 WINDOW_S = 1.2
-DRAIN_S = 3.0
+IDLE_CHECK_S = 0.2
+IDLE_CPU_SHARE_MAX = 0.2
 LATENCY_TASKS, LATENCY_TASKS_PER_S = 200, 100
 BURST_TASKS = 200
 END_TO_END_S = 3.0
@@ -27,7 +29,6 @@ POLL_S = 0.025
 START_S_MAX = 60.0
 BATCH = 1_000
 SINGLE_SENDS_PER_CHECK = 20
-BACKLOG_MAX = {"noop": 100_000, "io": 100_000, "cpu": 3_000 + int(DRAIN_S * CORES / CPU_S)}
 IN_FLIGHT_MAX = 5_000
 """End to end, the producer pauses while this many tasks are unfinished."""
 WAITING_TASKS = 100_000
@@ -37,7 +38,7 @@ class Probe:
     """Each public method is a measure, in tasks per second unless it says otherwise."""
 
     def __init__(
-        self, system: str, workload: str, workers: Workers, worker_address: str, directory: Path
+        self, system: str, workload: str, workers: Workers, worker_address: str, directory: Path, drain: Drain
     ) -> None:
         self._system = SYSTEMS[system]
         self._peer = import_module(f"benchmarks.peers.{system}_peer")
@@ -46,9 +47,13 @@ class Probe:
         self._workers = workers
         self._worker_address = worker_address
         self._directory = directory
+        self._drain = drain
 
     def send(self) -> float:
-        return _rate_of(lambda: self._peer.send(self._task, SINGLE_SENDS_PER_CHECK)) * SINGLE_SENDS_PER_CHECK
+        """Send one task at a time, while the workers run the earlier ones."""
+        with self._idle_workers():
+            checks_per_s = _rate_of(lambda: self._peer.send(self._task, SINGLE_SENDS_PER_CHECK))
+        return checks_per_s * SINGLE_SENDS_PER_CHECK
 
     def send_many(self) -> float:
         return _rate_of(lambda: self._peer.send_many(self._task, BATCH)) * BATCH
@@ -64,7 +69,7 @@ class Probe:
         backlog = self._fill_backlog()
         with self._running_workers(lambda: self._peer.count_unfinished() < backlog):
             first, began = int(self._peer.count_unfinished()), time.perf_counter()
-            samples = self._sample_until(DRAIN_S, backlog // 10)
+            samples = self._sample_until(self._drain.window_s, backlog // 10)
         ended, last = next((sample for sample in reversed(samples) if sample[1]), (began, first))
         if last >= first:
             raise ProcessFailed(
@@ -92,9 +97,7 @@ class Probe:
             return sorted(map(int, path.read_text().split()))[1:]
 
         sent_ns: list[int] = []
-        self._peer.send("started", 1)
-        with self._running_workers(path.exists):
-            time.sleep(WINDOW_S)  # for the worker's other processes
+        with self._idle_workers():
             began = time.perf_counter()
             for number in range(LATENCY_TASKS):
                 time.sleep(max(0.0, began + number / LATENCY_TASKS_PER_S - time.perf_counter()))
@@ -126,11 +129,13 @@ class Probe:
 
     def _fill_backlog(self) -> int:
         """Send for a fixed time, so that a faster system gets a larger backlog. Returns its size."""
-        sent, deadline = 0, time.perf_counter() + self._system.fill_s
+        sent, deadline = 0, time.perf_counter() + self._drain.fill_s(self._system)
+        backlog_max = self._drain.backlog_max(self._system, self._workload)
         with self._unsynced_redis():
-            while sent < BACKLOG_MAX[self._workload] and time.perf_counter() < deadline:
-                self._peer.send_many(self._task, BATCH)
-                sent += BATCH
+            while sent < backlog_max and time.perf_counter() < deadline:
+                count = min(BATCH, backlog_max - sent)
+                self._peer.send_many(self._task, count)
+                sent += count
         if (stored := self._peer.count_unfinished()) != sent:
             raise ProcessFailed(f"{sent} tasks were sent, but the server holds {stored}")
         return sent
@@ -156,6 +161,14 @@ class Probe:
             unfinished = self._peer.count_unfinished()
             samples.append((time.perf_counter(), unfinished))
         return samples
+
+    @contextmanager
+    def _idle_workers(self) -> Iterator[None]:
+        """Enter once the workers have run one task, and all their processes have finished starting."""
+        self._peer.send("started", 1)
+        with self._running_workers((self._directory / STARTS_FILE).exists):
+            wait_until(_are_workers_idle, START_S_MAX, what=lambda: "the workers stayed busy without tasks")
+            yield
 
     @contextmanager
     def _running_workers(self, has_started: Callable[[], bool]) -> Iterator[None]:
@@ -188,6 +201,21 @@ def _check(workers: list[Process]) -> None:
             raise ProcessFailed(f"a worker failed\n{worker.log_tail()}")
 
 
+def _are_workers_idle() -> bool:
+    before_s = _read_workers_cpu_s()
+    time.sleep(IDLE_CHECK_S)
+    return 0 <= _read_workers_cpu_s() - before_s < IDLE_CHECK_S * IDLE_CPU_SHARE_MAX
+
+
+def _read_workers_cpu_s() -> float:
+    total_s = 0.0
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            times = process.cpu_times()
+            total_s += times.user + times.system
+    return total_s
+
+
 def _kill_tree(worker: Process) -> None:
     """Some workers start their children in new process groups."""
     children = psutil.Process(worker.pid).children(recursive=True) if worker.is_running else []
@@ -209,8 +237,8 @@ def _rate_of(call: Callable[[], None]) -> float:
 
 
 def main() -> None:
-    measure, system, workload, workers, worker_address, directory = json.loads(sys.argv[1])
-    probe = Probe(system, workload, Workers(*workers), worker_address, Path(directory))
+    measure, system, workload, workers, worker_address, directory, drain = json.loads(sys.argv[1])
+    probe = Probe(system, workload, Workers(*workers), worker_address, Path(directory), Drain(*drain))
     with stop_on_signals(), ExitStack() as stack:
         if system == "rabbitmq":
             # The server outlives the trial. A filled queue stays, because its memory is read afterwards.

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from benchmarks.harness import median
-from benchmarks.pages import rounded, table
+from benchmarks.pages import table
 from benchmarks.peers import chart
+from benchmarks.peers.figures import format_figure
 from benchmarks.peers.systems import AUTO, RABBITMQ, SYSTEMS, TQ, System
 from benchmarks.peers.trial import Trial
 from benchmarks.peers.workloads import WORKLOADS
@@ -44,9 +45,9 @@ def results_table(systems: Sequence[System], workloads: Sequence[str], results: 
         (
             system.title,
             settings,
-            *(_figure(results[_drain(system, settings, name)]) for name in workloads),
+            *(format_figure(results[_drain(system, settings, name)]) for name in workloads),
             *(
-                _figure(results[Trial(system.name, measure)]) if settings == "default" else ""
+                format_figure(results[Trial(system.name, measure)]) if settings == "default" else ""
                 for measure in SINGLE_TASKS
             ),
         )
@@ -58,7 +59,7 @@ def results_table(systems: Sequence[System], workloads: Sequence[str], results: 
             system.title,
             "default, three nodes",
             *[""] * len(workloads),
-            *(_figure(results[Trial(system.name, measure, nodes=3)]) for measure in SINGLE_TASKS),
+            *(format_figure(results[Trial(system.name, measure, nodes=3)]) for measure in SINGLE_TASKS),
         )
         for system in _clustered(systems)
     ]
@@ -145,9 +146,3 @@ def _tuning(system: System) -> Iterator[str]:
     for workers in dict.fromkeys(system.tuned.values()):
         titles = [WORKLOADS[name] for name, each in system.tuned.items() if each == workers]
         yield f"{', '.join(titles)}: {workers.describe()}"
-
-
-def _figure(values: Sequence[float]) -> str:
-    middle = median(values)
-    spread = max(abs(value - middle) for value in values) / middle
-    return f"{rounded(middle)} ±{spread:.0%}" if len(values) > 1 else rounded(middle)

@@ -47,7 +47,9 @@ class System(NamedTuple):
     guarantee: str
     tuned: Mapping[str, Workers]
     fill_s: float = 2.0
-    """How long to send the backlog that is then drained."""
+    """How long to send the backlog for a drain of the default length."""
+    spare_tasks: int = 1_000
+    """The part of the backlog that keeps the workers' prefetch full until a drain ends."""
     automatic: Mapping[str, Workers] = {}
     """Settings that are the same for every workload, by their title."""
 
@@ -76,6 +78,7 @@ TQ = System(
         "cpu": Workers(f"--processes {CORES} --concurrency 1"),
     },
     fill_s=3.0,
+    spare_tasks=3_000,
     automatic={"auto": AUTO, "auto, `async def`": ASYNC_AUTO},
 )
 
@@ -153,6 +156,7 @@ RABBITMQ = System(
         "cpu": Workers("--ack-every 20", "PREFETCH=100", CORES),
     },
     fill_s=4.0,  # it drains several times as fast as it fills
+    spare_tasks=3_000,
 )
 
 SYSTEMS = {system.name: system for system in (TQ, CELERY, DRAMATIQ, TASKIQ, REPID, RABBITMQ)}

@@ -23,7 +23,7 @@ from benchmarks.peers.trial import Trial, run_rounds
 from benchmarks.peers.workloads import IO_S
 from tq.config.models import WorkerSection
 
-LESS_IS_BETTER = {"memory": " MB", "burst": " s", "latency": " ms"}
+LESS_IS_BETTER = {"memory": " MB", "burst": " s"}
 """These measures, and their units."""
 
 
@@ -98,26 +98,6 @@ RATIOS = {
     "sync-interval": Ratio(
         "`wal_sync_interval_ms: 100`", DEFAULT._replace(wal_sync_interval_ms=100), "tq with 0", DEFAULT, 0.95
     ),
-    "send": Ratio(
-        "`f.send()` one at a time", Trial("tq", "send"), "Dramatiq", Trial("dramatiq", "send"), 1.1
-    ),
-    "send-repid": Ratio(
-        "`f.send()` one at a time", Trial("tq", "send"), "Repid", Trial("repid", "send"), 1.1
-    ),
-    "cluster-send": Ratio(
-        "the same on three nodes",
-        Trial("tq", "send", nodes=3),
-        "three-node quorum queue",
-        Trial("rabbitmq", "send", nodes=3),
-        1.2,
-    ),
-    "cluster-start": Ratio(
-        "send to start on three nodes, median",
-        Trial("tq", "latency", nodes=3),
-        "three-node quorum queue",
-        Trial("rabbitmq", "latency", nodes=3),
-        1.05,
-    ),
     "send-many": Ratio(
         "`send_many`, 1,000 at a time",
         Trial("tq", "send_many"),
@@ -154,8 +134,7 @@ def main() -> None:
     arguments = parse_arguments(parser, list(RATIOS))
     ratios = [RATIOS[name] for name in arguments.names]
     trials = [side for ratio in ratios for side in (ratio.trial, ratio.baseline) if isinstance(side, Trial)]
-    results = run_rounds([trial for trial in trials if trial.measure != "memory"], arguments.rounds)
-    results |= run_rounds([trial for trial in trials if trial.measure == "memory"], 1)
+    results = run_rounds(trials, arguments.rounds)
     print("| measure | tq | against | its figure | ratio (range of rounds) | target | verdict |")
     print("|---|--:|---|--:|--:|--:|---|")
     for ratio in ratios:

@@ -14,10 +14,19 @@ from typing import NamedTuple
 import psutil
 
 from benchmarks.cluster_lab import cluster_lab
-from benchmarks.harness import DEPTH_MAX, ROOT, SCRATCH
-from benchmarks.pages import rounded
+from benchmarks.harness import DEPTH_MAX, ROOT
+from benchmarks.peers.drain import DRAIN_S, Drain
+from benchmarks.peers.rounds import alternate, prepare_environment
 from benchmarks.peers.systems import SYSTEMS, Workers
-from lab.processes import Process, ProcessFailed, broker_address, program, start_broker, stop_on_signals
+from lab.processes import (
+    TCP_ONLY,
+    Process,
+    ProcessFailed,
+    broker_address,
+    program,
+    start_broker,
+    stop_on_signals,
+)
 from lab.servers import RabbitServer, RedisServer, rabbit_cluster
 from lab.slow_disk import with_slow_syncs
 from lab.slow_proxy import SlowProxies
@@ -60,23 +69,19 @@ class Server(NamedTuple):
 
 
 def run_rounds(
-    trials: Sequence[Trial], rounds: int, *, redis_fsync: str = "always"
+    trials: Sequence[Trial], rounds: int, *, redis_fsync: str = "always", drain_s: float = DRAIN_S
 ) -> dict[Trial, list[float]]:
-    """Run every trial once per round. Odd rounds run backwards, so that drift favours no system."""
+    """Run every trial once per round. Each figure is printed at once, so that a later failure loses none."""
     results: dict[Trial, list[float]] = {trial: [] for trial in trials}
-    SCRATCH.mkdir(parents=True, exist_ok=True)
-    tempfile.tempdir = str(SCRATCH)  # every server must sync to the same disk, and /tmp may be in memory
+    prepare_environment()
     with stop_on_signals(), ExitStack() as stack:
         testbed = Testbed(stack, redis_fsync)
-        for number in range(rounds):
-            for trial in list(results)[:: -1 if number % 2 else 1]:
-                began = time.monotonic()
-                results[trial].append(result := testbed.run(trial))
-                took = time.monotonic() - began
-                print(
-                    f"[{number + 1}/{rounds}] {trial.describe()}: {rounded(result)} ({took:.1f} s)",
-                    file=sys.stderr,
-                )
+        for label, trial in alternate(list(results), rounds):
+            began = time.monotonic()
+            result = testbed.run(trial, Drain(drain_s, max(results[trial], default=None)))
+            results[trial].append(result)
+            took = time.monotonic() - began
+            print(f"{label} {trial.describe()}: {result:.2f} ({took:.1f} s)", file=sys.stderr)
     return results
 
 
@@ -88,12 +93,12 @@ class Testbed:
         self._redis_fsync = redis_fsync
         self._rabbits: dict[int, RabbitServer] = {}
 
-    def run(self, trial: Trial) -> float:
+    def run(self, trial: Trial, drain: Drain) -> float:
         with tempfile.TemporaryDirectory() as name, self._server(trial, Path(name)) as server:
             if trial.measure != "memory":
                 with _delayed(server.address, trial.round_trip_ms) as worker_address:
-                    return _probe(trial, server.address, worker_address, Path(name))
-            _probe(trial._replace(measure="fill"), server.address, server.address, Path(name))
+                    return _probe(trial, server.address, worker_address, Path(name), drain)
+            _probe(trial._replace(measure="fill"), server.address, server.address, Path(name), drain)
             time.sleep(SETTLE_S)
             # RabbitMQ's command is a script, and the Erlang VM is its largest descendant.
             root = psutil.Process(server.pid)
@@ -105,6 +110,7 @@ class Testbed:
         if kind == "redis":
             with RedisServer(self._redis_fsync) as redis:
                 yield Server(redis.url, redis.pid)
+                redis.kill()  # a clean shutdown flushes data that is about to be deleted
         elif kind == "rabbitmq" and trial.measure == "memory":
             with RabbitServer() as rabbit:
                 yield Server(rabbit.url, rabbit.pid)
@@ -129,9 +135,10 @@ def _start_tq(trial: Trial, directory: Path) -> Process:
     command: Sequence[str] = (program("tq-broker"),)
     if trial.sync_delay_ms:
         command = with_slow_syncs(command, trial.sync_delay_ms)
-    return start_broker(
-        directory, "--config", str(config), "--queue-depth-threshold", str(DEPTH_MAX), command=command
-    )
+    arguments = ["--config", str(config), "--queue-depth-threshold", str(DEPTH_MAX)]
+    if trial.measure != "memory":  # the idle REST and gRPC servers cost only memory and start-up time
+        arguments += TCP_ONLY
+    return start_broker(directory, *arguments, command=command)
 
 
 @contextmanager
@@ -143,8 +150,16 @@ def _delayed(address: str, round_trip_ms: int) -> Iterator[str]:
         yield f"127.0.0.1:{proxies.to(int(address.rpartition(':')[2]))}"
 
 
-def _probe(trial: Trial, address: str, worker_address: str, directory: Path) -> float:
-    request = (trial.measure, trial.system, trial.workload, trial.workers, worker_address, str(directory))
+def _probe(trial: Trial, address: str, worker_address: str, directory: Path, drain: Drain) -> float:
+    request = (
+        trial.measure,
+        trial.system,
+        trial.workload,
+        trial.workers,
+        worker_address,
+        str(directory),
+        drain,
+    )
     command = (sys.executable, "-m", "benchmarks.peers.probe", json.dumps(request))
     env = {"PEERS_ADDRESS": address, **dict(word.split("=") for word in trial.workers.env.split())}
     with Process(command, log_path=directory / "probe.log", env=env, directory=ROOT) as probe:
