@@ -1,0 +1,89 @@
+"""Time one engine's functions and messages, and check every result."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import AsyncIterator
+
+from benchmarks.harness import median
+from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, IN_FLIGHT, STEPS, Caller, StartCounter
+
+WARM_UP_S = 1.0
+WINDOW_S = 3.0
+SINGLE_FUNCTIONS = 100
+PAUSE_S = 0.020
+"""Lets tq suspend the waiting task, as it would between the messages of a real conversation."""
+WARM_UP_MESSAGES = range(1, 6)
+# Each range is a whole cycle of the counter that continues as new, so that no point of the cycle is favoured.
+EARLY_MESSAGES = range(1, 1 + CONTINUE_AFTER_MESSAGES)
+LATE_MESSAGES = range(376, 376 + CONTINUE_AFTER_MESSAGES)
+
+
+class WrongResult(Exception):
+    """An engine returned a wrong value, so its times must not be published."""
+
+
+async def measure(caller: Caller) -> AsyncIterator[tuple[str, float]]:
+    """Yield each measure's name and figure. The rate comes last, because it leaves background work behind."""
+    await asyncio.gather(*(time_function_ms(caller, number) for number in range(IN_FLIGHT)))  # warm-up
+    await time_messages_ms(caller.start_counter, WARM_UP_MESSAGES)
+
+    early_ms, late_ms = await time_messages_ms(caller.start_counter, EARLY_MESSAGES, LATE_MESSAGES)
+    yield "message_ms", early_ms
+    yield "late_message_ms", late_ms
+    if caller.start_continuing_counter:
+        [continued_ms] = await time_messages_ms(caller.start_continuing_counter, LATE_MESSAGES)
+        yield "continued_message_ms", continued_ms
+
+    yield (
+        "function_ms",
+        median([await time_function_ms(caller, number) for number in range(SINGLE_FUNCTIONS)]),
+    )
+
+    await count_functions_per_s(caller, WARM_UP_S)
+    yield "functions_per_s", await count_functions_per_s(caller, WINDOW_S)
+
+
+async def time_function_ms(caller: Caller, number: int) -> float:
+    began_s = time.perf_counter()
+    _check(await caller.run_steps(number), number + len(STEPS))
+    return (time.perf_counter() - began_s) * 1000
+
+
+async def count_functions_per_s(caller: Caller, window_s: float) -> float:
+    """Keep IN_FLIGHT functions running for the window. The last ones count, and so does their time."""
+    numbers = itertools.count()
+    began_s = time.perf_counter()
+
+    async def call_repeatedly() -> None:
+        while time.perf_counter() - began_s < window_s:
+            await time_function_ms(caller, next(numbers))
+
+    await asyncio.gather(*(call_repeatedly() for _ in range(IN_FLIGHT)))
+    return next(numbers) / (time.perf_counter() - began_s)
+
+
+async def time_messages_ms(start_counter: StartCounter, *timed: range) -> list[float]:
+    """Ask a new counter, and return the median time of each range of messages. The first message is 1.
+
+    Only the timed messages follow a pause. The others merely lengthen the counter's history.
+    """
+    messages = max(map(max, timed))
+    ask = await start_counter(messages)
+    total = 0
+    times_ms: dict[int, float] = {}
+    for number in range(1, messages + 1):
+        if any(number in numbers for numbers in timed):
+            await asyncio.sleep(PAUSE_S)
+        total += number
+        began_s = time.perf_counter()
+        _check(await ask(number), total)
+        times_ms[number] = (time.perf_counter() - began_s) * 1000
+    return [median([times_ms[number] for number in numbers]) for numbers in timed]
+
+
+def _check(result: int, expected: int) -> None:
+    if result != expected:
+        raise WrongResult(f"the engine returned {result!r} instead of {expected}")

@@ -1,0 +1,55 @@
+"""Turn the engines' results into Markdown: the figures, and tq's targets."""
+
+from __future__ import annotations
+
+from benchmarks.harness import median
+from benchmarks.pages import table
+from benchmarks.peers.durable.engines import DBOS, RESTATE, TQ
+from benchmarks.peers.durable.trial import Results
+from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, IN_FLIGHT
+from benchmarks.peers.figures import format_figure
+
+BEGIN = "<!-- `make peers` writes the durable functions' results from here to the next comment. -->"
+RATE = "functions_per_s"
+TITLES = {
+    RATE: f"Three-step functions a second, {IN_FLIGHT} in flight",
+    "function_ms": "One such function, start to result, ms",
+    "message_ms": "A message and its answer, ms",
+    "late_message_ms": "The 400th message to one task, ms",
+    "continued_message_ms": f"The same with `continue_as_new` every {CONTINUE_AFTER_MESSAGES} messages, ms",
+}
+GOALS = {RATE: 4.0, "function_ms": 0.5, "message_ms": 0.8}
+"""tq's figure divided by the better baseline's: at least this for the rate, and at most this for a time."""
+BASELINES = (RESTATE, DBOS)
+"""Temporal's development server is not built for speed, so a ratio against it would mislead."""
+
+
+def results_table(results: Results) -> str:
+    rows = [
+        (title, *(format_figure(figures[name]) if name in figures else "" for figures in results.values()))
+        for name, title in TITLES.items()
+    ]
+    return table(("measure", *(engine.title for engine in results)), rows, align="--:")
+
+
+def targets_table(results: Results) -> str:
+    """Judge each goal. Needs the results of tq and of both baselines."""
+    header = ("measure", "better of Restate and DBOS", "tq's ratio (range of rounds)", "target", "verdict")
+    return table(header, [_target_row(name, goal, results) for name, goal in GOALS.items()])
+
+
+def _target_row(name: str, goal: float, results: Results) -> tuple[str, ...]:
+    is_rate = name == RATE
+    ascending = sorted(BASELINES, key=lambda engine: median(results[engine][name]))
+    baseline = ascending[-1] if is_rate else ascending[0]
+    ours, theirs = results[TQ][name], results[baseline][name]
+    ratio = median(ours) / median(theirs)
+    by_round = [one / other for one, other in zip(ours, theirs, strict=True)]
+    is_met = ratio >= goal if is_rate else ratio <= goal
+    return (
+        TITLES[name].removesuffix(", ms"),
+        baseline.title,
+        f"{ratio:.2f} ({min(by_round):.2f} to {max(by_round):.2f})",
+        f"at least {goal:g} times the rate" if is_rate else f"at most {goal:g} of the time",
+        "met" if is_met else "missed",
+    )

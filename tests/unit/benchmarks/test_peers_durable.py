@@ -1,0 +1,55 @@
+"""The durable comparison's checks of results, and its tables."""
+
+import asyncio
+
+import pytest
+
+from benchmarks.pages import replace_generated
+from benchmarks.peers.durable import measures, report
+from benchmarks.peers.durable.engines import DBOS, RESTATE, TEMPORAL, TQ
+from benchmarks.peers.durable.workloads import Caller, increment
+from tests.support.paths import ROOT
+
+RESULTS = {
+    TQ: {"functions_per_s": [1600], "function_ms": [4], "message_ms": [9], "continued_message_ms": [7]},
+    RESTATE: {"functions_per_s": [400], "function_ms": [12], "message_ms": [10]},
+    DBOS: {"functions_per_s": [200], "function_ms": [10], "message_ms": [30]},
+    TEMPORAL: {"functions_per_s": [9000], "function_ms": [1], "message_ms": [1]},
+}
+
+
+async def start_forgetful_counter(messages):
+    async def ask(number):
+        return number
+
+    return ask
+
+
+def test_a_function_that_skips_steps_fails_the_run():
+    with pytest.raises(measures.WrongResult, match="1 instead of 3"):
+        asyncio.run(measures.time_function_ms(Caller(increment, start_forgetful_counter), 0))
+
+
+def test_a_wrong_answer_fails_the_run_even_if_the_message_is_not_timed():
+    with pytest.raises(measures.WrongResult, match="2 instead of 3"):
+        asyncio.run(measures.time_messages_ms(start_forgetful_counter, measures.LATE_MESSAGES))
+
+
+def test_each_target_is_judged_against_the_better_of_restate_and_dbos_and_never_temporal():
+    rows = [line.strip("| ").split(" | ") for line in report.targets_table(RESULTS).splitlines()[2:]]
+
+    assert [(baseline, ratio.split()[0], verdict) for _, baseline, ratio, _, verdict in rows] == [
+        ("Restate", "4.00", "met"),
+        ("DBOS", "0.40", "met"),
+        ("Restate", "0.90", "missed"),
+    ]
+
+
+def test_a_measure_that_only_tq_has_is_blank_for_the_others():
+    assert report.results_table(RESULTS).endswith("| 7.0 |  |  |  |")
+
+
+def test_a_run_keeps_the_task_queues_results_on_the_page():
+    updated = replace_generated((ROOT / "docs" / "comparison.md").read_text(), report.BEGIN, "new figures")
+
+    assert updated.index("| Celery | default |") < updated.index("new figures")
