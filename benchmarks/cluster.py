@@ -31,12 +31,13 @@ RATE_PER_SECOND = 200
 PENDING = 100_000
 SETTLE_SECONDS = 3.0
 COMPLETE_SECONDS_MAX = 120.0
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.02
 
 
 async def measure_single(*, quick: bool) -> list[Row]:
     total = 1_000 if quick else 5_000
     with cluster_lab() as running:
+        running.start_worker(concurrency=CONCURRENCY).wait_for_event("ready")
         async with AsyncClient(running.addresses) as client:
             await submit_one_by_one(client, WARM_UP)
             took = await submit_one_by_one(client, total)

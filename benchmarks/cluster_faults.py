@@ -96,9 +96,11 @@ async def measure_blips(*, quick: bool) -> list[Row]:
             ways = [way for node in NODES if node != follower for way in ((node, follower), (follower, node))]
             async with AsyncClient(running.addresses) as client:
                 await submit_one_by_one(client, WARM_UP)
-                before, baseline = running.leaders(), await _load(client, blips * BLIP_SECONDS)
+                before = running.leaders()
+                baseline: list[float] = []
                 partitioned: list[float] = []
                 for _ in range(blips):
+                    baseline += await _load(client, BLIP_SECONDS)
                     gates.cut(ways, resets=False)
                     partitioned += await _load(client, BLIP_SECONDS)
                     gates.heal()

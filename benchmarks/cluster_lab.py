@@ -23,10 +23,17 @@ class ClusterLab:
     """A running cluster and its workers in a temporary directory."""
 
     def __init__(
-        self, directory: Path, network: AddressPlan, persistence: dict[str, object], env: dict[str, str]
+        self,
+        directory: Path,
+        network: AddressPlan,
+        persistence: dict[str, object],
+        env: dict[str, str],
+        sections: dict[str, dict[str, object]],
     ) -> None:
         self.directory = directory
-        self.brokers = Brokers(directory, network, NODES, persistence=persistence, env=lambda _: env)
+        self.brokers = Brokers(
+            directory, network, NODES, persistence=persistence, env=lambda _: env, sections=lambda _: sections
+        )
         self._workers: list[Process] = []
 
     def start(self) -> None:
@@ -63,6 +70,7 @@ def cluster_lab(
     *,
     persistence: dict[str, object] | None = None,
     env: dict[str, str] | None = None,
+    sections: dict[str, dict[str, object]] | None = None,
 ) -> Iterator[ClusterLab]:
     """Run a ClusterLab for the block. By default the nodes connect directly."""
     SCRATCH.mkdir(parents=True, exist_ok=True)
@@ -71,7 +79,7 @@ def cluster_lab(
         if network is None:
             network = direct = Direct(NODES)
             stack.callback(direct.close)
-        running = ClusterLab(Path(directory), network, persistence or {}, env or {})
+        running = ClusterLab(Path(directory), network, persistence or {}, env or {}, sections or {})
         stack.callback(running.close)
         running.start()
         yield running

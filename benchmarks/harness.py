@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from lab.processes import Process, broker_address, start_broker, start_worker
 
@@ -23,6 +23,8 @@ SCRATCH = ROOT / "build" / "bench"
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 DEPTH_MAX = 5_000_000
 """High enough that no benchmark reaches the queue depth limit."""
+
+T = TypeVar("T")
 
 
 class Target(NamedTuple):
@@ -151,6 +153,12 @@ def percentile(values: Sequence[float], percent: float) -> float:
 
 def median(values: Sequence[float]) -> float:
     return statistics.median(values)
+
+
+def in_turns(cases: Sequence[T], rounds: int) -> Iterator[T]:
+    """Yield each case once per round. Every other round is reversed, so that drift favours no case."""
+    for number in range(rounds):
+        yield from reversed(cases) if number % 2 else cases
 
 
 async def paced(rate_per_second: int, total: int) -> AsyncIterator[int]:

@@ -1,6 +1,7 @@
 """Measure throughput, latency, failover and the cost of each feature, and update docs/performance.md.
 
-Run it on an idle machine. It takes about eight minutes on two cores.
+Run it on an idle machine. It takes about eleven minutes on two cores. Each section is printed and written
+as soon as it is measured, so after a failure you can name the sections that remain.
 """
 
 from __future__ import annotations
@@ -9,29 +10,43 @@ import argparse
 import platform
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import NamedTuple
 
 import psutil
 import uvloop
 
-from benchmarks import celery_speed, cluster, cluster_faults, rest, start_latency, unbatched
+from benchmarks import (
+    celery_speed,
+    cluster,
+    cluster_faults,
+    production,
+    rest,
+    senders,
+    start_latency,
+    unbatched,
+)
 from benchmarks.cluster_lab import PAYLOAD, WARM_UP, ClusterLab, cluster_lab, submit_one_by_one
+from benchmarks.fleet import load as fleet
 from benchmarks.floor import floor_rate
-from benchmarks.harness import ROOT, Lab, cpu_seconds_of, lab, median, percentile
+from benchmarks.harness import ROOT, Lab, in_turns, lab, median, percentile
 from benchmarks.pages import hardware, replace_generated, rounded, table
+from benchmarks.unbatched import Load, cpu_ns_of
 from benchmarks.workflows import tasks as workflows
 from lab.processes import stop_on_signals
 from tq import AsyncClient, Concurrency, Rate, Task
 from tq.version import VERSION
 
 PAGE = ROOT / "docs" / "performance.md"
-BEGIN = "<!-- `python -m benchmarks.performance` writes everything from here to the next comment. -->"
+BEGIN = (
+    "<!-- `python -m benchmarks.performance {section}` writes everything from here to the next comment. -->"
+)
 RIGHT = "--:"
 KEYS = 10_000
 GROUP_MEMBERS = 1_000
-OPTIONS_NOTE = "Each figure is a ratio to plain tasks, which were measured alongside."
+OPTIONS_NOTE = "Each figure is a ratio to plain tasks, which were measured in turns with that option."
 LATENCY_NOTE = (
     "The handler's start is timed with `AsyncClient`, an empty `async def` task and 256 slots. The\n"
     "[comparison](comparison.md#speed) times a blocking `send` to a `def` task in a default worker's thread."
@@ -61,9 +76,23 @@ class Sizes(NamedTuple):
     latencies: int = 2_000
     failovers: int = 10
     celery_tasks: int = 1_000
+    option_tasks: int = 15_000
+    sends: int = 500
+    spaced_sends: int = 50
+    fleet_s: float = 2.0
 
 
-QUICK = Sizes(rounds=1, tasks=2_000, latencies=200, failovers=2, celery_tasks=100)
+QUICK = Sizes(
+    rounds=1,
+    tasks=2_000,
+    latencies=200,
+    failovers=2,
+    celery_tasks=100,
+    option_tasks=500,
+    sends=50,
+    spaced_sends=5,
+    fleet_s=0.2,
+)
 
 
 class Figures(NamedTuple):
@@ -71,21 +100,6 @@ class Figures(NamedTuple):
 
     rates: dict[str, float]
     latencies: dict[str, list[float]]
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.performance", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="small sizes; only print")
-    quick = parser.parse_args().quick
-    sections = []
-    with stop_on_signals():
-        for measure in (conditions, throughput_and_latency, failover, task_options, other_features):
-            started_s = time.perf_counter()
-            sections.append(measure(QUICK if quick else Sizes()))
-            print(f"{sections[-1]}\n", flush=True)
-            print(f"{measure.__name__} took {time.perf_counter() - started_s:.0f} s", file=sys.stderr)
-    if not quick:
-        PAGE.write_text(replace_generated(PAGE.read_text(), BEGIN, "\n\n".join(sections)))
 
 
 def conditions(sizes: Sizes) -> str:
@@ -132,11 +146,9 @@ def failover(sizes: Sizes) -> str:
 
 
 def task_options(sizes: Sizes) -> str:
-    plain_rate, plain_cpu_us = uvloop.run(_measure_option(cluster.plain_task, sizes))
-    rows = []
-    for title, task in OPTIONS.items():
-        rate, cpu_us = uvloop.run(_measure_option(task, sizes))
-        rows.append([title, rounded(rate / plain_rate), rounded(cpu_us / plain_cpu_us)])
+    rows = [
+        [title, *map(rounded, uvloop.run(_option_ratios(task, sizes)))] for title, task in OPTIONS.items()
+    ]
     header = ("Option", "End-to-end rate", "Broker CPU per task")
     return f"## Cost of task options\n\n{OPTIONS_NOTE}\n\n{table(header, rows, align=RIGHT)}"
 
@@ -157,15 +169,48 @@ def other_features(sizes: Sizes) -> str:
         rates["Steps of durable tasks"] = median(
             [workflows.steps_per_second(workflows.run_on_tq) for _ in rounds]
         )
-    for title, case in (
-        ("celery worker", celery_speed.STOCK),
-        ("tq-worker --kind thread", celery_speed.THREADS),
-    ):
-        rates[f"Celery tasks run by `{title}`"] = median(
-            [celery_speed.run_trial(*case, sizes.celery_tasks).drain_rate for _ in rounds]
-        )
+    workers = (("celery worker", celery_speed.STOCK), ("tq-worker --kind thread", celery_speed.THREADS))
+    drain_rates = defaultdict(list)
+    for command, case in in_turns(workers, sizes.rounds):
+        drain_rates[command].append(celery_speed.run_trial(*case, sizes.celery_tasks).drain_rate)
+    rates |= {f"Celery tasks run by `{command}`": median(found) for command, found in drain_rates.items()}
     rows = ([title, rounded(rate)] for title, rate in rates.items())
     return f"## REST, workflows and Celery\n\n{table(('Work', 'Per second'), rows, align=RIGHT)}"
+
+
+def single_sends(sizes: Sizes) -> str:
+    rates = defaultdict(list)
+    times_ms = defaultdict(list)
+    with senders.serving(1) as one, senders.serving(3) as three, ExitStack() as stack:
+        kinds = {
+            "`send`": senders.blocking(one),
+            "The same with TLS, an API key, quotas and two limits": production.sending(),
+            "`asend`": senders.asynchronous(one),
+            "Django's `enqueue`": senders.with_django(one),
+            "Celery's `apply_async`": senders.with_celery(one),
+            "`send` on three nodes": senders.blocking(three),
+        }
+        opened = [(title, stack.enter_context(kind)) for title, kind in kinds.items()]
+        for _, sender in opened:
+            sender.rate(sizes.sends)  # warm-up
+        for title, sender in in_turns(opened, sizes.rounds):
+            rates[title].append(sender.rate(sizes.sends))
+            times_ms[title].append(sender.spaced_ms(sizes.spaced_sends))
+    rows = ([title, rounded(median(rates[title])), rounded(median(times_ms[title]))] for title in kinds)
+    return table(("One task at a time", "Sends a second", "A send after a pause, ms"), rows, align=RIGHT)
+
+
+def fleet_ceiling(sizes: Sizes) -> str:
+    one, three = (fleet.measure_all(nodes, sizes.rounds, sizes.fleet_s) for nodes in (1, 3))
+    rows = ([traffic.title, *map(rounded, (*one[traffic], *three[traffic]))] for traffic in fleet.TRAFFIC)
+    header = (
+        "Traffic",
+        "One node: CPU per task, µs",
+        "Tasks per second",
+        "Leader of three: µs",
+        "Tasks per second",
+    )
+    return table(header, rows, align=RIGHT)
 
 
 @contextmanager
@@ -188,7 +233,6 @@ async def _measure_nodes(nodes: int, sizes: Sizes) -> Figures:
     with _serving(nodes) as (_, addresses):
         async with AsyncClient(addresses) as client:
             await submit_one_by_one(client, WARM_UP)
-            found.latencies["Submit to acknowledgement"] = await submit_one_by_one(client, sizes.latencies)
             for title, (batch, in_flight) in shapes.items():
                 rates = [
                     await cluster.submit_rate(client, sizes.tasks, batch=batch, in_flight=in_flight)
@@ -199,6 +243,7 @@ async def _measure_nodes(nodes: int, sizes: Sizes) -> Figures:
         running.start_worker(concurrency=cluster.CONCURRENCY)
         async with AsyncClient(addresses) as client:
             await cluster.warm_up(client)
+            found.latencies["Submit to acknowledgement"] = await submit_one_by_one(client, sizes.latencies)
             found.latencies["Submit to the handler's start"] = await start_latency.latencies_ms(
                 client, sizes.latencies, cluster.RATE_PER_SECOND
             )
@@ -207,20 +252,71 @@ async def _measure_nodes(nodes: int, sizes: Sizes) -> Figures:
     return found
 
 
-async def _measure_option(task: Callable[[int], Task], sizes: Sizes) -> tuple[float, float]:
-    """Return tasks per second, and the broker's CPU microseconds per task."""
+async def _option_ratios(task: Callable[[int], Task], sizes: Sizes) -> tuple[float, float]:
+    """Return the rate and the broker's CPU time per task, as ratios to those of plain tasks."""
+    plain: list[Load] = []
+    with_option: list[Load] = []
+    async with (
+        _end_to_end(cluster.plain_task, sizes.option_tasks) as run_plain,
+        _end_to_end(task, sizes.option_tasks) as run_with_option,
+    ):
+        for run, loads in in_turns([(run_plain, plain), (run_with_option, with_option)], sizes.rounds):
+            loads.append(await run())
+    pairs = list(zip(with_option, plain, strict=True))
+    return (
+        median([load.tasks_per_s / baseline.tasks_per_s for load, baseline in pairs]),
+        median([load.cpu_us_per_task / baseline.cpu_us_per_task for load, baseline in pairs]),
+    )
+
+
+@asynccontextmanager
+async def _end_to_end(
+    task: Callable[[int], Task], total: int
+) -> AsyncIterator[Callable[[], Awaitable[Load]]]:
+    """Start a broker and a worker, and yield a function that measures one round of `total` tasks."""
+
+    async def run() -> Load:
+        before_ns = cpu_ns_of(running.broker.pid)
+        rate = await cluster.end_to_end_rate(client, total, task)
+        return Load((cpu_ns_of(running.broker.pid) - before_ns) / 1000 / total, rate)
+
     with lab() as running:
         running.start_worker(concurrency=cluster.CONCURRENCY)
         async with AsyncClient(running.address) as client:
             await cluster.warm_up(client)
-            before_s = cpu_seconds_of(running.broker)
-            rates = [await cluster.end_to_end_rate(client, sizes.tasks, task) for _ in range(sizes.rounds)]
-            spent_s = cpu_seconds_of(running.broker) - before_s
-    return median(rates), spent_s / (sizes.tasks * sizes.rounds) * 1e6
+            yield run
 
 
 def _p50_and_p99(values: Sequence[float]) -> list[str]:
     return [rounded(percentile(values, percent)) for percent in (50, 99)]
+
+
+SECTIONS = {
+    "conditions": conditions,
+    "fleet": fleet_ceiling,
+    "sends": single_sends,
+    "throughput": throughput_and_latency,
+    "failover": failover,
+    "options": task_options,
+    "features": other_features,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.performance", description=__doc__)
+    parser.add_argument("sections", nargs="*", help=f"any of {', '.join(SECTIONS)} (default: all)")
+    parser.add_argument("--quick", action="store_true", help="small sizes; only print")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.sections) - set(SECTIONS):
+        parser.error(f"no section is named {min(unknown)}; choose from {', '.join(SECTIONS)}")
+    with stop_on_signals():
+        for name in arguments.sections or SECTIONS:
+            started_s = time.perf_counter()
+            text = SECTIONS[name](QUICK if arguments.quick else Sizes())
+            print(f"{text}\n", flush=True)
+            print(f"{name} took {time.perf_counter() - started_s:.0f} s", file=sys.stderr)
+            if not arguments.quick:
+                PAGE.write_text(replace_generated(PAGE.read_text(), BEGIN.format(section=name), text))
 
 
 if __name__ == "__main__":

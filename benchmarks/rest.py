@@ -24,7 +24,7 @@ RUNS = 5
 
 async def measure_single(*, quick: bool) -> list[Row]:
     total = 4_000 if quick else 20_000
-    request = _post("/api/v1/tasks", {"task_type": "noop", "payload": PAYLOAD})
+    request = post_request("/api/v1/tasks", {"task_type": "noop", "payload": PAYLOAD})
     rates, alone = [], []
     with lab() as running:
         address = rest_address(running.broker)
@@ -45,7 +45,9 @@ async def measure_single(*, quick: bool) -> list[Row]:
 
 async def measure_batches(*, quick: bool) -> list[Row]:
     requests = 30 if quick else 150
-    request = _post("/api/v1/tasks/batch", {"tasks": [{"task_type": "noop", "payload": PAYLOAD}] * BATCH})
+    request = post_request(
+        "/api/v1/tasks/batch", {"tasks": [{"task_type": "noop", "payload": PAYLOAD}] * BATCH}
+    )
     with lab() as running:
         address = rest_address(running.broker)
         await _repeat(address, request, 2, requests // 10)
@@ -73,7 +75,7 @@ def rest_address(broker: Process) -> tuple[str, int]:
 async def _page_ms(running: Lab) -> float:
     """The p99 of the first page of pending tasks, in milliseconds."""
     took: list[float] = []
-    request = b"GET /api/v1/tasks?status=pending HTTP/1.1\r\nHost: bench\r\n\r\n"
+    request = b"GET /api/v1/tasks?status=pending HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
     await _connection(rest_address(running.broker), request, iter(range(PAGES)), took)
     return percentile(took, 99) * 1000
 
@@ -102,7 +104,7 @@ async def _connection(
     await writer.wait_closed()
 
 
-def _post(path: str, document: object) -> bytes:
+def post_request(path: str, document: object) -> bytes:
     body = json.dumps(document).encode()
-    head = f"POST {path} HTTP/1.1\r\nHost: bench\r\nContent-Type: application/json\r\n"
+    head = f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body

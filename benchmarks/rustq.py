@@ -20,7 +20,7 @@ import aio_pika
 import uvloop
 from redis.asyncio import Redis
 
-from benchmarks.harness import ROOT, Row, Target, median
+from benchmarks.harness import ROOT, Row, Target, in_turns, median
 from lab.servers import RabbitServer, RedisServer
 from tq.integrations.rustq import AsyncQueue, WorkerOptions
 
@@ -65,11 +65,14 @@ async def measure(*, quick: bool) -> list[Row]:
             return QueueLocation(f"bench-{uuid.uuid4().hex[:8]}", redis.url, rabbit.url)
 
         end_to_end = [await end_to_end_rate(location(), total) for _ in range(RUNS)]
-        ours, bare = location(), location()
-        our_add = await measure_cost(add_ours(ours, total), total)
-        our_run = await drain("ours", ours, total)
-        bare_add = await measure_cost(add_bare(bare, total), total)
-        bare_run = await drain("bare", bare, total)
+        adds: dict[str, list[Cost]] = {"ours": [], "bare": []}
+        runs: dict[str, list[Cost]] = {"ours": [], "bare": []}
+        for kind, add in in_turns([("ours", add_ours), ("bare", add_bare)], RUNS):
+            queue = location()
+            adds[kind].append(await measure_cost(add(queue, total), total))
+            runs[kind].append(await drain(kind, queue, total))
+    our_add, bare_add = map(_median_cost, adds.values())
+    our_run, bare_run = map(_median_cost, runs.values())
     how = (
         f"{total} jobs of 60 bytes, concurrency {CONCURRENCY}; RabbitMQ, Redis (synced at every write), "
         "producer and worker share the cores"
@@ -80,6 +83,10 @@ async def measure(*, quick: bool) -> list[Row]:
         Row(WORKER_COST, our_run.microseconds / bare_run.microseconds, _compare(our_run, bare_run)),
         Row(ADD_COST, our_add.microseconds / bare_add.microseconds, _compare(our_add, bare_add)),
     ]
+
+
+def _median_cost(costs: list[Cost]) -> Cost:
+    return Cost(*map(median, zip(*costs, strict=True)))
 
 
 def _compare(ours: Cost, bare: Cost) -> str:

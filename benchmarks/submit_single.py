@@ -1,4 +1,4 @@
-"""Submit one by one over one connection, each acknowledged before the next leaves."""
+"""Submit one by one over one connection, each acknowledged before the next leaves, with a worker."""
 
 from __future__ import annotations
 
@@ -14,26 +14,32 @@ P99 = Target("submit one by one, p99", "ms", must=2, aim=1, more_is_better=False
 PAYLOAD = b"x" * 200
 WARM_UP = 500
 RUNS = 3
+SLOTS = 4
 
 
 async def measure(*, quick: bool) -> list[Row]:
     total = 2_000 if quick else 10_000
     rates, p99s = [], []
-    floor = await asyncio.to_thread(floor_rate, total)
+    floors = []
     with lab() as running:
+        running.start_worker(concurrency=SLOTS).wait_for_event("ready")
         async with AsyncClient(running.address) as client:
             await _submit(client, WARM_UP)
-            own, broker = time.process_time(), cpu_seconds_of(running.broker)
+            own = 0.0
+            broker = cpu_seconds_of(running.broker)
             for _ in range(RUNS):
+                floors.append(await asyncio.to_thread(floor_rate, total))
+                own_before = time.process_time()
                 start = time.perf_counter()
                 took = await _submit(client, total)
                 rates.append(total / (time.perf_counter() - start))
                 p99s.append(percentile(took, 99) * 1000)
-            own, broker = time.process_time() - own, cpu_seconds_of(running.broker) - broker
+                own += time.process_time() - own_before
+            broker = cpu_seconds_of(running.broker) - broker
     how = (
         f"median of {RUNS} runs of {total:,} tasks of 200 B, after {WARM_UP} to warm up; CPU per task: "
         f"client {own / total / RUNS * 1e6:.0f} µs, broker {broker / total / RUNS * 1e6:.0f} µs; "
-        f"a bare echo that syncs on a thread: {floor:,.0f}/s"
+        f"a bare echo that syncs on a thread: {median(floors):,.0f}/s"
     )
     return [Row(RATE, median(rates), how), Row(P99, median(p99s), how)]
 

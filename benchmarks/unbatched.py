@@ -1,23 +1,22 @@
 """Latency and broker CPU for tasks that are sent one at a time, as most applications send them.
 
-`benchmarks.release` runs this module in older trees too, so it uses only what 0.3.0 has. The tasks are `def`
-functions on a worker with default settings, unless a function says otherwise.
+The tasks are `def` functions on a worker with default settings, unless a function says otherwise.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.cluster_lab import cluster_lab
-from benchmarks.harness import ROOT, lab, percentile, until
-from lab.processes import start_worker
+from benchmarks.deployment import Deployment, deployed
+from benchmarks.harness import ROOT, median, percentile, until
+from benchmarks.workflows.connection import connected
+from lab.processes import start_worker, wait_until
 from tq import App, AsyncClient, Client, current
 
 PAYLOAD = "x" * 200
@@ -30,11 +29,6 @@ app = App()
 
 @app.task(name="noop")
 def noop(payload: str) -> None:
-    pass
-
-
-@app.task(name="unserved", queue="idle")
-def unserved(payload: str) -> None:
     pass
 
 
@@ -54,12 +48,6 @@ def listen(signals: int) -> None:
         current().wait_for_signal("go")
 
 
-class Deployment(NamedTuple):
-    addresses: str
-    leader_pid: int
-    follower_pids: tuple[int, ...] = ()
-
-
 class Cost(NamedTuple):
     """Per task. A wake-up is counted whenever one of a broker's threads goes to sleep."""
 
@@ -76,44 +64,48 @@ class Load(NamedTuple):
     tasks_per_s: float
 
 
+def median_load(loads: list[Load]) -> Load:
+    return Load(*map(median, zip(*loads, strict=True)))
+
+
 @contextmanager
 def serving(nodes: int, *worker_options: str) -> Iterator[Deployment]:
-    """Run one broker or three, and a worker that has finished a task. It does not serve the queue `idle`."""
-    with ExitStack() as stack:
-        if nodes == 1:
-            alone = stack.enter_context(lab())
-            directory, deployment = alone.directory, Deployment(alone.address, alone.broker.pid)
-        else:
-            cluster = stack.enter_context(cluster_lab())
-            brokers = cluster.brokers
-            process_of = getattr(brokers, "process", None) or brokers.processes.__getitem__  # as in 0.3.0
-            leader = brokers.wait_for_leader()
-            followers = tuple(process_of(name).pid for name in brokers.names if name != leader)
-            directory = cluster.directory
-            deployment = Deployment(cluster.addresses, process_of(leader).pid, followers)
-        arguments = ("benchmarks.unbatched:app", "--queues", "default", *worker_options)
-        stack.enter_context(start_worker(directory, deployment.addresses, *arguments, python_path=ROOT))
-        os.environ["TQ_BROKER_ADDR"] = deployment.addresses
-        stack.callback(os.environ.pop, "TQ_BROKER_ADDR")
-        stack.callback(app.close)
+    """Run one broker or three, and a worker that has finished a task."""
+    arguments = (f"{__name__}:app", *worker_options)
+    with (
+        deployed(nodes) as deployment,
+        start_worker(deployment.directory, deployment.addresses, *arguments, python_path=ROOT),
+        connected(app, deployment.addresses),
+    ):
         noop.send(PAYLOAD).result(WAIT_S)
         yield deployment
 
 
-def send_rate(total: int) -> float:
-    """Sends a second, each after the previous acknowledgement. No worker takes the tasks."""
-    began = time.perf_counter()
+def call_times_s(call: Callable[[], object], total: int, pause_s: float) -> list[float]:
+    """Return the duration of each of `total` calls, without the pause before it."""
+    times_s = []
     for _ in range(total):
-        unserved.send(PAYLOAD)
-    return total / (time.perf_counter() - began)
+        if pause_s:
+            time.sleep(pause_s)
+        started_s = time.perf_counter()
+        call()
+        times_s.append(time.perf_counter() - started_s)
+    return times_s
 
 
 def signal_rate(tasks: int, signals: int) -> float:
-    """Signal the tasks in turn, so that most signals wake their task and make it replay."""
+    """Signals a second. Each comes once its task has left its slot, so that it causes exactly one replay."""
+
+    def wait_until_blocked() -> None:
+        wait_until(lambda: app.client.stats().blocked_count == tasks, WAIT_S, what=lambda: "tasks still run")
+
     handles = listen.send_many([(signals,)] * tasks)
+    wait_until_blocked()
     started_s = time.perf_counter()
-    for handle in handles * signals:
-        handle.signal("go")
+    for _ in range(signals):
+        wait_until_blocked()
+        for handle in handles:
+            handle.signal("go")
     for handle in handles:
         handle.result(WAIT_S)
     return tasks * signals / (time.perf_counter() - started_s)
@@ -123,7 +115,8 @@ def with_cost(deployment: Deployment, total: int, measure: Callable[[int], float
     """Return the figure of `total` tasks on three nodes, followed by their `Cost` to all brokers."""
 
     def totals() -> Cost:
-        leader, followers = deployment.leader_pid, deployment.follower_pids
+        leader = deployment.leader.pid
+        followers = [follower.pid for follower in deployment.followers]
         return Cost(
             sum(map(cpu_ns_of, (leader, *followers))) / 1000,
             max(node.commit_index for node in client.cluster().members),
@@ -132,7 +125,6 @@ def with_cost(deployment: Deployment, total: int, measure: Callable[[int], float
         )
 
     with Client(deployment.addresses) as client:
-        measure(WARM_UP)
         before, figure, after = totals(), measure(total), totals()
     return [figure, *((end - start) / total for start, end in zip(before, after, strict=True))]
 
@@ -181,9 +173,9 @@ async def steady_load(deployment: Deployment, rate_per_s: float, seconds: float)
         await asyncio.gather(*(client.health() for client in clients))
         await asyncio.gather(*(submit_for(client, 1.0) for client in clients))
         completed = (await clients[0].stats()).completed_count
-        cpu_ns, began = cpu_ns_of(deployment.leader_pid), time.perf_counter()
+        cpu_ns, began = cpu_ns_of(deployment.leader.pid), time.perf_counter()
         await asyncio.gather(*(submit_for(client, seconds) for client in clients))
-        cpu_ns, took_s = cpu_ns_of(deployment.leader_pid) - cpu_ns, time.perf_counter() - began
+        cpu_ns, took_s = cpu_ns_of(deployment.leader.pid) - cpu_ns, time.perf_counter() - began
         completed = (await clients[0].stats()).completed_count - completed
     return Load(cpu_ns / 1000 / completed, completed / took_s)
 

@@ -14,12 +14,19 @@ def test_figures_have_two_significant_digits():
 
 
 @pytest.mark.parametrize(
-    ("name", "begin"), [("comparison", report.BEGIN), ("performance", performance.BEGIN)]
+    ("name", "begin"),
+    [
+        ("comparison", report.BEGIN),
+        *(("performance", performance.BEGIN.format(section=name)) for name in performance.SECTIONS),
+    ],
 )
 def test_a_run_replaces_only_the_generated_part_of_the_page(name, begin):
     page = (ROOT / "docs" / f"{name}.md").read_text()
     updated = replace_generated(replace_generated(page, begin, "stale figures"), begin, "new figures")
     assert "new figures" in updated and "stale figures" not in updated
-    assert updated.partition(END)[2] == page.partition(END)[2]
+    before, _, rest = page.partition(begin)
+    generated, _, after = rest.partition(END)
+    assert updated.startswith(before) and updated.endswith(after)
+    assert "<!--" not in generated
     with pytest.raises(ValueError, match="must contain"):
         replace_generated("# No markers", begin, "figures")
