@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Protocol, runtime_checkable
 
 from tq.credentials import damage_of
@@ -285,7 +286,13 @@ class Nullable:
     def read_column(self, column: Sequence[object]) -> Sequence[object]:
         if None not in column:
             return self._inner.read_column(column)
-        return column if column.count(None) == len(column) else read_each(self, column)
+        if column.count(None) == len(column):
+            return column
+        present = [value for value in column if value is not None]
+        with suppress(FieldError):  # its row would not count the missing values
+            if self._inner.read_column(present) is present:
+                return column
+        return read_each(self, column)
 
     def parts(self, value: object) -> Iterator[tuple[str, Field, object]]:
         # Called only for invalid values, so the value is never None.

@@ -167,29 +167,30 @@ class WorkflowReader(Component):
         return StepPage(tuple(steps), owner.listed_steps)
 
     def _step(self, seq: int, number: int, step: StepRecord, value_bytes_max: int) -> Step:
-        view = step_view(step) if step.value_bytes > value_bytes_max else self._with_value(seq, number, step)
-        if value_bytes_max == PAYLOAD_BYTES_MAX:  # for a replay
-            return view._replace(
-                function=step.function,
-                emitted=step.emitted,
-                emitted_before=step.emitted_before,
-                signature=step.signature,
-                has_compensation=step.has_compensation,
-            )
+        for_replay = value_bytes_max == PAYLOAD_BYTES_MAX
+        if step.value_bytes > value_bytes_max:
+            view = step_view(step, for_replay=for_replay)
+        else:
+            view = self._with_value(seq, number, step, for_replay)
+        if for_replay:
+            return view
         if step.signals and step.state == WAITING:
             view = view._replace(signals=step.signals)
         return view._replace(function=step.function) if step.function else view
 
-    def _with_value(self, seq: int, number: int, step: StepRecord) -> Step:
+    def _with_value(self, seq: int, number: int, step: StepRecord, for_replay: bool) -> Step:
+        if step.kind not in (CALL, COMPENSATION):
+            return step_view(step, self._rows.read(rows.value_key(seq, number)), for_replay=for_replay)
+        view = step_view(step, for_replay=for_replay)
         if step.kind == CALL:
-            return step_view(step) if step.state in (FAILED, TIMED_OUT) else self._call(step)
-        if step.kind == COMPENSATION:
-            return self._call(step)._replace(value=None, value_bytes=-1) if step.child_id else step_view(step)
-        return step_view(step, self._rows.read(rows.value_key(seq, number)))
+            return view if step.state in (FAILED, TIMED_OUT) else self._with_child(view, step.child_id)
+        if not step.child_id:
+            return view
+        return self._with_child(view, step.child_id)._replace(value=None, value_bytes=-1)
 
-    def _call(self, step: StepRecord) -> Step:
+    def _with_child(self, view: Step, child_id: bytes) -> Step:
         """Report the child's present state, which the calling task may not have seen yet."""
-        view, child = step_view(step), self._find(step.child_id)
+        child = self._find(child_id)
         if not isinstance(child, EndedRecord):
             return view
         if child.state != COMPLETED:
