@@ -78,7 +78,7 @@ class ReplayChecker:
     @property
     def has_unreplayed_steps(self) -> bool:
         """Whether the run has yet to reach a required step."""
-        return bool(self._replay.saved) and self._finder.required.everywhere.first() is not None
+        return not self._replay.has_reached_all and self._finder.required.everywhere.first() is not None
 
     @property
     def is_inserting(self) -> bool:

@@ -141,8 +141,10 @@ class DifferenceFinder:
         replay = self._replay
         stored = replay.stored(key)
         fingerprint = replay.fingerprint(stored)
-        is_declared = replay.names.is_declared(key) or bool(fingerprint.flags & DECLARED)
         saved_function = saved.function or fingerprint.function
+        if saved_function in functions and fingerprint.arguments == arguments:
+            return None
+        is_declared = replay.names.is_declared(key) or bool(fingerprint.flags & DECLARED)
         are_both_named = saved_function and functions[0] and stored.kind == key.kind
         if are_both_named and saved_function not in functions:
             text = f"{key} was saved by {saved_function}, so {functions[0]} is not called"

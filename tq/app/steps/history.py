@@ -8,7 +8,7 @@ from functools import cached_property
 
 from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.fingerprints import NO_FINGERPRINT, PATCH_ANSWER, StepFingerprint
-from tq.app.steps.keys import Key
+from tq.app.steps.keys import Key, new_key
 from tq.app.steps.names import scopes_of
 from tq.messages import Delivery
 from tq.messages.workflows import COMPENSATION, STEP, WAITING, LoadSteps, Step
@@ -20,7 +20,9 @@ class SavedHistory:
     rows: the steps and the unread signals, oldest first. steps: only the steps, by their keys.
     fingerprints: those of the steps that have one. Steps of 0.4.0 and of other SDKs have none.
     confirmed_patches: the true answers of `ctx.patched` after which a step was saved.
-    patch_answers: how many of the steps are answers of `ctx.patched`.
+    patch_answers: the steps that are answers of `ctx.patched`.
+    has_inner_steps: whether any step has others inside it, or has aliases.
+    concerns_stream: whether any step has others inside it, or refers to values that were emitted before it.
     counts_inside: the number of steps in each scope.
     aliases_inside: the aliases of each step and of the steps inside it, by its scope.
     positions: those of the outcomes that have one, in ascending order.
@@ -32,7 +34,8 @@ class SavedHistory:
         self.steps: dict[Key, Step] = {}
         self.fingerprints: dict[Key, StepFingerprint] = {}
         self.confirmed_patches: set[int] = set()
-        self.patch_answers = 0
+        self.patch_answers: set[Key] = set()
+        self.has_inner_steps = self.concerns_stream = False
         self.counts_inside: Counter[str] = Counter()
         self.aliases_inside: dict[str, list[Key]] = {}
         self.positions: list[int] = []
@@ -58,22 +61,31 @@ class SavedHistory:
     def fill(self, rows: Sequence[Step]) -> None:
         for step in rows:
             if step.is_awaited:
-                self._add(Key(step.kind, step.name, step.occurrence), step)
+                self._add(new_key(step[:3]), step)
+            if step.position:
+                self.positions.append(step.position)
+            if step.emitted_before:
+                self.concerns_stream = True
         self.rows = rows
-        self.positions = sorted(step.position for step in rows if step.position)
+        self.has_inner_steps |= bool(self.counts_inside or self.aliases_inside)
+        self.concerns_stream |= self.has_inner_steps
+        self.positions.sort()
 
     def _add(self, key: Key, step: Step) -> None:
         self.steps[key] = step
         fingerprint = NO_FINGERPRINT
         if step.signature:
             fingerprint = self.fingerprints[key] = StepFingerprint.unpack(step.signature)
+        if fingerprint.confirmed_patches:
             self.confirmed_patches.update(fingerprint.confirmed_patches)
+        if fingerprint.moved_steps:
+            self.has_inner_steps = True
         if fingerprint.aliases:
             aliases = [Key(key.kind, *each) for each in fingerprint.aliases]
             for scope in (key.scope, *self.scopes_of(key)):
                 self.aliases_inside.setdefault(scope, []).extend(aliases)
         if fingerprint.flags & PATCH_ANSWER:
-            self.patch_answers += 1
+            self.patch_answers.add(key)
         elif "/" in key.name:
             self.counts_inside.update(self.scopes_of(key))
 

@@ -21,7 +21,7 @@ from tq.app.steps.exceptions import safe_text, summary
 from tq.app.steps.exchanges import Exchange
 from tq.app.steps.fingerprinting import optional_steps
 from tq.app.steps.fingerprints import RECEIVES
-from tq.app.steps.keys import Key, answer_name, refusal
+from tq.app.steps.keys import Key, answer_name, new_key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
 from tq.app.steps.waits import Accepted, Received, Waits, signal_names
@@ -113,7 +113,7 @@ class Mailbox:
             steps.checker.check_reply(op.key, received.name, is_rejection=is_rejection)
             function = reply if is_rejection else reject  # the saved answer stands
         # If a `select` of earlier code has gone on from the message, its answer is late, and no mismatch.
-        was_selected = not self._replay.fingerprint(Key(*received.step[:3])).flags & RECEIVES
+        was_selected = not self._replay.fingerprint(new_key(received.step[:3])).flags & RECEIVES
         with optional_steps() if was_selected and steps.checker.has_unreplayed_steps else nullcontext():
             await steps.step(op, function, (), {})
         if op.saved_error:

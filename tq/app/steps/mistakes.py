@@ -22,7 +22,7 @@ class Mistakes:
     def warn_of_rename(self, required: Callable[[], Collection[Key]], *, is_cut_short: bool) -> None:
         """Warn if the run began a new step and left out a saved one, which is how a rename looks."""
         replay = self._replay
-        new = replay.new_steps() if replay.saved else []
+        new = [] if replay.has_reached_all else replay.new_steps()
         if not new:
             return
         left = self._left_out(new, set(required()))

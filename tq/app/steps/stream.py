@@ -33,10 +33,13 @@ class StreamEvents(Protocol):
         """Store the values so far. Return the references to save as `emitted` and `emitted_before`."""
 
     def on_step_skipped(self, op: Operation, saved: Step) -> None:
-        """A step's function will not be called, because it has a saved outcome."""
+        """A step that has emitted values will not be called, because it has a saved outcome."""
 
     async def on_replayed(self, op: Operation, saved: Step) -> None:
-        """The run is about to go on from a saved step, or has come to a saved wait."""
+        """The run is about to go on from a saved step, or has come to a saved wait.
+
+        This event is left out unless `SavedHistory.concerns_stream`.
+        """
 
     def on_failed(self, op: Operation) -> None:
         """A step or call has failed, or the code has cancelled an operation. Its values are taken back."""
