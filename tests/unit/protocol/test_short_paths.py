@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import product
+
 import msgpack
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -13,7 +16,20 @@ from tests.unit.protocol.strategies import any_value, replies, requests, rows
 from tq.limits import INT_MAX
 from tq.messages import Ping, Submit
 from tq.protocol import schemas
-from tq.protocol.fields import Blob, Flag, Id, Int, Line, ListOf, Metadata, Nullable, Secret, Text
+from tq.protocol.fields import (
+    Blob,
+    FieldError,
+    Flag,
+    Id,
+    Int,
+    Line,
+    ListOf,
+    Metadata,
+    Nullable,
+    Secret,
+    Text,
+    read_each,
+)
 from tq.protocol.frames import frame
 from tq.protocol.operations import REPLY_OF, FrameType
 from tq.task import TaskSpec
@@ -59,6 +75,21 @@ def test_a_plain_test_accepts_only_edge_values_that_read_returns_unchanged(field
 def test_a_plain_test_accepts_only_values_that_read_returns_unchanged(value):
     for field in FIELDS:
         check_plain_test(field, value)
+
+
+def outcome_of(read, column):
+    try:
+        return [(type(value), value) for value in read(column)]
+    except FieldError as error:
+        return error.row, error.text
+
+
+@pytest.mark.parametrize("inner", FIELDS, ids=lambda field: type(field).__name__)
+def test_a_column_with_missing_values_is_read_as_its_values_would_be(inner):
+    field = Nullable(inner)
+    for first, second in product(EDGES, repeat=2):
+        column = (None, first, None, second)
+        assert outcome_of(field.read_column, column) == outcome_of(partial(read_each, field), column)
 
 
 def test_no_rule_of_a_task_hides_another_on_the_same_field():
