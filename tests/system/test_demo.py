@@ -32,7 +32,7 @@ def test_demo_succeeds_and_cleans_up(tmp_path: Path) -> None:
     assert found, last
     total, completed, dead_lettered = map(int, found.groups())
     assert total == completed + dead_lettered
-    assert total > 1000
+    assert total > 500  # its input is the standard library, which Debian ships without the tests
     assert dead_lettered == 4
     assert list(tmp_path.iterdir()) == []
     assert [process for process in psutil.process_iter(["cmdline"]) if _names(process, tmp_path)] == []
