@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 
 CHUNK_BYTES = 64 * 1024
@@ -30,6 +30,13 @@ class Cutter:
     async def forward(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, server_port: int
     ) -> None:
+        # Early versions of Python 3.11 leave a connection open when its handler fails.
+        with closing(writer), suppress(ConnectionError):
+            await self._relay(reader, writer, server_port)
+
+    async def _relay(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, server_port: int
+    ) -> None:
         server_reader, server_writer = await asyncio.open_connection("127.0.0.1", server_port)
         back = asyncio.create_task(self._back(server_reader, writer))
         try:
@@ -48,8 +55,6 @@ class Cutter:
                     if self.done is not None:
                         await self.done()
                     break
-        except ConnectionError:
-            pass
         finally:
             back.cancel()
             for end in (server_writer, writer):
