@@ -6,7 +6,7 @@ import tomllib
 import pytest
 
 from lab.builds import run
-from tests.support.environments import PYTHONS, empty_environment
+from tests.support.environments import PYTHONS, THIS_PYTHON, empty_environment
 from tests.support.paths import ROOT
 
 INTERPRETER_TESTS = (
@@ -19,6 +19,9 @@ INTERPRETER_TESTS = (
     "tests/unit/worker/test_interrupt.py",
 )
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage")
+TWO_PROCESSES = ("-n", "2", "--dist", "loadfile")
+OTHER_PYTHONS = [python for python in PYTHONS if python != THIS_PYTHON]
+"""`make test` runs the same tests on this one."""
 
 
 def test_the_tested_versions_are_the_declared_ones():
@@ -28,11 +31,11 @@ def test_the_tested_versions_are_the_declared_ones():
 
 
 @pytest.mark.timeout(900)  # it may have to download the interpreter and every dependency
-@pytest.mark.parametrize("python", PYTHONS)
+@pytest.mark.parametrize("python", OTHER_PYTHONS)
 def test_the_tests_of_the_interpreters_internals_pass(python, tmp_path):
     environment = empty_environment(tmp_path / "environment", python)
     environment.install("--constraints", ROOT / "constraints.txt", "--editable", ROOT, *TEST_TOOLS)
-    options = ("-p", "no:cacheprovider", "--tb=short", "--basetemp", tmp_path / "tests")
+    options = ("-p", "no:cacheprovider", "--tb=short", "--basetemp", tmp_path / "tests", *TWO_PROCESSES)
 
     output = run(environment.python, "-m", "pytest", *options, *INTERPRETER_TESTS, directory=ROOT)
 

@@ -1,75 +1,16 @@
-"""Each release's own tests of behaviour pass, unchanged, against this tree."""
-
-import json
-import os
-import shutil
-import subprocess
-import sys
+"""The last release's own tests pass against this tree. `tests/campaigns` runs those of the earlier ones."""
 
 import pytest
 
-from tests.support.paths import ROOT
-from tests.support.release import RELEASES, extract_release
-from tests.system.releases import plugin
-from tests.system.releases.suites import SUITES, Difference, Suite
-
-RUN_SECONDS_MAX = 1_500
-
-
-def run_suite(directory, release):
-    """Run the tests that were extracted to `directory`, and return the report of `plugin`."""
-    suite = SUITES[release]
-    (directory / "tq").symlink_to(ROOT / "tq")
-    shutil.copy(plugin.__file__, directory / "release_plugin.py")
-    paths = [f"{suite.directory}/{path}" for path in suite.paths.split()]
-    options = ["-p", "release_plugin", "--basetemp=tmp", "--tb=short", "--continue-on-collection-errors"]
-    environment = {
-        name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "COV"))
-    }
-    # Some of them extract an earlier release.
-    history = subprocess.check_output(["git", "rev-parse", "--absolute-git-dir"], cwd=ROOT, text=True).strip()
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", *options, *paths],
-        cwd=directory,
-        env=environment
-        | {"PYTHONPATH": str(directory), "GIT_DIR": history, plugin.RELEASE_VARIABLE: release},
-        capture_output=True,
-        text=True,
-        timeout=RUN_SECONDS_MAX,
-    )
-    # Any other code means that the run was cut short, or that it leaked a resource.
-    assert done.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), done.stdout + done.stderr
-    assert (directory / plugin.REPORT).exists(), done.stdout + done.stderr
-    return json.loads((directory / plugin.REPORT).read_text())
-
-
-def surprises(suite, outcomes):
-    """Describe every way in which the outcomes differ from what the suite expects."""
-    expected = {f"{suite.directory}/{each.test}": each for each in suite.differences}
-    found = [
-        f"{test} no longer fails; remove it from the differences"
-        for test in expected
-        if not outcomes.get(test)
-    ]
-    found += [
-        f"{test} {failure}"
-        for test, failure in outcomes.items()
-        if failure and not (test in expected and expected[test].symptom in failure)
-    ]
-    if len(outcomes) < suite.tests_min:
-        found.append(f"only {len(outcomes)} of {suite.tests_min} tests ran")
-    return found
+from tests.support.release import LAST_RELEASE
+from tests.system.releases.runner import RUN_SECONDS_MAX, surprises, surprises_of
+from tests.system.releases.suites import Difference, Suite
 
 
 @pytest.mark.timeout(RUN_SECONDS_MAX + 60)
-@pytest.mark.parametrize("release", RELEASES)
-def test_a_releases_own_tests_pass(release, tmp_path_factory):
-    directory = extract_release(tmp_path_factory.mktemp("release"), release, (".", ":!tq")).path
+def test_the_last_releases_own_tests_pass(tmp_path_factory):
+    found = surprises_of(LAST_RELEASE, tmp_path_factory.mktemp("release"))
 
-    report = run_suite(directory, release)
-
-    assert report["package"] == str((ROOT / "tq").resolve())
-    found = surprises(SUITES[release], report["outcomes"])
     assert not found, "\n\n".join(found)
 
 
