@@ -25,13 +25,17 @@ def retry_parked(options: Options, task_type: str, max_retries: int | None) -> N
     with connected_for_write(options) as client:
         check_names(client, "", task_type)
         counted = messages.ListTasks(task_type=task_type, limit=1, with_result=False, parked=True)
-        done, skipped, _, reason = retry_in_steps(
-            client, request, call(client, counted, messages.TaskPage).total
-        )
+        parked_count = call(client, counted, messages.TaskPage).total
+        done, skipped, _, reason = retry_in_steps(client, request, parked_count)
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
     show(Result({"done": done, "skipped": skipped}, [facts]), options)
     if reason:
         print_message(f"tq-admin: for example, {humanize.escape_line(reason)}")
+    elif parked_count and not done:
+        print_message(
+            "tq-admin: no parked task waits for a retry. They resume once a worker can run them;"
+            " `tq-admin list --parked` gives the causes"
+        )
 
 
 def retry_in_steps(client: Client, request: messages.RetryMany, count: int) -> messages.Changed:

@@ -172,6 +172,14 @@ def test_every_api_retries_the_tasks_that_wait_for_it(addresses, http, admin, cl
     assert kinds[-3:] == ["blocked", "retried", "queued"]
 
 
+def test_a_retry_says_why_it_leaves_tasks_that_wait_for_other_code(addresses, admin, name):
+    park(addresses["tcp"], name, ["why"])
+    exhaust(addresses["tcp"], name + "b")
+
+    assert "no parked task waits for a retry" in admin.run("retry", "--parked", "--type", name).errors
+    assert "no parked task" not in admin.run("retry", "--parked", "--type", name + "b").errors
+
+
 def test_a_retry_of_parked_tasks_is_checked(admin, client):
     assert "give either an ID or --parked" in admin.run("retry").errors
     assert "need an ID" in admin.run("retry", "--parked", "--restart").errors
