@@ -1,6 +1,6 @@
 """Measure throughput, latency, failover and the cost of each feature, and update docs/performance.md.
 
-Run it on an idle machine. It takes about eleven minutes on two cores. Each section is printed and written
+Run it on an idle machine. It takes about 14 minutes on two cores. Each section is printed and written
 as soon as it is measured, so after a failure you can name the sections that remain.
 """
 
