@@ -15,6 +15,7 @@ from tq.errors import InvalidStatus, LeaseLost, NotLeader, OutcomeUnknown
 from tq.ids import new_id
 from tq.messages import (
     Abort,
+    AwaitStep,
     Cancel,
     Claim,
     Claimed,
@@ -31,8 +32,10 @@ from tq.messages import (
     SetCapacity,
     Settle,
     SettleItem,
+    StepRef,
     Workers,
 )
+from tq.messages.workflows import SIGNAL
 from tq.task import IN_PROGRESS, PENDING, Cause
 
 
@@ -372,3 +375,18 @@ async def test_settle_in_parts_has_one_reply(engine, monkeypatch):
     engine.log.fails_next = True
     with pytest.raises(OutcomeUnknown):
         await engine.call(Settle(tuple(items)), peer)
+
+
+@pytest.mark.parametrize(("durable_count", "entries"), [(0, 1), (250, 1), (251, 3), (600, 3)])
+async def test_a_settle_of_many_durable_tasks_takes_several_entries(engine, durable_count, entries):
+    await engine.submit(*[spec() for _ in range(600)])
+    peer = await engine.worker(capacity=600)
+    leases = [(task.task_id, task.token) for task in await peer.delivered(600)]
+    for lease in leases[:durable_count]:
+        await engine.call(AwaitStep(StepRef(*lease, "packed"), SIGNAL))
+    before = engine.log.last_index
+
+    settled = await engine.call(Settle(tuple(SettleItem(*lease) for lease in leases)), peer)
+
+    assert (settled.codes, engine.log.last_index - before) == (bytes(600), entries)
+    assert (await engine.call(GetStats())).completed_count == 600

@@ -210,7 +210,8 @@ class WorkerHandlers(Component):
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             may_linger = not (self._is_urgent(session_id) or any_continues(self._state, request.items))
-            weight = PARKED_WEIGHT if self._may_park(session_id, request.items) else 1
+            is_costly = self._may_park(session_id, request.items) or self._has_many_durable(request.items)
+            weight = PARKED_WEIGHT if is_costly else 1
             whole = self._registry.with_progress(session_id, request.items)
             for items, on_part in _split(whole, on_reply, PART_ITEMS_MAX // weight):
                 command = SettleTasks(session_id, items)
@@ -228,6 +229,14 @@ class WorkerHandlers(Component):
         if session is not None and session.parking_types and any(item.cause in _FAILURES for item in items):
             return True
         return any(map(_park_reason, items))
+
+    def _has_many_durable(self, items: tuple[SettleItem, ...]) -> bool:
+        """Ending a durable task's run costs about as much as parking it, and a rollback ends many at once."""
+        fitting = PART_ITEMS_MAX // PARKED_WEIGHT
+        if len(items) <= fitting:
+            return False
+        tasks = [self._state.live_tasks.get(item.task_id) for item in items]
+        return sum(task.extras.is_owner for task in tasks if task and task.extras) > fitting
 
     def _settle_by_id(self, item: SettleItem, on_reply: ReplyCallback) -> None:
         """Settle without a token, on behalf of the session that holds the lease.
