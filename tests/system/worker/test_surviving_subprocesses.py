@@ -10,6 +10,9 @@ JOBS = """
     from concurrent.futures import ThreadPoolExecutor
     from pathlib import Path
     from subprocess import PIPE
+    from tq import current
+    from tq.app.control import Stopped
+    from tq.worker.commands import end_commands
 
     WAIT = "until [ -e go ]; do sleep 0.02; done"
 
@@ -74,6 +77,22 @@ JOBS = """
             subprocess.run(f"touch hanging; {WAIT}", shell=True)
         finally:
             subprocess.run("sleep 1; touch cleaned", shell=True, timeout=100)  # this polls
+
+    class StoppingDirectory:
+        # Popen reads the path, so a stop searches for subprocesses in the middle of the start.
+        def __fspath__(self):
+            end_commands(current())
+            return "."
+
+    @app.task
+    def start_during_stop(is_shared):
+        if is_shared:
+            shared.append(subprocess.Popen("cat", cwd=StoppingDirectory(), stdin=PIPE))
+            return
+        try:
+            subprocess.run(["sleep", "30"], cwd=StoppingDirectory())
+        except Stopped:
+            return "stopped"
 
     @app.task
     def is_clean():
@@ -147,6 +166,15 @@ def test_a_task_whose_subprocess_was_killed_is_not_stopped_again_in_its_clean_up
     stop("clean_up_in_time")
 
     wait_until((project.directory / "cleaned").exists)
+
+
+def test_a_subprocess_that_is_starting_during_the_stop_counts_as_running(project):
+    project.write(JOBS)
+    worker = project.start()
+
+    assert project.result(project.send("start_during_stop", False)) == "stopped"
+    project.send("start_during_stop", True)
+    worker.wait_for_event("subprocesses_left")
 
 
 def test_without_tracking_nothing_is_patched_and_a_subprocess_runs_on(project, stop):
