@@ -9,6 +9,7 @@ from tests.model.combinations import combine
 from tests.model.deploy_judge import judge_case
 from tests.model.execution import Case, Execution
 from tests.model.interpreter import BETWEEN_STEPS, PLACES
+from tests.model.judge import judge
 from tests.model.programs import Generator, Program, Statement
 from tests.model.rollout import FORWARD, Deploy
 from tests.model.search import Search
@@ -62,6 +63,16 @@ def test_branches_that_share_the_name_of_a_sleep_are_excused_by_their_row():
 
     assert search.check(combine(Generator(seed).program(), seed, can_restart=True), seed) is None
     assert search.excused["swapped sleeps"] > 0
+
+
+@pytest.mark.parametrize("order", [101, 112, 378, 698, 903])
+def test_the_winner_of_two_waits_for_one_name_has_the_earlier_signal(order):
+    """In these orders, both signals arrive after one wait has reached the broker and before the other has."""
+    wait = Statement("signal", "a")
+    race = Statement("race", blocks=((wait,), (wait,)))
+    program = Program((Statement("step"), Statement("emit", emits="x"), race, wait))
+
+    assert judge(program, Execution(Case(program, order)).run().record) is None
 
 
 def test_a_bug_in_a_generated_program_only_parks_the_task():
