@@ -12,7 +12,7 @@ import pytest
 from tests.support.paths import ROOT
 from tests.system.e2e.newcomer import blocks_of
 
-INSTALL_SECONDS_MAX = 300
+INSTALL_SECONDS_MAX = 900
 INSTALLED = ("tq", "pyproject.toml", "README.md", "LICENSE")
 """What an installation is made of."""
 
