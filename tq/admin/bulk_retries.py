@@ -33,7 +33,7 @@ def retry_parked(options: Options, task_type: str, max_retries: int | None) -> N
         print_message(f"tq-admin: for example, {humanize.escape_line(reason)}")
     elif parked_count and not done:
         print_message(
-            "tq-admin: no parked task waits for a retry. They resume once a worker can run them;"
+            "tq-admin: no parked task waits for a retry. Each resumes once a worker can run it;"
             " `tq-admin list --parked` gives the causes"
         )
 
