@@ -35,13 +35,16 @@ export function within<T>(
   });
 }
 
-/** Like `timers/promises.setTimeout`, but an abort rejects with the signal's own reason. */
-export function pause(ms: number, signal?: AbortSignal): Promise<void> {
+/** Like `timers/promises.setTimeout`, but an abort rejects with the signal's own reason. `wake` ends it early. */
+export function pause(ms: number, signal?: AbortSignal, wake?: Promise<unknown>): Promise<void> {
   return new Promise((resolve, reject) => {
-    const stopTimer = startTimer(() => {
+    const finish = (): void => {
+      stopTimer();
       stopListening?.();
       resolve();
-    }, ms);
+    };
+    const stopTimer = startTimer(finish, ms);
+    void wake?.then(finish);
     const stopListening =
       signal &&
       onAbort(signal, () => {

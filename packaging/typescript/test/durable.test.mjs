@@ -113,6 +113,30 @@ test("a signal that went to the loser of a race is warned of", async (t) => {
   await until(() => warnings.includes("signal_may_be_lost"));
 });
 
+for (const [call, early] of Object.entries({
+  waitForSignal: (ctx) => ctx.waitForSignal("vote"),
+  receive: async (ctx) => (await ctx.receive("early", ["veto", "vote"])).value,
+})) {
+  test(`${call} and a later wait that shares its signal get the values in order`, async (t) => {
+    const { run } = serve(t, {
+      async run(_, ctx) {
+        const votes = [];
+        const first = early(ctx).then((value) => votes.push(value));
+        await ctx.step("vote", async () => {
+          await setTimeout(400); // the open wait asks seldom by now
+          for (const value of [1, 2]) await app.handle(ctx.taskId).signal("vote", value);
+        });
+        votes.push((await ctx.receive("late", ["vote"])).value);
+        await first;
+        await ctx.sleep("replay", "50ms");
+        return votes;
+      },
+    });
+    const app = new tq.App();
+    assert.deepEqual(await (await run.send()).result(), [1, 2]);
+  });
+}
+
 test("one wait can be raced against several steps", async (t) => {
   const { run } = serve(t, {
     async run(_, ctx) {

@@ -1,5 +1,6 @@
-"""Signals that cannot be decoded, and signals that a task does not read."""
+"""Signals that cannot be decoded, that a task does not read, or that several waits accept."""
 
+import asyncio
 from dataclasses import make_dataclass
 
 import pytest
@@ -143,3 +144,55 @@ def test_signals_follow_a_successor_that_has_already_handed_its_own_on(app, tq_a
     tq_app.drain()
 
     assert list(effects) == [0, 1, "a", "b", "c", 2, 3]
+
+
+def test_the_warning_names_the_signal_that_a_select_has_skipped(app, tq_app, warnings):
+    @app.task
+    def choose():
+        return current().select("next", ["approve", "refuse"])[0]
+
+    handle = choose.send()
+    tq_app.client.signal(handle.id, "refuse", JUNK)
+    handle.signal("approve")
+
+    assert tq_app.finish(handle) == "approve"
+    assert ["sent as 'refuse'" in each for each in warnings("signal_rejected")] == [True]
+
+
+async def by_name(ctx, _):
+    return await ctx.await_signal("vote")
+
+
+async def by_select(ctx, name):
+    return (await ctx.aselect(name, ["veto", "vote"]))[1]
+
+
+async def by_receive(ctx, name):
+    return (await ctx.areceive(name, ["vote"])).value
+
+
+@pytest.mark.parametrize("other_waits", [0, 20])
+@pytest.mark.parametrize("late", [by_select, by_receive])
+@pytest.mark.parametrize("early", [by_name, by_select, by_receive])
+def test_waits_that_share_a_signal_get_its_values_in_order(app, tq_app, early, late, other_waits):
+    """Both signals arrive while the early wait is open, and before the late one begins."""
+    unsent = [1, 2]
+
+    @app.task(max_retries=0)
+    async def count():
+        ctx = current()
+        others = [asyncio.create_task(ctx.await_signal(f"other {each}")) for each in range(other_waits)]
+        first = asyncio.create_task(early(ctx, "early"))
+        await ctx.astep("open", asyncio.sleep, 0.01)
+        while unsent:
+            tq_app.client.signal(handle.id, "vote", pack_result(unsent.pop(0), app.value_types))
+        second = asyncio.create_task(late(ctx, "late"))
+        votes = [await each for each in asyncio.as_completed([first, second])]
+        for each in others:
+            each.cancel()
+        await ctx.asleep("replay", "1h")
+        return votes
+
+    handle = count.send()
+
+    assert tq_app.finish(handle) == [1, 2]

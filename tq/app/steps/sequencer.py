@@ -54,6 +54,21 @@ class Turn:
     busy_blocks: tuple[object, ...] = field(default_factory=_BUSY_BLOCKS.get, compare=False)
 
 
+@dataclass(slots=True)
+class Listener:
+    """An open wait for signals.
+
+    opened_ms: when the broker opened it, or 0 until that is known.
+    turn: its latest as a watcher.
+    is_outdated: the reply that is on its way may be too old, so it must ask once more.
+    """
+
+    signals: Sequence[str]
+    opened_ms: int = 0
+    turn: Turn | None = None
+    is_outdated: bool = False
+
+
 class Sequencer:
     """That of one run on one event loop.
 
@@ -62,6 +77,7 @@ class Sequencer:
     branches: the unfinished asyncio tasks that have begun a step, apart from the handler's own.
     requests: those in flight. No turn comes while a reply may still bring an earlier one.
     watchers: the BLOCKED turns of the waits that may yet get an outcome in this run.
+    listeners: the open waits for signals, by their operations.
     standing_by: the operations that wait for other branches to replay, with their tasks and outer steps.
     numbers: breaks ties between ranks.
     """
@@ -70,6 +86,7 @@ class Sequencer:
         """handler_id: that of the asyncio task that runs the task's function."""
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
+        self.listeners: dict[object, Listener] = {}
         self.catching_up = asyncio.Lock()
         self.order = LoopOrder()
         self._family = Branches(handler_id, warn)
@@ -165,6 +182,22 @@ class Sequencer:
         if not turn.has_come:
             turn.waiter = self._loop.create_future()
             await turn.waiter
+
+    def add_watcher(self, operation: object, turn: Turn, opened_ms: int) -> None:
+        self.watchers[turn.number] = turn
+        if (listener := self.listeners.get(operation)) is not None:
+            if listener.is_outdated:
+                self.wake(turn)
+            listener.opened_ms, listener.turn, listener.is_outdated = opened_ms, turn, False
+
+    def wake_listeners(self, signal: str, opened_ms: int) -> None:
+        """A wait that was opened at this time has got a signal. The broker serves older waits first."""
+        for listener in self.listeners.values():
+            if signal in listener.signals and listener.opened_ms <= opened_ms:
+                if listener.turn is None or listener.turn.has_come:
+                    listener.is_outdated = True
+                else:
+                    self.wake(listener.turn)
 
     def wake(self, turn: Turn) -> None:
         """Let a watcher ask the broker again."""

@@ -146,6 +146,7 @@ export function waitForSignal(run: Run, name: string, options: SignalOptions = {
     return run.waits.run({
       op,
       signalName: name,
+      accepts: [name],
       signal: options.signal,
       open: () => open(run, op, timeoutMsOf(options), signals),
       read,

@@ -74,6 +74,7 @@ function wait(run: Run, op: Operation, signals: unknown, options: ReceiveOptions
     op,
     // Waits with different names may share their signals.
     signalName: op.name,
+    accepts: [...schemas.keys()],
     signal: options.signal,
     async open() {
       await run.prepare();

@@ -11,13 +11,17 @@
  * 5. `onIdle`.
  */
 
+import type { Step } from "../../generated/messages.js";
 import { onAbort } from "../../waiting.js";
 
 /** For an outcome without a position, such as a compensation. It comes before any other branch gets one. */
 export const AT_ONCE = 0;
 
+/** The second number breaks ties. */
+type Rank = readonly [number, number];
+
 interface Entry {
-  rank: number;
+  rank: Rank;
   isReady: boolean;
   give: () => void;
 }
@@ -52,18 +56,18 @@ export class Sequencer {
 
   /** Wait for the turn at a position. An abort of `signal` gives it up. */
   turn(position: number, signal?: AbortSignal): Promise<void> {
-    return this.#enqueue(this.#placed, position, undefined, signal);
+    return this.#enqueue(this.#placed, [position, 0], undefined, signal);
   }
 
   /** Like `turn`, but no later turn comes until `saving` has settled, whose outcome it passes on. */
   async turnAfter<T>(position: number, saving: Promise<T>): Promise<T> {
-    await this.#enqueue(this.#placed, position, saving, undefined);
+    await this.#enqueue(this.#placed, [position, 0], saving, undefined);
     return saving;
   }
 
-  /** Wait for the turn of an outcome that has no position, and ended at this time. */
-  arrival(endedMs: number, signal: AbortSignal): Promise<void> {
-    return this.#enqueue(this.#arrived, endedMs, undefined, signal);
+  /** Wait for the turn of an outcome that has no position. Signals of one millisecond keep their order. */
+  arrival({ endedMs, arrival }: Step, signal: AbortSignal): Promise<void> {
+    return this.#enqueue(this.#arrived, [endedMs, arrival], undefined, signal);
   }
 
   /** Look for the next thing to do once the microtask queue is empty. */
@@ -75,7 +79,7 @@ export class Sequencer {
 
   #enqueue(
     queue: Entry[],
-    rank: number,
+    rank: Rank,
     saving: Promise<unknown> | undefined,
     signal: AbortSignal | undefined,
   ): Promise<void> {
@@ -87,7 +91,8 @@ export class Sequencer {
         resolve();
       };
       const entry = { rank, isReady: !saving, give };
-      queue.splice(queue.findLastIndex((each) => each.rank <= rank) + 1, 0, entry);
+      const comesFirst = (each: Entry): boolean => (each.rank[0] - rank[0] || each.rank[1] - rank[1]) <= 0;
+      queue.splice(queue.findLastIndex(comesFirst) + 1, 0, entry);
       const onSaved = (): void => {
         entry.isReady = true;
         this.schedule();

@@ -20,6 +20,8 @@ export interface Wait {
   op: Operation;
   /** For a signal, its name, or that of a `ctx.receive`. */
   signalName?: string;
+  /** The names of the signals that it takes. */
+  accepts?: string[];
   /** The caller's, which withdraws the wait. */
   signal: AbortSignal | undefined;
   /** Opens a new wait at the broker, and returns its state if that is known. */
@@ -45,6 +47,10 @@ class OpenWait {
   readonly withdrawal = new AbortController();
   /** Resolves once it can take no further signal. */
   readonly released = deferred();
+  /** When the broker opened it, or 0 until that is known. */
+  openedMs = 0;
+  /** Resolves when it must ask for its outcome again without a pause. */
+  outdated = deferred();
 
   constructor(readonly wait: Wait) {}
 }
@@ -133,12 +139,13 @@ export class Waits {
     const [{ op }, withdrawal] = [open.wait, open.withdrawal.signal];
     try {
       const step = await this.#ended(open, earlier);
+      if (open.wait.accepts && step.state === StepState.DONE && step !== op.saved) this.#wakeOlder(step);
       const outcome = await sequencer.hold(Promise.resolve(open.wait.read(step)));
       if (step.position && step.state === op.saved?.state) {
         await sequencer.turn(step.position, withdrawal);
         return outcome;
       }
-      await sequencer.arrival(step.endedMs, withdrawal);
+      await sequencer.arrival(step, withdrawal);
       this.#release(open);
       if (step.position || !this.owner.isAlone(op)) {
         const position = this.replay.newPosition();
@@ -154,9 +161,16 @@ export class Waits {
     }
   }
 
+  /** A wait has got a signal. The broker serves older waits first, so one may hold a value that must come before it. */
+  #wakeOlder({ signal, name, createdMs }: Step): void {
+    for (const { wait, openedMs, outdated } of this.#open)
+      if (openedMs <= createdMs && wait.accepts?.includes(signal || name)) outdated.resolve(undefined);
+  }
+
   /** Return the step once it has an outcome. The run usually ends before that. */
-  async #ended({ wait, withdrawal }: OpenWait, earlier: Promise<unknown>[]): Promise<Step> {
+  async #ended(open: OpenWait, earlier: Promise<unknown>[]): Promise<Step> {
     const { sequencer, link } = this;
+    const { wait, withdrawal } = open;
     const { op } = wait;
     let step = op.saved;
     if (!step) {
@@ -176,13 +190,16 @@ export class Waits {
     ) {
       if (link.attempt.stopped) throw link.attempt.stopped;
       const dueInMs = step?.dueMs ? Math.max(step.dueMs - Date.now(), POLL_FIRST_MS) : Infinity;
+      open.openedMs = step?.createdMs ?? 0;
       op.isBlocked = true;
       await pause(
         Math.min(dueInMs, pollMs * Math.max(1, this.#open.size / POLLERS_MAX)),
         withdrawal.signal,
+        open.outdated.promise,
       ).finally(() => {
         op.isBlocked = false;
       });
+      open.outdated = deferred();
       step = await sequencer.hold(this.#ask(op, {}));
     }
     return step;
