@@ -21,7 +21,7 @@ INTERPRETER_TESTS = (
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage")
 TWO_PROCESSES = ("-n", "2", "--dist", "loadfile")
 OTHER_PYTHONS = [python for python in PYTHONS if python != THIS_PYTHON]
-"""`make test` runs the same tests on this one."""
+"""`make test` and `make test-workers` run the same tests on this one."""
 
 
 def test_the_tested_versions_are_the_declared_ones():
