@@ -1,5 +1,6 @@
 // What is particular to promises. The model in tests/model checks the rules on generated programs.
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 
@@ -136,6 +137,69 @@ for (const [call, early] of Object.entries({
     assert.deepEqual(await (await run.send()).result(), [1, 2]);
   });
 }
+
+test("a retry replays the steps of a branch that has outlived the failed step around it", async (t) => {
+  const [done, effects] = [gate(), []];
+  const { run } = serve(t, {
+    async run(_, ctx) {
+      async function branch() {
+        await ctx.sleep("nap", "100ms");
+        for (const name of ["pack", "ship"]) await ctx.step(name, () => effects.push(name));
+        done.open();
+      }
+      const failsOnce = async () => assert.ok(effects.length);
+      try {
+        await ctx.step("outer", () => Promise.all([branch(), failsOnce()]).then(() => null));
+      } catch (cause) {
+        await ctx.step("alert", () => done);
+        throw new tq.Snooze("1ms", { cause });
+      }
+    },
+  });
+  await (await run.send()).result();
+  assert.deepEqual(effects, ["pack", "ship"]);
+});
+
+test("the loser of a race inside a step does not save its result under a name of the handler's", async (t) => {
+  const done = gate();
+  const { run } = serve(t, {
+    async run(_, ctx) {
+      async function loser() {
+        await ctx.sleep("nap", "100ms");
+        await ctx.step("quote", () => "loser");
+        done.open();
+      }
+      await ctx.step("outer", () => Promise.race([loser(), "winner"]));
+      await ctx.step("meanwhile", () => done);
+      const quote = await ctx.step("quote", () => "handler");
+      await ctx.waitForSignal("go");
+      return quote;
+    },
+  });
+  const handle = await run.send();
+  await blocked(handle);
+  await handle.signal("go");
+  assert.equal(await handle.result(), "handler");
+});
+
+test("a callback that has inherited the context of an ended step is outside it, with a warning", async (t) => {
+  let charges = 0;
+  const { run, warnings } = serve(t, {
+    async run(_, ctx) {
+      let pool;
+      const connect = () => (pool ??= new AsyncResource("pool"));
+      await ctx.step("connect", () => void connect());
+      await connect().runInAsyncScope(() => ctx.step("charge", () => ++charges));
+      await ctx.waitForSignal("go");
+    },
+  });
+  const handle = await run.send();
+  await blocked(handle);
+  await handle.signal("go");
+  await handle.result();
+  assert.equal(charges, 1);
+  assert.ok(warnings.includes("step_outlived"));
+});
 
 test("one wait can be raced against several steps", async (t) => {
   const { run } = serve(t, {
