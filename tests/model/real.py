@@ -36,7 +36,8 @@ WAVE_PROGRAMS = 20
 SEND_INTERVAL_S = 0.01
 SIGNAL_DELAYS_S = (0, 0, 0.005, 0.02, 0.1)
 CANCEL_SHARE, CANCEL_DELAY_S_MAX = 0.15, 0.2
-STALLS_MAX = 3
+STALLS_MAX = 4
+"""The first run and the first after a deploy may save steps, and the last be cancelled before it warns."""
 POLL_S = 0.05
 SUSPENDED = Attempt(0, "", 0, 0, cause=Cause.SNOOZED)
 """Stands for a run that ended in a wait, which the broker does not list as an attempt."""

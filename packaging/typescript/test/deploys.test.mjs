@@ -10,7 +10,7 @@ import { setTimeout } from "node:timers/promises";
 import * as tq from "tq-sdk";
 import { z } from "zod";
 
-import { reaches, until } from "./serving.mjs";
+import { gate, reaches, until } from "./serving.mjs";
 
 /** Return a function that replaces the worker of one task type. `effects` has the steps that were called. */
 function deployment(t, replay) {
@@ -79,6 +79,64 @@ for (const [what, replay, changed, reason, options] of [
     assert.deepEqual(effects, ["charge", "ship"]);
   });
 }
+
+for (const isRaced of [false, true]) {
+  test(`a bug that aborts a ${isRaced ? "raced" : "lone"} wait leaves it the signal that it has received`, async (t) => {
+    const { deploy, logged } = deployment(t, "strict");
+    const version =
+      (prepare) =>
+      async ({ ctx }) => {
+        const losers = new AbortController();
+        const { signal } = losers;
+        let first;
+        try {
+          const waits = [ctx.waitForSignal("bid", { signal })];
+          if (isRaced) waits.push(ctx.sleep("limit", "1h", { signal }));
+          prepare();
+          first = await Promise.race(waits);
+        } finally {
+          losers.abort();
+        }
+        const second = await ctx.waitForSignal("bid");
+        await ctx.step("note", () => void (isNoted = true));
+        await ctx.waitForSignal("go");
+        return [first, second];
+      };
+    const [good, broken] = [version(() => null), version(() => null.typo)];
+    let isNoted = false;
+    const handle = await (await deploy("v1", good)).send();
+    for (const bid of [1, 2]) await handle.signal("bid", bid);
+    await until(() => isNoted);
+    await reaches(handle, "blocked");
+    await deploy("v2", broken);
+    await handle.signal("go");
+    await logged(/^task_parked/);
+    await deploy("v1", good);
+    assert.deepEqual(await handle.result(), [1, 2]);
+  });
+}
+
+test("a patch sees a wait whose signal arrived before a failure that the task has handled", async (t) => {
+  const { deploy } = deployment(t, "strict");
+  const signalled = gate();
+  const version =
+    (isPatched) =>
+    async ({ ctx }) => {
+      await ctx.step("lookup", () => signalled.then(() => null.typo)).catch(() => null);
+      const last = ctx.waitForSignal("go");
+      const approval =
+        isPatched && (await ctx.patched("no approval")) ? "none" : await ctx.waitForSignal("ok");
+      await last;
+      return approval;
+    };
+  const handle = await (await deploy("v1", version(false))).send();
+  await handle.signal("ok", "given");
+  signalled.open();
+  await reaches(handle, "blocked");
+  await deploy("v2", version(true));
+  await handle.signal("go");
+  assert.equal(await handle.result(), "given");
+});
 
 test("by default a new step runs, after a warning", async (t) => {
   const { upgrade, effects, log } = deployment(t);

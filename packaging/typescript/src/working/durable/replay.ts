@@ -6,7 +6,7 @@ import { pack } from "../../values/pack.js";
 import type { Attempt } from "../attempt.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
-import { type Signature, signatureOf } from "./signatures.js";
+import { checksum, type Signature, signatureOf } from "./signatures.js";
 
 type Key = Pick<Step, "kind" | "name" | "occurrence">;
 
@@ -37,6 +37,8 @@ export class Replay {
   readonly followed = new Set<string>();
   readonly unfollowed: string[] = [];
   readonly #failed = new Set<string>();
+  /** The signals that are listed before a failure which their waits follow, by `Signature.lastFailure`. */
+  readonly #earlySignals = new Map<string, Step[]>();
   readonly #saved = new Map<string, Step>();
   readonly #unreached = new Set<Step>();
   /** The saved operations by each scope that they are in. */
@@ -165,9 +167,11 @@ export class Replay {
       facts.isOptional || op.kind === StepKind.COMPENSATION
         ? []
         : this.unfollowed.splice(0).slice(-FOLLOWS_MAX);
+    const lastFailure = op.kind === StepKind.SIGNAL ? [...this.#failed].at(-1) : undefined;
     const signature: Signature = {
       isDirect: op.isDirect,
       failures: this.#failed.size || undefined,
+      lastFailure: lastFailure && checksum(lastFailure),
       replayed: (!this.required.size && this.incompleteFailures) || undefined,
       follows: follows.length ? follows : undefined,
       ...facts,
@@ -191,10 +195,11 @@ export class Replay {
   #add(step: Step): void {
     const signature = signatureOf(step);
     if (this.#isRequired(step, signature)) this.required.add(step);
+    else if (signature.lastFailure) append(this.#earlySignals, signature.lastFailure, step);
     else if (signature.failures) this.handledRetried.add(step);
     if (step.kind === StepKind.COMPENSATION || signature.undo) this.unclaimed.add(step);
     const isRetriable = step.kind === StepKind.STEP || step.kind === StepKind.CALL;
-    if (step.state === StepState.FAILED && !step.isCancelled && isRetriable) this.#failed.add(keyOf(step));
+    if (step.state === StepState.FAILED && !step.isCancelled && isRetriable) this.#addFailure(step);
     for (const answer of signature.follows ?? []) this.followed.add(answer);
     this.harmlessFailures = Math.max(this.harmlessFailures, signature.replayed ?? 0);
     if (!signature.isOptional) this.#unreached.add(step);
@@ -205,10 +210,14 @@ export class Replay {
       );
     this.#saved.set(keyOf(step), step);
     this.#highestPosition = Math.max(this.#highestPosition, step.position);
-    for (const { index } of step.name.matchAll(/\//g)) {
-      const scope = step.name.slice(0, index + 1);
-      if (!this.#inside.get(scope)?.push(step)) this.#inside.set(scope, [step]);
-    }
+    for (const { index } of step.name.matchAll(/\//g))
+      append(this.#inside, step.name.slice(0, index + 1), step);
+  }
+
+  #addFailure(step: Step): void {
+    this.#failed.add(keyOf(step));
+    for (const signal of this.#earlySignals.get(checksum(keyOf(step))) ?? [])
+      if (this.#isRequired(signal, signatureOf(signal))) this.required.add(signal);
   }
 
   /** One that may have handled a failure is not, once that failure has been withdrawn for a retry. */
@@ -218,6 +227,10 @@ export class Replay {
     if (step.signature.length) return failures <= this.#failed.size;
     return (step.kind === StepKind.STEP ? step.endedMs : step.createdMs) >= this.#retriedUntilMs;
   }
+}
+
+function append(lists: Map<string, Step[]>, key: string, step: Step): void {
+  if (!lists.get(key)?.push(step)) lists.set(key, [step]);
 }
 
 function keyOf({ kind, name, occurrence }: Key): string {

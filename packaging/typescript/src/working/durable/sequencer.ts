@@ -54,9 +54,9 @@ export class Sequencer {
     }
   }
 
-  /** Wait for the turn at a position. An abort of `signal` gives it up. */
-  turn(position: number, signal?: AbortSignal): Promise<void> {
-    return this.#enqueue(this.#placed, [position, 0], undefined, signal);
+  /** Wait for the turn at a position. */
+  turn(position: number): Promise<void> {
+    return this.#enqueue(this.#placed, [position, 0], undefined, undefined);
   }
 
   /** Like `turn`, but no later turn comes until `saving` has settled, whose outcome it passes on. */

@@ -37,6 +37,8 @@ export interface WaitOwner {
   /** Counts the operations that have begun, and the outcomes that the code has got. */
   readonly begun: number;
   readonly outcomes: number;
+  /** Whether the handler has thrown before it reached its saved steps. */
+  readonly hasThrownEarly: boolean;
   /** Whether nothing else is open, so that the code alone implies the order of outcomes. */
   isAlone(op: Operation): boolean;
   onOutcome(): void;
@@ -142,7 +144,9 @@ export class Waits {
       if (open.wait.accepts && step.state === StepState.DONE && step !== op.saved) this.#wakeOlder(step);
       const outcome = await sequencer.hold(Promise.resolve(open.wait.read(step)));
       if (step.position && step.state === op.saved?.state) {
-        await sequencer.turn(step.position, withdrawal);
+        // An earlier run has gone on from this outcome, so it is too late to withdraw the wait.
+        this.#release(open);
+        await sequencer.turn(step.position);
         return outcome;
       }
       await sequencer.arrival(step, withdrawal);
@@ -207,6 +211,12 @@ export class Waits {
 
   /** A withdrawal is an outcome too, with a position. */
   async #withdraw(open: OpenWait): Promise<void> {
+    const { owner } = this;
+    if (open.wait.op.saved && owner.fit.isBehind) {
+      // If a `finally` block has aborted it because of a bug, a rollback needs the wait as it was.
+      await this.sequencer.start();
+      if (owner.hasThrownEarly) return;
+    }
     const position = this.replay.newPosition();
     const saving = this.#ask(open.wait.op, { position, isCancelled: true });
     await this.sequencer.turnAfter(
