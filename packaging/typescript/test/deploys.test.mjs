@@ -138,6 +138,58 @@ test("a patch sees a wait whose signal arrived before a failure that the task ha
   assert.equal(await handle.result(), "given");
 });
 
+/** Call a step that fails, go on to `handle`, and then ask for the retry of that step. */
+function failOnce({ ctx }, isFirst, handle) {
+  return ctx
+    .step("flaky", () => assert.ok(!isFirst))
+    .catch(async (cause) => {
+      await handle();
+      throw new tq.Snooze("1ms", { cause });
+    });
+}
+
+test("a child that fails later does not make a retry miss the steps of a catch block", async (t) => {
+  const { deploy, log } = deployment(t, "strict");
+  let runs = 0;
+  const task = await deploy("v1", async (tools) => {
+    const { ctx, input, step } = tools;
+    if (input.isChild) return alerted.then(() => Promise.reject(new tq.Fatal()));
+    const child = ctx.call("child", task.s({ isChild: true })).catch(() => "failed");
+    await step("begin");
+    await failOnce(tools, ++runs === 1, () => step("alert").then(alerted.open));
+    const outcome = await child;
+    await ctx.sleep("replay", "50ms");
+    return outcome;
+  });
+  const alerted = gate();
+  const handle = await task.send({});
+  const parkings = () => log.filter((line) => line.startsWith("task_parked"));
+  await until(async () => parkings().length || (await handle.status()) === "completed");
+  assert.deepEqual(parkings(), []);
+  assert.equal(await handle.result(), "failed");
+});
+
+test("a changed compensation is registered once although another branch retries a step", async (t) => {
+  const { deploy, effects } = deployment(t, "strict");
+  const [failed, booked, draining] = [gate(), gate(), gate()];
+  const version = (what) => async (tools) => {
+    const { ctx, undo } = tools;
+    async function book() {
+      await ctx.step("book", () => failed);
+      await ctx.compensate("undo", undo.si({ what }));
+      booked.open();
+    }
+    const alert = () => ctx.step("alert", () => (failed.open(), draining));
+    await Promise.all([failOnce(tools, what === "old", alert), book()]);
+    throw new tq.Fatal();
+  };
+  await (await deploy("v1", version("old"))).send();
+  await booked;
+  await Promise.all([deploy("v2", version("new")), draining.open()]);
+  await until(() => effects.includes("undo old")); // a later one would run before it
+  assert.deepEqual(effects, ["undo old"]);
+});
+
 test("by default a new step runs, after a warning", async (t) => {
   const { upgrade, effects, log } = deployment(t);
   await (await upgrade(order, withReceipt)).result();

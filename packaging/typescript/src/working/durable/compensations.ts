@@ -5,7 +5,7 @@
  * over for it, or the task may be parked.
  */
 
-import { NO_PROGRESS, StepKind } from "../../generated/constants.js";
+import { NO_PROGRESS, StepKind, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { pack } from "../../values/pack.js";
 import { Children } from "./children.js";
@@ -46,7 +46,11 @@ export class Compensations {
       signatureOf(step).undo?.join() === wanted.identity.join();
     if (this.#claim(isSame)) return undefined;
     const isDoubtful = replay.unclaimed.size > 0 || (replay.hasCodeChanged && replay.required.size > 0);
-    if (this.#hasGoneOn || !isDoubtful) return () => this.#register(wanted, false);
+    // Another branch may have gone on, as by retrying a step, while this one still replays. If required steps are
+    // left, the code has diverged instead, and the saved compensations may belong to those.
+    const isReplaying =
+      replay.hasCodeChanged && !replay.required.size && previous?.saved?.state === StepState.DONE;
+    if ((this.#hasGoneOn && !isReplaying) || !isDoubtful) return () => this.#register(wanted, false);
     this.#deferred.push(wanted);
     return undefined;
   }

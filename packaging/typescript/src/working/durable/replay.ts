@@ -12,6 +12,7 @@ type Key = Pick<Step, "kind" | "name" | "occurrence">;
 
 /** Of the answers of `ctx.patched` that one step makes final. */
 const FOLLOWS_MAX = 64;
+const LAST_FAILURES_MAX = 8;
 
 export class Replay {
   /** Whether this run has come to an operation that no earlier run saved. */
@@ -36,9 +37,8 @@ export class Replay {
   /** Checksums of the true answers of `ctx.patched`: those that are final, and this run's since its last step. */
   readonly followed = new Set<string>();
   readonly unfollowed: string[] = [];
+  /** Checksums of the steps and calls that have a saved failure. */
   readonly #failed = new Set<string>();
-  /** The signals that are listed before a failure which their waits follow, by `Signature.lastFailure`. */
-  readonly #earlySignals = new Map<string, Step[]>();
   readonly #saved = new Map<string, Step>();
   readonly #unreached = new Set<Step>();
   /** The saved operations by each scope that they are in. */
@@ -54,14 +54,17 @@ export class Replay {
 
   async load(link: Link): Promise<void> {
     const { taskId, token } = this.attempt.delivery;
+    const steps: Step[] = [];
     for (let [offset, total] = [0, 1]; offset < total;) {
       const page = await link.ask("LoadSteps", { taskId, token, offset, replaysFailures: true });
       [offset, total] = [offset + page.steps.length, page.steps.length && page.total];
-      for (const step of page.steps) if (step.isAwaited) this.#add(step);
+      for (const step of page.steps) if (step.isAwaited) steps.push(step);
       this.hasCodeChanged = page.hasCodeChanged;
       this.hasBegun = page.hasBegun;
       this.#highestDepth = page.depth;
     }
+    const allFailed = new Set(steps.filter(isFailure).map(checksumOf));
+    for (const step of steps) this.#add(step, allFailed);
   }
 
   /** About how many steps the task has. */
@@ -111,8 +114,8 @@ export class Replay {
 
   /** Note whether a step or call has a saved failure now. */
   setFailed(op: Operation, hasFailed: boolean): void {
-    if (hasFailed) this.#failed.add(keyOf(op));
-    else this.#failed.delete(keyOf(op));
+    if (hasFailed) this.#failed.add(checksumOf(op));
+    else if (this.#failed.size) this.#failed.delete(checksumOf(op));
   }
 
   /** Count a use of a name, from 1. */
@@ -167,11 +170,10 @@ export class Replay {
       facts.isOptional || op.kind === StepKind.COMPENSATION
         ? []
         : this.unfollowed.splice(0).slice(-FOLLOWS_MAX);
-    const lastFailure = op.kind === StepKind.SIGNAL ? [...this.#failed].at(-1) : undefined;
     const signature: Signature = {
       isDirect: op.isDirect,
       failures: this.#failed.size || undefined,
-      lastFailure: lastFailure && checksum(lastFailure),
+      lastFailures: this.#failed.size ? [...this.#failed].slice(-LAST_FAILURES_MAX) : undefined,
       replayed: (!this.required.size && this.incompleteFailures) || undefined,
       follows: follows.length ? follows : undefined,
       ...facts,
@@ -192,14 +194,12 @@ export class Replay {
     this.required.delete(step);
   }
 
-  #add(step: Step): void {
+  #add(step: Step, allFailed: Set<string>): void {
     const signature = signatureOf(step);
-    if (this.#isRequired(step, signature)) this.required.add(step);
-    else if (signature.lastFailure) append(this.#earlySignals, signature.lastFailure, step);
+    if (this.#isRequired(step, signature, allFailed)) this.required.add(step);
     else if (signature.failures) this.handledRetried.add(step);
     if (step.kind === StepKind.COMPENSATION || signature.undo) this.unclaimed.add(step);
-    const isRetriable = step.kind === StepKind.STEP || step.kind === StepKind.CALL;
-    if (step.state === StepState.FAILED && !step.isCancelled && isRetriable) this.#addFailure(step);
+    if (isFailure(step)) this.#failed.add(checksumOf(step));
     for (const answer of signature.follows ?? []) this.followed.add(answer);
     this.harmlessFailures = Math.max(this.harmlessFailures, signature.replayed ?? 0);
     if (!signature.isOptional) this.#unreached.add(step);
@@ -210,27 +210,35 @@ export class Replay {
       );
     this.#saved.set(keyOf(step), step);
     this.#highestPosition = Math.max(this.#highestPosition, step.position);
-    for (const { index } of step.name.matchAll(/\//g))
-      append(this.#inside, step.name.slice(0, index + 1), step);
-  }
-
-  #addFailure(step: Step): void {
-    this.#failed.add(keyOf(step));
-    for (const signal of this.#earlySignals.get(checksum(keyOf(step))) ?? [])
-      if (this.#isRequired(signal, signatureOf(signal))) this.required.add(signal);
+    for (const { index } of step.name.matchAll(/\//g)) {
+      const scope = step.name.slice(0, index + 1);
+      if (!this.#inside.get(scope)?.push(step)) this.#inside.set(scope, [step]);
+    }
   }
 
   /** One that may have handled a failure is not, once that failure has been withdrawn for a retry. */
-  #isRequired(step: Step, { isOptional, failures = 0 }: Signature): boolean {
+  #isRequired(
+    step: Step,
+    { isOptional, failures = 0, lastFailures }: Signature,
+    allFailed: Set<string>,
+  ): boolean {
     const isWithdrawn = step.isCancelled || (step.kind === StepKind.STEP && step.state === StepState.WAITING);
     if (isOptional || isWithdrawn || step.kind === StepKind.COMPENSATION) return false;
+    if (lastFailures?.some((each) => !allFailed.has(each))) return false;
+    if (lastFailures?.length === failures) return true;
+    // Counting the failures listed before it is less exact: a call is listed when it begins, a signal when it arrives.
     if (step.signature.length) return failures <= this.#failed.size;
     return (step.kind === StepKind.STEP ? step.endedMs : step.createdMs) >= this.#retriedUntilMs;
   }
 }
 
-function append(lists: Map<string, Step[]>, key: string, step: Step): void {
-  if (!lists.get(key)?.push(step)) lists.set(key, [step]);
+/** Whether it is a failure that a retry can withdraw. */
+function isFailure({ kind, state, isCancelled }: Step): boolean {
+  return state === StepState.FAILED && !isCancelled && (kind === StepKind.STEP || kind === StepKind.CALL);
+}
+
+function checksumOf(key: Key): string {
+  return checksum(keyOf(key));
 }
 
 function keyOf({ kind, name, occurrence }: Key): string {

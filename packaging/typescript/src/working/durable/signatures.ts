@@ -15,8 +15,8 @@ export interface Signature {
   isOptional?: boolean;
   /** How many failures were saved before it. Once there are fewer, it may have handled one that was retried. */
   failures?: number;
-  /** For a signal, a checksum of the last of those. A signal is listed when it arrives, which may be before them. */
-  lastFailure?: string;
+  /** Checksums of the last few of those. Release 0.5.0 saved only their number. */
+  lastFailures?: string[];
   /** How many incomplete failures its run had replayed. It had caught up, so their losses did no harm. */
   replayed?: number;
   /** Checksums of the true answers of `ctx.patched` that came just before it, which it makes final. */
