@@ -9,6 +9,7 @@ import pytest
 
 from lab.processes import start_worker
 from tests.support.admin import Admin
+from tests.support.logged import logged
 from tests.support.nodes import config, node
 from tests.support.paths import ROOT
 from tests.support.workflow_jobs import APP
@@ -43,4 +44,5 @@ def http(addresses):
 
 @pytest.fixture
 def admin(addresses):
-    return Admin(addresses["tcp"])
+    with logged("warning"):  # or the broker, which shares this process, logs into the command's stderr
+        yield Admin(addresses["tcp"])
