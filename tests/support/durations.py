@@ -10,8 +10,8 @@ from tests.support.areas import CORE
 from tests.support.paths import ROOT
 
 DEPTH_MAX = 4
-BUDGET_CPU_S = 900
-"""Two cores run this in under eight minutes, which leaves time for the installation and the checks."""
+BUDGET_CPU_S = 200
+"""Two cores run this in under two minutes, which leaves time for the installation and the checks."""
 RECORD = ROOT / "tests" / "cpu_seconds.txt"
 GROWTHS_SHOWN = 5
 CPU_AT_START_S = pytest.StashKey[float]()
