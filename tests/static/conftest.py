@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.static.sources import tree_of
+from tests.static.sources import nodes_of, tree_of
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture(autouse=True, scope="package")
 def _uncollected() -> Iterator[None]:
     """Finalizers that run during `ast.parse` break CPython 3.11 (python/cpython#106905)."""
     was_enabled = gc.isenabled()
@@ -24,4 +24,10 @@ def _uncollected() -> Iterator[None]:
 def _forgotten() -> Iterator[None]:
     """Millions of nodes would be walked by every collection in the tests that follow, seconds each."""
     yield
+    nodes_of.cache_clear()
     tree_of.cache_clear()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _collect_garbage() -> None:
+    """Replaces the collection after each module, which would walk those nodes too."""

@@ -45,6 +45,7 @@ def _files() -> tuple[Path, ...]:
     return tuple(sorted(found))
 
 
+@cache
 def name_of(path: Path) -> str:
     """The path as messages show it."""
     return path.relative_to(ROOT).as_posix()
@@ -60,17 +61,23 @@ def tree_of(path: Path) -> ast.Module:
     return ast.parse(text_of(path), filename=str(path))
 
 
+@cache
+def nodes_of(tree: ast.AST) -> tuple[ast.AST, ...]:
+    """Like `ast.walk`, which costs more than parsing, but without `Load` and `Store`."""
+    return tuple(node for node in ast.walk(tree) if not isinstance(node, ast.expr_context))
+
+
 def imports_of(path: Path) -> Iterator[str]:
     """The modules that a file imports at run time, including inside functions."""
     tree = tree_of(path)
     type_only = {
         id(inner)
-        for node in ast.walk(tree)
+        for node in nodes_of(tree)
         if isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING")
         for statement in node.body
         for inner in ast.walk(statement)
     }
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if id(node) in type_only:
             continue
         if isinstance(node, ast.Import):

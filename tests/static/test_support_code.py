@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.static.sources import name_of, sources, text_of, tree_of
+from tests.static.sources import name_of, nodes_of, sources, text_of, tree_of
 
 PYTHON_FILES = ("tests/*.py", "lab/*.py", "benchmarks/*.py", "scripts/*.py")
 RUNS_TESTS = "tests/sim/ablations/"
@@ -16,8 +16,8 @@ GENERIC_WAITS = {"until", "eventually", "wait_for", "wait_until", "async_wait_un
 
 def imported_test_modules(tree):
     """The test modules that are imported, or named in a string such as a plugin's path or a program."""
-    documentation = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-    for node in ast.walk(tree):
+    documentation = {node.value for node in nodes_of(tree) if isinstance(node, ast.Expr)}
+    for node in nodes_of(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             prefix = f"{node.module}." if getattr(node, "module", None) else ""
             paths = (prefix + alias.name for alias in node.names)

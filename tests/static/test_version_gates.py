@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.static.sources import ROOT, name_of, sources, text_of, tree_of
+from tests.static.sources import ROOT, name_of, nodes_of, sources, text_of, tree_of
 from tq.broker.machine import versions
 
 VERSIONS_MODULE = ROOT / "tq/broker/machine/versions.py"
@@ -55,7 +55,7 @@ def unnamed_gates(tree: ast.AST, version: re.Pattern[str] = VERSION_IN_BROKER) -
     def is_version(node: ast.expr) -> bool:
         return version.fullmatch(ast.unparse(node)) is not None
 
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         match node:
             case ast.Compare(ops=[ast.GtE() | ast.Lt()], comparators=[gate]) if is_named(gate):
                 pass
@@ -146,7 +146,7 @@ def test_each_rule_is_used():
     used = {
         node.id
         for path in modules_with_versions()
-        for node in ast.walk(tree_of(path))
+        for node in nodes_of(tree_of(path))
         if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)
     }
     assert RULES - used == set()

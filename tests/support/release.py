@@ -6,6 +6,7 @@ broker = start_broker(directory, command=release.command("tq.broker"))
 
 from __future__ import annotations
 
+import fcntl
 import subprocess
 import sys
 import tarfile
@@ -51,14 +52,35 @@ class Release(NamedTuple):
 
 
 def extract_release(directory: Path, version: str, paths: Sequence[str] = ("tq",)) -> Release:
-    """Extract `paths` of a release. Skips the test in a shallow clone or a source archive."""
+    """Extract `paths` of a release. Skips the test in a shallow clone or a source archive.
+
+    The package alone is a link to a shared copy, so that it is compiled once. Do not change its files.
+    """
     commit = RELEASES[version]
+    directory.mkdir(parents=True, exist_ok=True)
+    if tuple(paths) != ("tq",):
+        _extract(directory, commit, paths)
+    elif not (directory / "tq").exists():
+        (directory / "tq").symlink_to(_shared_package(commit))
+    return Release(directory)
+
+
+def _shared_package(commit: str) -> Path:
+    shared = ROOT / "build" / "releases" / commit
+    shared.mkdir(parents=True, exist_ok=True)
+    with (shared / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (shared / "complete").exists():
+            _extract(shared, commit, ("tq",))
+            (shared / "complete").touch()
+    return shared / "tq"
+
+
+def _extract(directory: Path, commit: str, paths: Sequence[str]) -> None:
     archive = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"needs commit {commit[:7]} in the git history: {archive.stderr.decode().strip()}")
-    directory.mkdir(parents=True, exist_ok=True)
     unpack(archive.stdout, directory)
-    return Release(directory)
 
 
 def unpack(archive: bytes, directory: Path) -> None:

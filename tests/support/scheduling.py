@@ -7,12 +7,13 @@ from tests.support.areas import AREAS, PATHS, area_of, listed_path
 from tests.support.paths import ROOT
 
 SHARED_SERVERS = (
+    "tests/static/",
     "tests/system/integrations/celery/",
     "tests/system/integrations/django/",
     "tests/system/integrations/rustq/",
     "tests/system/namespaces/",
 )
-"""Directories whose modules share servers that take many seconds to start."""
+"""Directories whose modules share servers or syntax trees that take many seconds to create."""
 
 
 class ServerScheduling(LoadFileScheduling):
