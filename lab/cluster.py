@@ -42,6 +42,7 @@ class Brokers:
         election_ms: int = 1000,
         persistence: dict[str, object] | None = None,
         sections: Callable[[str], Mapping[str, Mapping[str, object]]] = lambda _: {},
+        may_fork: bool = False,
     ) -> None:
         """`data_dir`, `env`, `command` and `sections` map a node's name to its setting. No node is started.
 
@@ -58,6 +59,7 @@ class Brokers:
         self._election_ms = election_ms
         self._persistence = persistence or {}
         self._sections = sections
+        self._may_fork = may_fork
         self.processes: dict[str, Process] = {}
         """The latest process of each node that has been started, running or not."""
         self._paused: set[str] = set()
@@ -109,7 +111,10 @@ class Brokers:
         self.roles.forget(name)
         command = [*self._network.address_of(name).command, *(command or self._command(name))]
         self.processes[name] = Process(
-            [*command, "--config", str(config)], log_path=self.home(name) / "log", env=self._env(name)
+            [*command, "--config", str(config)],
+            log_path=self.home(name) / "log",
+            env=self._env(name),
+            may_fork=self._may_fork,
         )
         return self.processes[name]
 

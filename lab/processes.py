@@ -18,6 +18,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
+from lab.forked import ForkedBroker
+
 READY_SECONDS_MAX = 120.0
 """Allows for a loaded machine and a large store."""
 STOP_SECONDS_MAX = 40.0
@@ -47,17 +49,27 @@ class Process:
         log_path: Path,
         env: Mapping[str, str] | None = None,
         directory: Path | None = None,
+        may_fork: bool = False,
     ) -> None:
-        """Start `command` in `directory`, with `env` added to the current environment."""
+        """Start `command` in `directory`, with `env` added to the current environment.
+
+        may_fork: start a plain `tq-broker` as a `ForkedBroker`.
+        """
         self.log_path = log_path
         self._log_start = log_path.stat().st_size if log_path.exists() else 0
+        self._child: subprocess.Popen[bytes] | ForkedBroker
+        environment = {**os.environ, **FAULTHANDLER_ENV, **(env or {})}
+        is_plain = directory is None and all(name.startswith("TQ_") for name in env or ())
+        if may_fork and is_plain and command[0] == program("tq-broker"):
+            self._child = ForkedBroker(list(map(str, command)), log_path, environment)
+            return
         with log_path.open("ab") as log:
             self._child = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, **FAULTHANDLER_ENV, **(env or {})},
+                env=environment,
                 cwd=directory,
                 start_new_session=True,
             )
@@ -162,6 +174,7 @@ def start_broker(
     log_path: Path | None = None,
     command: Sequence[str] = (),
     env: Mapping[str, str] | None = None,
+    may_fork: bool = False,
 ) -> Process:
     """Start a broker on 127.0.0.1 with its data in `directory`/data, without waiting for it.
 
@@ -172,7 +185,7 @@ def start_broker(
         *("--host", "127.0.0.1", "--port", str(port), "--rest-port", "0", "--grpc-port", "0"),
         *("--data-dir", str(directory / "data"), "--log-format", "json", *arguments),
     ]
-    return Process(command, log_path=log_path or directory / "broker.log", env=env)
+    return Process(command, log_path=log_path or directory / "broker.log", env=env, may_fork=may_fork)
 
 
 def broker_address(broker: Process, timeout: float = READY_SECONDS_MAX) -> str:

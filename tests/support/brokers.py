@@ -4,6 +4,7 @@ A test of a timeout, or one that waits for a killed worker's tasks, sets its own
 """
 
 import json
+import os
 from contextlib import closing
 
 from lab import processes
@@ -18,6 +19,12 @@ SHORT_GRACE_S = 5
 ELECTION_MS = 5_000
 SHORT_ELECTION_MS = 2_000
 """For tests that wait until a node gives up on finding a leader, which takes several election timeouts."""
+NEVER_FORKED = (
+    *("tests/system/e2e/", "tests/system/broker/api/tcp/", "tests/system/broker/test_memory_budget.py"),
+    *("tests/system/broker/test_resource_limits.py", "tests/system/broker/api/test_slow_clients.py"),
+    "tests/system/broker/auth/",
+)
+"""These test the command's start, exit, limits or memory. Other tests get a quicker `ForkedBroker`."""
 
 
 def start_broker(directory, *arguments, grace_s=GRACE_S, settings=None, **options):
@@ -28,6 +35,7 @@ def start_broker(directory, *arguments, grace_s=GRACE_S, settings=None, **option
     directory.mkdir(parents=True, exist_ok=True)
     config = directory / "test-settings.json"
     config.write_text(json.dumps(_with_grace(settings or {}, grace_s)))
+    options.setdefault("may_fork", _may_fork())
     return processes.start_broker(directory, *arguments, env={"TQ_CONFIG": str(config)}, **options)
 
 
@@ -47,6 +55,7 @@ def define_cluster(
     Names after the first three are not founders. `grpc` slows every start.
     """
     network = network or stack.enter_context(closing(Direct(names, rest=True, grpc=grpc)))
+    options.setdefault("may_fork", _may_fork())
     brokers = Brokers(
         directory,
         network,
@@ -64,6 +73,11 @@ def start_cluster(directory, stack, **options):
     brokers = define_cluster(directory, stack, **options)
     brokers.form()
     return brokers
+
+
+def _may_fork():
+    test = os.environ.get("PYTEST_CURRENT_TEST")
+    return test is not None and not test.startswith(NEVER_FORKED)
 
 
 def _with_grace(sections, grace_s):
