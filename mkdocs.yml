@@ -19,65 +19,65 @@ nav:
       - Install: installation.md
       - Task lifecycle and glossary: lifecycle.md
   - Develop:
-      - Write tasks: tasks.md
-      - Run workers: worker.md
-      - Process items in batches: batches.md
-      - Build workflows: workflows.md
-      - Write durable tasks: durable-tasks.md
-      - Ask a running task: asking.md
-      - Deploy changes to durable tasks: deploying-changes.md
-      - Flow control: flow-control.md
-      - Streaming output and progress: streams.md
-      - Large values: large-values.md
-      - Debugging a task: debugging.md
-      - A durable agent: agents.md
-      - Schedules: schedules.md
-      - Python clients: client.md
-      - Key-value store and topics: kv.md
-      - Test tasks: testing.md
+      - Write tasks: guides/tasks.md
+      - Run workers: guides/worker.md
+      - Process items in batches: guides/batches.md
+      - Build workflows: guides/workflows.md
+      - Write durable tasks: durable/durable-tasks.md
+      - Ask a running task: durable/asking.md
+      - Deploy changes to durable tasks: durable/deploying-changes.md
+      - Flow control: guides/flow-control.md
+      - Streaming output and progress: guides/streams.md
+      - Large values: guides/large-values.md
+      - Debugging a task: guides/debugging.md
+      - A durable agent: durable/agents.md
+      - Schedules: guides/schedules.md
+      - Python clients: reference/client.md
+      - Key-value store and topics: reference/kv.md
+      - Test tasks: guides/testing.md
   - Examples:
-      - Calling a rate-limited API: rate-limited-api.md
-      - Serving a machine-learning model: machine-learning.md
-      - Reference application: reference-application.md
+      - Calling a rate-limited API: examples/rate-limited-api.md
+      - Serving a machine-learning model: examples/machine-learning.md
+      - Reference application: examples/reference-application.md
   - Integrate:
-      - TypeScript and Node: typescript.md
-      - Test and deploy Node applications: typescript-applications.md
-      - Run Celery applications: celery.md
-      - Django: django.md
-      - Flask: flask.md
-      - FastAPI and SQLAlchemy: sqlalchemy.md
+      - TypeScript and Node: integrations/typescript.md
+      - Test and deploy Node applications: integrations/typescript-applications.md
+      - Run Celery applications: integrations/celery.md
+      - Django: integrations/django.md
+      - Flask: integrations/flask.md
+      - FastAPI and SQLAlchemy: integrations/sqlalchemy.md
   - Compatibility:
-      - StackDuck compatibility: stackduck.md
-      - rustq compatibility: rustq.md
+      - StackDuck compatibility: integrations/stackduck.md
+      - rustq compatibility: integrations/rustq.md
   - Operate:
-      - Deploy to production: production.md
-      - Operate a cluster: cluster.md
-      - Back up continuously: backups.md
-      - Secure a broker: security.md
-      - Encryption: encryption.md
-      - Several teams and environments on one cluster: namespaces.md
-      - Run behind a proxy: proxies.md
-      - Use the dashboard: dashboard.md
-      - Logs, traces, releases and history: observability.md
-      - Upgrade: upgrading.md
-      - Troubleshooting: troubleshooting.md
+      - Deploy to production: operations/production.md
+      - Operate a cluster: operations/cluster.md
+      - Back up continuously: operations/backups.md
+      - Secure a broker: operations/security.md
+      - Encryption: operations/encryption.md
+      - Several teams and environments on one cluster: operations/namespaces.md
+      - Run behind a proxy: operations/proxies.md
+      - Use the dashboard: operations/dashboard.md
+      - Logs, traces, releases and history: operations/observability.md
+      - Upgrade: operations/upgrading.md
+      - Troubleshooting: operations/troubleshooting.md
   - Reference:
-      - Tasks: task-reference.md
-      - Workers: worker-reference.md
-      - Durable tasks: durable-reference.md
-      - Flow control: flow-control-reference.md
-      - Python API: api.md
-      - tq-admin: admin.md
-      - Configuration: configuration.md
-      - Limits: limits.md
-      - Metrics: metrics.md
-      - REST API: rest.md
-      - gRPC: grpc.md
-      - TCP protocol: protocol.md
-      - Older releases and cluster versions: upgrade-reference.md
+      - Tasks: reference/task-reference.md
+      - Workers: reference/worker-reference.md
+      - Durable tasks: reference/durable-reference.md
+      - Flow control: reference/flow-control-reference.md
+      - Python API: reference/api.md
+      - tq-admin: reference/admin.md
+      - Configuration: reference/configuration.md
+      - Limits: reference/limits.md
+      - Metrics: reference/metrics.md
+      - REST API: reference/rest.md
+      - gRPC: reference/grpc.md
+      - TCP protocol: reference/protocol.md
+      - Older releases and cluster versions: upgrades/upgrade-reference.md
   - Project:
-      - Performance and sizing: performance.md
-      - Architecture: architecture.md
+      - Performance and sizing: operations/performance.md
+      - Architecture: project/architecture.md
       - Changelog: CHANGELOG.md
       - Contributing: CONTRIBUTING.md
       - Tests of releases, the manual and integrations: tests/README.md

@@ -1,4 +1,6 @@
-"""Measure throughput, latency, failover and the cost of each feature, and update docs/performance.md.
+"""Measure throughput, latency, failover and the cost of each feature.
+
+A run updates docs/operations/performance.md.
 
 Run it on an idle machine. It takes about 14 minutes on two cores. Each section is printed and written
 as soon as it is measured, so after a failure you can name the sections that remain.
@@ -39,7 +41,7 @@ from lab.processes import stop_on_signals
 from tq import AsyncClient, Concurrency, Rate, Task
 from tq.version import VERSION
 
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs/operations/performance.md"
 BEGIN = (
     "<!-- `python -m benchmarks.performance {section}` writes everything from here to the next comment. -->"
 )
@@ -49,7 +51,8 @@ GROUP_MEMBERS = 1_000
 OPTIONS_NOTE = "Each figure is a ratio to plain tasks, which were measured in turns with that option."
 LATENCY_NOTE = (
     "The handler's start is timed with `AsyncClient`, an empty `async def` task and 256 slots. The\n"
-    "[comparison](comparison.md#speed) times a blocking `send` to a `def` task in a default worker's thread."
+    "[comparison](../comparison.md#speed) times a blocking `send` to a `def` task in a default "
+    "worker's thread."
 )
 
 OPTIONS: dict[str, Callable[[int], Task]] = {

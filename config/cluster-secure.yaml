@@ -1,5 +1,5 @@
 # Three nodes with API keys, and TLS for clients and peers, for your own CA and provisioning tools.
-# `tq-admin init` generates such a file with its secrets; see docs/production.md.
+# `tq-admin init` generates such a file with its secrets; see docs/operations/production.md.
 # The same file on every host; the environment identifies the node:
 #   TQ_NODE_ID=node1 ADVERTISE=host1:7379 TQ_RAFT_SECRET=... tq-broker --config config/cluster-secure.yaml
 # `kill -HUP` reloads API keys and certificates.

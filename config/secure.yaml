@@ -1,4 +1,4 @@
-# One broker that requires an API key and a client certificate. See docs/security.md.
+# One broker that requires an API key and a client certificate. See docs/operations/security.md.
 #   TLS_CERT_PATH=/etc/tq/broker.crt TLS_KEY_PATH=/etc/tq/broker.key TLS_CLIENT_CA_PATH=/etc/tq/clients.pem \
 #   KEY_HASH_CI='...' KEY_HASH_WORKERS='...' KEY_HASH_PROMETHEUS='...' KEY_HASH_OPERATOR='...' \
 #   tq-broker --config config/secure.yaml

@@ -1,4 +1,4 @@
-"""Generate the frame headings and field tables of docs/protocol.md from the message classes.
+"""Generate the frame headings and field tables of docs/reference/protocol.md from the message classes.
 
     python scripts/protocol_page.py           rewrite the page
     python scripts/protocol_page.py --check   exit 1 if it is out of date
@@ -23,7 +23,7 @@ from tq.protocol.operations import OPERATIONS, TYPE_OF
 from tq.protocol.schemas import REPLIES, marker_of
 from tq.task import NAME_CHARS_MAX
 
-PAGE = Path(__file__).resolve().parent.parent / "docs" / "protocol.md"
+PAGE = Path(__file__).resolve().parent.parent / "docs/reference/protocol.md"
 HEADER = "| field | type | default | meaning |\n|---|---|---|---|"
 TIME_FIELD = re.compile(r"(_at|created|updated|started|ended|due)_ms$")
 DAY_MS = 86_400_000

@@ -115,8 +115,9 @@ change: other modules, names that begin with an underscore, and the members that
 
 A name that begins with `tq.` is imported from there: `from tq import App`. The other classes are those of
 objects that tq returns, or describe keyword arguments. A `Duration` is a number of seconds, a `timedelta` or
-a string such as `"5min"`. For examples, see [Write tasks](tasks.md) and [Python clients](client.md). The
-[Django](django.md), [Celery](celery.md) and [rustq](rustq.md) integrations have their own pages."""
+a string such as `"5min"`. For examples, see [Write tasks](../guides/tasks.md) and
+[Python clients](client.md). The [Django](../integrations/django.md), [Celery](../integrations/celery.md)
+and [rustq](../integrations/rustq.md) integrations have their own pages."""
 
 POWERS = {
     Permission.SUBMIT_TASKS: """Start any task type on any queue. Retry, restart, hasten, reprioritize or
@@ -129,10 +130,10 @@ POWERS = {
     Permission.WORK_TASKS: """Take tasks from any queue, read their arguments and steps, and complete or fail
         them, which can pause their limits or trip their breakers. Take over a session whose id it knows. With
         `submit_tasks`, declare, replace and retire declared schedules, and add children to running tasks.""",
-    Permission.READ_KV: "Read every [key](kv.md), including Celery's results.",
+    Permission.READ_KV: "Read every [key](../reference/kv.md), including Celery's results.",
     Permission.WRITE_KV: "Write or delete every key, including Celery's results, revocations and bindings.",
-    Permission.PUBLISH_TOPICS: """Publish to every [topic](kv.md#topics). That includes remote control of
-        Celery workers, such as `shutdown`.""",
+    Permission.PUBLISH_TOPICS: """Publish to every [topic](../reference/kv.md#topics). That includes
+        remote control of Celery workers, such as `shutdown`.""",
     Permission.SUBSCRIBE_TOPICS: "Read every topic, including Celery's events, which show arguments.",
     Permission.ADMIN: """All of the above. Delete or import tasks, pause queues, override limits and drain
         workers.""",
@@ -167,9 +168,11 @@ def main() -> int:
     )
     check = parser.parse_args().check
     pages = {
-        "docs/api.md": api_page(),
-        "docs/security.md": with_tables("docs/security.md", role_rows(), permission_rows()),
-        "docs/celery.md": with_tables("docs/celery.md", celery_setting_rows()),
+        "docs/reference/api.md": api_page(),
+        "docs/operations/security.md": with_tables(
+            "docs/operations/security.md", role_rows(), permission_rows()
+        ),
+        "docs/integrations/celery.md": with_tables("docs/integrations/celery.md", celery_setting_rows()),
     }
     stale = [name for name, text in pages.items() if (ROOT / name).read_text(encoding="utf-8") != text]
     if check and stale:

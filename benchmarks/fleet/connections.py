@@ -1,6 +1,7 @@
 """Minimal senders and workers, so that one process can play hundreds for less CPU time than the leader needs.
 
-The frames are those of docs/protocol.md. A refused request or a lost connection fails the measurement.
+The frames are those of docs/reference/protocol.md. A refused request or a lost connection fails the
+measurement.
 """
 
 from __future__ import annotations

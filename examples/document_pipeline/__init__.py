@@ -1,1 +1,4 @@
-"""A multi-tenant service that indexes documents and bills for them. See docs/reference-application.md."""
+"""A multi-tenant service that indexes documents and bills for them.
+
+See docs/examples/reference-application.md.
+"""

@@ -1,1 +1,4 @@
-"""A FastAPI and SQLAlchemy application that creates invoices in tq tasks. See docs/sqlalchemy.md."""
+"""A FastAPI and SQLAlchemy application that creates invoices in tq tasks.
+
+See docs/integrations/sqlalchemy.md.
+"""

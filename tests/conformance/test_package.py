@@ -101,7 +101,9 @@ def test_a_bundler_gets_es_modules_with_the_same_exports(project):
 
 
 def test_the_guide_works_as_printed(project):
-    _install, tasks, generate, send, worker, external, call, stand_in, *_ = blocks_of("docs/typescript.md")
+    _install, tasks, generate, send, worker, external, call, stand_in, *_ = blocks_of(
+        "docs/integrations/typescript.md"
+    )
     (project / "shop.py").write_text(f"{tasks.text}\n\n{external.text}")
     (project / "test_shop.py").write_text(
         f"import shop, tq\n\ndef test_render(tq_app):\n{indent(stand_in.text, '    ')}\n"

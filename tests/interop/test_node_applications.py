@@ -1,4 +1,4 @@
-"""The programs of docs/typescript-applications.md, with the packed SDK outside the checkout."""
+"""The programs of docs/integrations/typescript-applications.md, with the packed SDK outside the checkout."""
 
 import os
 import shutil
@@ -18,7 +18,7 @@ from tq import Client
 
 SOURCES = ROOT / "tests" / "interop" / "node"
 INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--no-package-lock", "--prefer-offline")
-*PROGRAMS, BUNDLE = blocks_of("docs/typescript-applications.md")
+*PROGRAMS, BUNDLE = blocks_of("docs/integrations/typescript-applications.md")
 GUIDE = {block.text.partition("\n")[0].removeprefix("// "): block.text for block in PROGRAMS}
 NO_TELEMETRY = {"NEXT_TELEMETRY_DISABLED": "1"}
 NODE_REQUIRE = 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);'

@@ -37,7 +37,7 @@ FETCH = """async ([path, options]) => {
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """A broker with the manual's rules."""
-    section = (ROOT / "docs" / "security.md").read_text().partition("## Single sign-on")[2]
+    section = (ROOT / "docs/operations/security.md").read_text().partition("## Single sign-on")[2]
     config = re.search(r"```yaml\n(.*?)```", section, re.DOTALL)[1].replace("${SSO_HASH}", hash_of(PROXY_KEY))
     config += f"    - {{name: ops, key_hash: '{hash_of(OPS_KEY)}', permissions: [admin], namespace: '*'}}\n"
     with serving(tmp_path_factory.mktemp("broker"), key=OPS_KEY, config=config) as found:

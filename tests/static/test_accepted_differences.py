@@ -28,7 +28,7 @@ def notices_after(release):
     earlier = list(RELEASES)[: list(RELEASES).index(release) + 1]
     actions = [
         body
-        for page in ("docs/upgrading.md", "docs/upgrade-reference.md")
+        for page in ("docs/operations/upgrading.md", "docs/upgrades/upgrade-reference.md")
         for heading, body in sections(page, r"For (\d\S+)")
         if heading[2] not in earlier
     ]

@@ -44,7 +44,7 @@ def test_every_link_in_a_document_leads_somewhere() -> None:
 def site_contents() -> list[tuple[str, list[Path]]]:
     """The groups of `nav`, after the home page. A page that is not in docs/ is named from the root."""
     _home, *groups = yaml.safe_load(text_of(ROOT / "mkdocs.yml"))["nav"]
-    in_docs = {path.name: path for path in sources("docs/*.md")}
+    in_docs = {name_of(path).removeprefix("docs/"): path for path in sources("docs/*.md")}
     return [
         (title, [in_docs.get(name, ROOT / name) for entry in entries for name in entry.values()])
         for group in groups
@@ -80,7 +80,7 @@ def test_every_document_is_in_the_table_of_contents() -> None:
 
 
 def test_every_public_name_is_in_the_api_reference() -> None:
-    documented = re.findall(r"(?m)^### `tq\.(\w+)`$", text_of(ROOT / "docs" / "api.md"))
+    documented = re.findall(r"(?m)^### `tq\.(\w+)`$", text_of(ROOT / "docs/reference/api.md"))
 
     assert sorted(documented) == sorted(tq.__all__)
 
@@ -88,14 +88,14 @@ def test_every_public_name_is_in_the_api_reference() -> None:
 def test_troubleshooting_covers_exactly_the_alerts() -> None:
     rules = "".join(map(text_of, sources("deploy/*.yml", "deploy/*.yaml")))
     alerts = re.findall(r"\balert: (\w+)", rules)
-    page = text_of(ROOT / "docs" / "troubleshooting.md")
+    page = text_of(ROOT / "docs/operations/troubleshooting.md")
 
     assert alerts
     assert sorted(re.findall(r"(?m)^\| `(Tq\w+)` \| [^|]+ \| [^|]+ \|$", page)) == sorted(alerts)
 
 
 def test_the_upgrade_reference_lists_every_cluster_version() -> None:
-    listed = re.findall(r"(?m)^\| (\d+) \|", text_of(ROOT / "docs" / "upgrade-reference.md"))
+    listed = re.findall(r"(?m)^\| (\d+) \|", text_of(ROOT / "docs/upgrades/upgrade-reference.md"))
 
     assert list(map(int, listed)) == list(range(1, SUPPORTED_VERSION + 1))
 
@@ -120,7 +120,9 @@ def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> N
     }
 
 
-@pytest.mark.parametrize("guide", ["tasks", "worker", "durable-tasks", "flow-control"])
+@pytest.mark.parametrize(
+    "guide", ["guides/tasks", "guides/worker", "durable/durable-tasks", "guides/flow-control"]
+)
 def test_a_guide_leaves_the_rare_cases_to_its_reference_page(guide: str) -> None:
     assert len(text_of(ROOT / "docs" / f"{guide}.md").split()) <= GUIDE_WORDS_MAX
 
@@ -129,13 +131,13 @@ def test_each_release_opens_with_highlights_and_leaves_its_actions_to_the_upgrad
     *releases, first = text_of(ROOT / "CHANGELOG.md").split("\n## ")[1:]
 
     assert {re.findall(r"(?m)^### (.+)", text)[0] for text in (*releases, first)} == {"Highlights"}
-    assert all("[Action needed](docs/upgrading.md#for-" in text for text in releases)
+    assert all("[Action needed](docs/operations/upgrading.md#for-" in text for text in releases)
 
 
 def test_every_page_that_the_code_names_exists() -> None:
-    files = sources("*.py", "*.js", "*.html", "*.proto", "*.yaml", "*.yml", "*.sh", "Makefile")
+    files = sources("*.py", "*.js", "*.ts", "*.html", "*.proto", "*.yaml", "*.yml", "*.sh", "Makefile")
     named = {
-        (name_of(path), page) for path in files for page in re.findall(r"\bdocs/[a-z-]+\.md", text_of(path))
+        (name_of(path), page) for path in files for page in re.findall(r"\bdocs/[\w./-]+\.md", text_of(path))
     }
 
     assert named
@@ -149,7 +151,7 @@ def test_the_lifecycle_diagram_has_every_status() -> None:
 
 
 def test_every_grpc_service_is_in_the_table_of_its_page() -> None:
-    page = text_of(ROOT / "docs" / "grpc.md")
+    page = text_of(ROOT / "docs/reference/grpc.md")
     services = re.findall(r"(?m)^service (\w+)", "".join(map(text_of, sources("tq/proto/*.proto"))))
 
     assert services
@@ -157,7 +159,7 @@ def test_every_grpc_service_is_in_the_table_of_its_page() -> None:
 
 
 def test_every_error_code_is_on_the_protocol_page() -> None:
-    page = text_of(ROOT / "docs" / "protocol.md")
+    page = text_of(ROOT / "docs/reference/protocol.md")
 
     assert [code for code in errors.BY_CODE if not re.search(rf"\b{code}\b", page)] == []
 
@@ -191,7 +193,7 @@ def test_the_changelog_has_an_unreleased_section() -> None:
 
 
 def test_documented_limits_match_the_code() -> None:
-    page = text_of(ROOT / "docs" / "limits.md")
+    page = text_of(ROOT / "docs/reference/limits.md")
     mib, broker, kept = 1024**2, BrokerSection(), PersistenceSection()
     key = ApiKeySection(name="app", key_hash="", permissions=())
     expected = {

@@ -1,4 +1,4 @@
-"""The map in docs/architecture.md matches `tq/`."""
+"""The map in docs/project/architecture.md matches `tq/`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LEVELS = 2
 
 
 def section(heading: str) -> str:
-    return text_of(ROOT / "docs" / "architecture.md").partition(f"# {heading}\n")[2].partition("\n#")[0]
+    return text_of(ROOT / "docs/project/architecture.md").partition(f"# {heading}\n")[2].partition("\n#")[0]
 
 
 def is_alias(module: Path) -> bool:

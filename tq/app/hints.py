@@ -45,7 +45,7 @@ ERROR_CURES: tuple[tuple[type[BaseException], str, str], ...] = (
     (
         RuntimeError,
         "Working outside of application context",
-        "In tq, a middleware pushes the context; see docs/flask.md.",
+        "In tq, a middleware pushes the context; see docs/integrations/flask.md.",
     ),
 )
 """For errors that do not name their cure: the class, a part of the text, and what a task can do about it."""

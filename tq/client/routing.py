@@ -157,7 +157,7 @@ class NodeSelector:
         text = (
             f"{error.text}; the leader's address {search.leader} cannot be reached from here, and "
             f"{', '.join(map(str, self._nodes))} led only to followers. List every node, or use a proxy "
-            "that selects the leader (docs/proxies.md)"
+            "that selects the leader (docs/operations/proxies.md)"
         )
         return type(error)(text, retry_after_ms=error.retry_after_ms, leader=error.leader)
 

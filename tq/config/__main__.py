@@ -1,4 +1,4 @@
-"""`python -m tq.config` prints the reference tables for `docs/configuration.md`."""
+"""`python -m tq.config` prints the reference tables for `docs/reference/configuration.md`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Generates the reference tables of `docs/configuration.md` from the setting declarations."""
+"""Generates the reference tables of `docs/reference/configuration.md` from the setting declarations."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-_THIS_PORT = "this is the task queue's own TCP protocol (tq), see docs/protocol.md"
+_THIS_PORT = "this is the task queue's own TCP protocol (tq), see docs/reference/protocol.md"
 _HTTP_STARTS = (b"GET ", b"POST", b"HEAD", b"PUT ", b"DELE", b"OPTI", b"PATC", b"CONN", b"TRAC", b"PRI ")
 _RESP_STARTS = (
     b"PING",

@@ -1,4 +1,4 @@
-"""The worker's Prometheus metrics, computed at scrape time. docs/metrics.md lists them."""
+"""The worker's Prometheus metrics, computed at scrape time. docs/reference/metrics.md lists them."""
 
 from __future__ import annotations
 

@@ -59,7 +59,9 @@ def using(resource):
 
 
 def test_the_manual_lists_exactly_the_resources_that_are_flooded():
-    section = (ROOT / "docs/namespaces.md").read_text().split("| Shared resource |")[1].split("\n\n")[0]
+    section = (
+        (ROOT / "docs/operations/namespaces.md").read_text().split("| Shared resource |")[1].split("\n\n")[0]
+    )
     assert re.findall(r"^\| ([^|]+) \|", section, re.MULTILINE) == list(FLOODS)
 
 

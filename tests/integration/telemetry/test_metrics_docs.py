@@ -37,7 +37,7 @@ class Described(NamedTuple):
 
 
 def documented() -> dict[str, Described]:
-    page = text_of(ROOT / "docs" / "metrics.md")
+    page = text_of(ROOT / "docs/reference/metrics.md")
     return {
         name: Described(kind, frozenset(re.findall(r"`(\w+)`", labels)))
         for name, kind, labels in ROW.findall(page)

@@ -27,7 +27,7 @@ from tq.worker.metrics import WorkerMetrics
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
-PAGE = ROOT / "docs" / "metrics.md"
+PAGE = ROOT / "docs/reference/metrics.md"
 
 
 def exported(registry: CollectorRegistry) -> str:

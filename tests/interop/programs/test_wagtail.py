@@ -38,7 +38,9 @@ def append(path, text):
 
 def start_project(site, database=""):
     """Only the broker's address differs from the guide."""
-    guide = re.search(r"```python\n(# settings.py\n.*?)```", (ROOT / "docs/django.md").read_text(), re.S)[1]
+    guide = re.search(
+        r"```python\n(# settings.py\n.*?)```", (ROOT / "docs/integrations/django.md").read_text(), re.S
+    )[1]
     settings, replaced = re.subn(r"tq://[\d.:]+", site.variables["BROKER_URL"], guide)
     assert replaced == 1
     site.run("wagtail", "start", "mysite", ".")

@@ -147,7 +147,11 @@ def test_the_manual_brings_back_a_broker_whose_time_is_ahead(tmp_path, stack, cl
     broker.probes.wait_for_problem("ahead of the clock")
     broker.process.stop()
 
-    section = (ROOT / "docs/troubleshooting.md").read_text().partition("## The broker's time is wrong")[2]
+    section = (
+        (ROOT / "docs/operations/troubleshooting.md")
+        .read_text()
+        .partition("## The broker's time is wrong")[2]
+    )
     script = section.partition("```sh\n")[2].partition("```")[0]
     values = {"/var/lib/tq": tmp_path / "data", "s3://bucket/tq": url, "2030-01-31T09:30:00Z": until}
     for example, value in values.items():

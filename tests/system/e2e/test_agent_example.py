@@ -15,7 +15,7 @@ from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PAGE = (ROOT / "docs" / "agents.md").read_text()
+PAGE = (ROOT / "docs/durable/agents.md").read_text()
 EXAMPLE_SECONDS_MAX = 280
 
 

@@ -10,7 +10,7 @@ from tests.support.waiting import wait_until
 from tests.system.e2e.newcomer import Newcomer, blocks_of
 from tq import Client
 
-BLOCKS = [block.text for block in blocks_of("docs/deploying-changes.md")]
+BLOCKS = [block.text for block in blocks_of("docs/durable/deploying-changes.md")]
 FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, _ASKED_ONCE, RENAMED, SAVE, RUN_NOW, FROM_STEP = BLOCKS
 HEAD, _, _ = FIRST.partition('        ctx.step(f"charge')
 

@@ -1,4 +1,7 @@
-"""Follows docs/production.md as printed, on hosts that are namespaces. See `hosts/` for the stand-ins."""
+"""Follows docs/operations/production.md as printed, on hosts that are namespaces.
+
+See `hosts/` for the stand-ins.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,9 @@ pytestmark = pytest.mark.timeout(SECONDS_MAX)
 
 
 def commands_under(heading):
-    section = (ROOT / "docs" / "production.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = (
+        (ROOT / "docs/operations/production.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    )
     (block,) = re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
     return block
 

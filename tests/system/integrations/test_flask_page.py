@@ -1,4 +1,4 @@
-"""Runs the code and the commands of docs/flask.md, under gunicorn with forked workers."""
+"""Runs the code and the commands of docs/integrations/flask.md, under gunicorn with forked workers."""
 
 import re
 import shlex
@@ -14,7 +14,7 @@ from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PAGE = (ROOT / "docs/flask.md").read_text()
+PAGE = (ROOT / "docs/integrations/flask.md").read_text()
 APPLICATION, ITS_TEST = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 ORDERS = 6
 SEND_BEFORE_FORK = """

@@ -83,4 +83,4 @@ def test_a_route_to_followers_only_is_named(cluster, tmp_path):
 
 @pytest.mark.parametrize("name", ["haproxy.cfg", "nginx.conf"])
 def test_the_manual_shows_the_shipped_file(name):
-    assert (SNIPPETS / name).read_text() in (ROOT / "docs" / "proxies.md").read_text()
+    assert (SNIPPETS / name).read_text() in (ROOT / "docs/operations/proxies.md").read_text()

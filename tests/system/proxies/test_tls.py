@@ -1,4 +1,4 @@
-"""Both proxies in front of a broker from `tq-admin init`, set up for TLS as in docs/proxies.md."""
+"""Both proxies in front of a broker from `tq-admin init`, set up for TLS as in docs/operations/proxies.md."""
 
 import re
 from datetime import UTC, datetime
@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 from tq.admin.deployment.directory import initialize
 
 HOST = "broker.example.com"
-MANUAL = (ROOT / "docs" / "proxies.md").read_text().partition("## Brokers with TLS")[2]
+MANUAL = (ROOT / "docs/operations/proxies.md").read_text().partition("## Brokers with TLS")[2]
 
 
 @pytest.fixture(scope="module")

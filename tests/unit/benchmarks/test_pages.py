@@ -17,7 +17,10 @@ def test_figures_have_two_significant_digits():
     ("name", "begin"),
     [
         ("comparison", report.BEGIN),
-        *(("performance", performance.BEGIN.format(section=name)) for name in performance.SECTIONS),
+        *(
+            ("operations/performance", performance.BEGIN.format(section=name))
+            for name in performance.SECTIONS
+        ),
     ],
 )
 def test_a_run_replaces_only_the_generated_part_of_the_page(name, begin):

@@ -307,8 +307,10 @@ def test_every_sample_file_loads_for_broker_and_worker(sample: Path) -> None:
 
 
 def test_the_page_holds_the_reference_tables_as_they_are_declared() -> None:
-    page = (ROOT / "docs" / "configuration.md").read_text()
-    assert page.endswith(reference()), "end docs/configuration.md with what python -m tq.config prints"
+    page = (ROOT / "docs/reference/configuration.md").read_text()
+    assert page.endswith(reference()), (
+        "end docs/reference/configuration.md with what python -m tq.config prints"
+    )
 
 
 def test_every_setting_says_what_it_means() -> None:

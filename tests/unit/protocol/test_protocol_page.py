@@ -1,4 +1,7 @@
-"""Check the hand-written parts of docs/protocol.md against the code; `make generated` checks the rest."""
+"""Check the hand-written parts of docs/reference/protocol.md against the code.
+
+`make generated` checks the rest.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ from tq.protocol.events import (
 from tq.protocol.operations import OPERATIONS, FrameType, Idempotency
 from tq.task import Cause, State, TaskSpec
 
-PAGE = (ROOT / "docs" / "protocol.md").read_text()
+PAGE = (ROOT / "docs/reference/protocol.md").read_text()
 
 
 class Step(NamedTuple):

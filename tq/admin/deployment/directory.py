@@ -1,4 +1,4 @@
-"""Creates or updates a deployment directory. docs/production.md describes its files.
+"""Creates or updates a deployment directory. docs/operations/production.md describes its files.
 
 Secrets and the user's files are written once. Everything else is derived from them on each run. `founders`
 is written after the secrets, so a run that was interrupted earlier continues, and a secret that is missing

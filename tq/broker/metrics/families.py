@@ -1,4 +1,4 @@
-"""The name, type, unit and labels of each metric. docs/metrics.md documents them."""
+"""The name, type, unit and labels of each metric. docs/reference/metrics.md documents them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Celery on tq: a kombu transport, a result backend and an adapter for `tq-worker`. See docs/celery.md.
+"""Celery on tq: a kombu transport, a result backend and an adapter for `tq-worker`.
+
+See docs/integrations/celery.md.
 
 Entry points and settings name `register`, `loader`, `transport` and `backend`, so these modules cannot move.
 

@@ -8,7 +8,7 @@
         worker.process_sync("send_email", send_email)
         worker.run()
 
-`AsyncQueue` is the asyncio version. Given a tq:// URL, both use a tq broker. See docs/rustq.md.
+`AsyncQueue` is the asyncio version. Given a tq:// URL, both use a tq broker. See docs/integrations/rustq.md.
 """
 
 from tq.integrations.rustq.aio import AsyncQueue, AsyncWorker

@@ -18,7 +18,7 @@ from tq import Client
 
 def convert(source, target):
     (command,) = re.findall(
-        r"^tq-admin (.*)", manual.section("cluster.md", "Turn one broker into three"), re.M
+        r"^tq-admin (.*)", manual.section("operations/cluster.md", "Turn one broker into three"), re.M
     )
     paths = {"/var/lib/tq.single": str(source), "/var/lib/tq": str(target)}
     assert set(paths) < set(shlex.split(command))

@@ -55,7 +55,7 @@ def test_the_raft_secret_is_replaced_by_reloading(tmp_path, stack):
     ledger = Ledger(tmp_path / "ledger", stack, brokers.addresses)
     ledger.start("load")
 
-    for step in manual.steps("security.md", "Replace the Raft secret"):
+    for step in manual.steps("operations/security.md", "Replace the Raft secret"):
         for name in NAMES:
             raft[name] = {setting: SECRETS[step[setting]] for setting in ("secret", "second_secret")}
             reload_node(brokers, name)
@@ -112,7 +112,7 @@ def test_the_ca_is_replaced_without_restarting_brokers_workers_or_senders(tmp_pa
     ledger = Ledger(tmp_path / "ledger", stack, brokers.addresses)
     ledger.start("load", env=dict(zip(("TQ_TLS_CA", "TQ_TLS_CERT", "TQ_TLS_KEY"), files, strict=True)))
 
-    for step in manual.steps("security.md", "Replace a CA"):
+    for step in manual.steps("operations/security.md", "Replace a CA"):
         for holder in ("clients", *NAMES):
             cluster.install(holder, step["CA files"], step["Certificates signed by"])
             if holder in NAMES:
@@ -144,7 +144,7 @@ def test_a_node_with_a_certificate_of_a_removed_ca_is_disconnected_and_stays_out
 
 
 def test_a_unique_task_runs_once_while_the_encryption_key_is_replaced(tmp_path, stack):
-    deploys = re.findall(r"`(keys=.*?)`", manual.section("encryption.md", "Rotate a key"))
+    deploys = re.findall(r"`(keys=.*?)`", manual.section("operations/encryption.md", "Rotate a key"))
     assert len(deploys) == 3
     release = extract_release(tmp_path / "release", "0.4.0")
     address = broker_address(stack.enter_context(start_broker(tmp_path, *TCP_ONLY)))

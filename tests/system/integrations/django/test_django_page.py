@@ -1,4 +1,4 @@
-"""Runs the test that docs/django.md shows, in a new project with the page's settings and tasks."""
+"""Runs the test in docs/integrations/django.md, in a new project with the page's settings and tasks."""
 
 import re
 import sys
@@ -9,7 +9,7 @@ from lab.builds import run
 from lab.processes import program
 from tests.support.paths import ROOT
 
-PAGE = (ROOT / "docs/django.md").read_text()
+PAGE = (ROOT / "docs/integrations/django.md").read_text()
 MODELS = """
 from django.db import models
 

@@ -13,7 +13,9 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
 from tq.messages import CreateNamespace
 
-GUIDE = re.search(r"```python\n(# settings.py\n.*?)```", (ROOT / "docs/django.md").read_text(), re.S)[1]
+GUIDE = re.search(
+    r"```python\n(# settings.py\n.*?)```", (ROOT / "docs/integrations/django.md").read_text(), re.S
+)[1]
 TASKS = """
 from django.contrib.auth.models import Group
 from django.db import transaction

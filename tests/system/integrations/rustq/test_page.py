@@ -1,4 +1,4 @@
-"""The examples of docs/rustq.md run as they stand there, with the addresses filled in."""
+"""The examples of docs/integrations/rustq.md run as they stand there, with the addresses filled in."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.support.paths import ROOT
 from tests.system.integrations.rustq.places import Deployment
 
-PAGE = ROOT / "docs" / "rustq.md"
+PAGE = ROOT / "docs/integrations/rustq.md"
 EXAMPLES = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
 
 
@@ -25,7 +25,7 @@ def test_the_first_example_works_a_job_off_and_the_other_adds_one_to_a_broker(
     )
     scope: dict[str, object] = {"REDIS_URL": deployment.redis_url, "AMQP_URL": deployment.amqp_url}
 
-    exec(compile(first, "docs/rustq.md", "exec"), scope)
-    exec(compile(second, "docs/rustq.md", "exec"), scope)
+    exec(compile(first, "docs/integrations/rustq.md", "exec"), scope)
+    exec(compile(second, "docs/integrations/rustq.md", "exec"), scope)
 
     assert capsys.readouterr().out == "Completed\n"

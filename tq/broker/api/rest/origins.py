@@ -62,7 +62,8 @@ def check_user_origin(scope: Scope) -> None:
 def _foreign_origin(origin: str, host: str) -> PermissionDenied:
     return PermissionDenied(
         f"cross-origin request from {origin[:100]!r} to host {host[:100]!r} denied; use the same origin or a "
-        "non-browser client. A proxy must pass on the browser's Host header with its port (docs/proxies.md)"
+        "non-browser client. A proxy must pass on the browser's Host header with its port "
+        "(docs/operations/proxies.md)"
     )
 
 

@@ -38,7 +38,7 @@ def diagnose_no_leader(
     if is_locked_out:
         found.append(
             "this node has an empty log and does not vote until its peers accept it;"
-            " see 'No leader' in docs/cluster.md"
+            " see 'No leader' in docs/operations/cluster.md"
         )
     elif has_empty_log and node not in voters:
         found.append(
@@ -48,7 +48,7 @@ def diagnose_no_leader(
     elif not found and configuration.disk(node) not in ("", disk):
         found.append(
             f"the cluster knows {node} with another data directory, so it cannot lead until it has"
-            " resynced; if its data was restored here, see 'No leader' in docs/cluster.md"
+            " resynced; if its data was restored here, see 'No leader' in docs/operations/cluster.md"
         )
     return tuple(found)
 

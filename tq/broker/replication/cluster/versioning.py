@@ -107,6 +107,6 @@ class VersionCoordinator:
             if report.digest != digests[report.log_index] and peer not in self.diverged:
                 self.diverged[peer] = (
                     f"this node's state differs from {peer}'s at log index {report.log_index};"
-                    " see 'Diverged state' in docs/cluster.md"
+                    " see 'Diverged state' in docs/operations/cluster.md"
                 )
                 _log.error("state_diverged", self.diverged[peer], peer=peer, index=report.log_index)

@@ -47,7 +47,7 @@ class ConnectionPurpose(IntEnum):
     RAFT = 0
     """Raft messages; one such connection per peer."""
     VISIT = 1
-    """Forwarded client requests, in the client protocol (docs/protocol.md)."""
+    """Forwarded client requests, in the client protocol (docs/reference/protocol.md)."""
 
 
 class PeerHello(NamedTuple):

@@ -1,4 +1,4 @@
-"""Takes the screenshots for docs/dashboard.md. Run it with `make pictures`; it takes five minutes."""
+"""Takes the screenshots for docs/operations/dashboard.md. `make pictures` runs it, in five minutes."""
 
 from __future__ import annotations
 

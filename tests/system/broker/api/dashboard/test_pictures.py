@@ -1,4 +1,4 @@
-"""docs/images has the screenshots that `make pictures` takes, and docs/dashboard.md shows them all."""
+"""docs/images has the screenshots that `make pictures` takes, and the dashboard's page shows them all."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ PNG = b"\x89PNG\r\n\x1a\n"
 
 def test_every_page_has_a_picture_and_the_documentation_shows_it() -> None:
     committed = {path.name: path.read_bytes() for path in (DOCS / "images").glob("dashboard-*")}
-    shown = re.findall(r"!\[.+\]\(images/(dashboard-\w+\.png)\)", (DOCS / "dashboard.md").read_text())
+    shown = re.findall(
+        r"!\[.+\]\(\.\./images/(dashboard-\w+\.png)\)", (DOCS / "operations/dashboard.md").read_text()
+    )
 
     assert set(committed) == set(shown) == {f"dashboard-{name}.png" for name in PAGES}
     for image in committed.values():

@@ -1,4 +1,4 @@
-/** @file One function per REST endpoint that the dashboard uses. See `docs/rest.md`. */
+/** @file One function per REST endpoint that the dashboard uses. See `docs/reference/rest.md`. */
 
 import { call, nullIfUnsupported } from './api.js';
 

@@ -28,7 +28,7 @@ const KEY_REVOKED = 4001;
 
 /**
  * Open an event socket. Browsers cannot set its headers, so the API key is sent as a subprotocol.
- * @param {string} search query string with the filter; see `docs/rest.md`
+ * @param {string} search query string with the filter; see `docs/reference/rest.md`
  */
 export function eventSocket(search) {
   const url = new URL(withPrefix(EVENTS) + search, location.href);

@@ -1,4 +1,4 @@
-"""The WebSocket event stream. docs/rest.md describes its filters, resumption and close codes.
+"""The WebSocket event stream. docs/reference/rest.md describes its filters, resumption and close codes.
 
 A slow client holds at most the event buffer's capacity in references and never blocks others. It is then
 closed with the sequence number to resume from.
