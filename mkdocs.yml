@@ -17,7 +17,7 @@ nav:
       - When to choose tq: comparison.md
       - Moving to tq: migrating.md
       - Install: installation.md
-      - Task lifecycle and glossary: lifecycle.md
+      - Task lifecycle: lifecycle.md
   - Develop:
       - Write tasks: guides/tasks.md
       - Run workers: guides/worker.md
@@ -51,6 +51,7 @@ nav:
       - rustq compatibility: integrations/rustq.md
   - Operate:
       - Deploy to production: operations/production.md
+      - Kubernetes and Docker: operations/kubernetes.md
       - Operate a cluster: operations/cluster.md
       - Back up continuously: operations/backups.md
       - Secure a broker: operations/security.md
@@ -74,6 +75,7 @@ nav:
       - REST API: reference/rest.md
       - gRPC: reference/grpc.md
       - TCP protocol: reference/protocol.md
+      - Glossary: reference/glossary.md
       - Older releases and cluster versions: upgrades/upgrade-reference.md
   - Project:
       - Performance and sizing: operations/performance.md

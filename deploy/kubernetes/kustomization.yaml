@@ -1,4 +1,4 @@
-# Three brokers, their workers and an autoscaler. See docs/operations/production.md.
+# Three brokers, their workers and an autoscaler. See docs/operations/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [rollout-policy.yaml, network-policy.yaml, broker.yaml, worker.yaml, autoscaler.yaml]

@@ -1,4 +1,4 @@
-# Restores the three brokers' volumes from the continuous backup. See docs/operations/production.md.
+# Restores the three brokers' volumes from the continuous backup. See docs/operations/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [jobs.yaml]

@@ -174,7 +174,7 @@ async def test_the_restore_job_refuses_a_volume_in_use_and_keeps_the_data_that_i
 
 def generate_secrets(directory):
     """Run the guide's commands."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operations/production.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operations/kubernetes.md").read_text(), re.DOTALL)
     script = next(block for block in blocks if "hash-key" in block)
     path = f"{Path(program('tq-admin')).parent}{os.pathsep}{os.environ['PATH']}"
 
