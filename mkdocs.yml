@@ -53,7 +53,7 @@ nav:
       - Deploy to production: operations/production.md
       - Kubernetes and Docker: operations/kubernetes.md
       - Operate a cluster: operations/cluster.md
-      - Back up continuously: operations/backups.md
+      - Back up and restore: operations/backups.md
       - Secure a broker: operations/security.md
       - Encryption: operations/encryption.md
       - Several teams and environments on one cluster: operations/namespaces.md
