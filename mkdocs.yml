@@ -26,6 +26,7 @@ nav:
       - Write durable tasks: durable/durable-tasks.md
       - Ask a running task: durable/asking.md
       - Deploy changes to durable tasks: durable/deploying-changes.md
+      - Parked tasks: durable/parked-tasks.md
       - Flow control: guides/flow-control.md
       - Streaming output and progress: guides/streams.md
       - Large values: guides/large-values.md
