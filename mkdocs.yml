@@ -21,6 +21,7 @@ nav:
   - Develop:
       - Write tasks: guides/tasks.md
       - Run workers: guides/worker.md
+      - Do it once: guides/do-it-once.md
       - Process items in batches: guides/batches.md
       - Build workflows: guides/workflows.md
       - Write durable tasks: durable/durable-tasks.md
