@@ -48,6 +48,7 @@ nav:
       - Django: integrations/django.md
       - Flask: integrations/flask.md
       - FastAPI and SQLAlchemy: integrations/sqlalchemy.md
+      - The outbox: integrations/outbox.md
   - Compatibility:
       - StackDuck compatibility: integrations/stackduck.md
       - rustq compatibility: integrations/rustq.md
