@@ -75,6 +75,7 @@ nav:
       - Configuration: reference/configuration.md
       - Limits: reference/limits.md
       - Metrics: reference/metrics.md
+      - Log events: reference/log-events.md
       - REST API: reference/rest.md
       - gRPC: reference/grpc.md
       - TCP protocol: reference/protocol.md
