@@ -83,6 +83,7 @@ nav:
       - Older releases and cluster versions: upgrades/upgrade-reference.md
   - Project:
       - Performance and sizing: operations/performance.md
+      - Benchmarks: project/benchmarks.md
       - Architecture: project/architecture.md
       - Changelog: CHANGELOG.md
       - Contributing: CONTRIBUTING.md

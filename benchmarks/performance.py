@@ -51,7 +51,7 @@ GROUP_MEMBERS = 1_000
 OPTIONS_NOTE = "Each figure is a ratio to plain tasks, which were measured in turns with that option."
 LATENCY_NOTE = (
     "The handler's start is timed with `AsyncClient`, an empty `async def` task and 256 slots. The\n"
-    "[comparison](../comparison.md#speed) times a blocking `send` to a `def` task in a default "
+    "[comparison](../project/benchmarks.md#speed) times a blocking `send` to a `def` task in a default "
     "worker's thread."
 )
 

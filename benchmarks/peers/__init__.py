@@ -1,4 +1,4 @@
-"""Compare tq with other task queues. docs/comparison.md describes the method.
+"""Compare tq with other task queues. docs/project/benchmarks.md describes the method.
 
 The `durable` package has the comparison of durable functions.
 

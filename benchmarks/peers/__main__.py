@@ -1,4 +1,4 @@
-"""Compare tq with other task queues and print the results. A full run also updates docs/comparison.md."""
+"""Compare tq with other task queues. A full run also updates docs/project/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from benchmarks.peers.trial import run_rounds
 from benchmarks.peers.workloads import WORKLOADS
 from lab.servers import binary
 
-PAGE = ROOT / "docs" / "comparison.md"
-CHART = "images/comparison.svg"
+PAGE = ROOT / "docs/project/benchmarks.md"
+CHART = "../images/comparison.svg"
 
 
 def main() -> None:

@@ -16,7 +16,7 @@ Results = Mapping[Trial, Sequence[float]]
 BEGIN = "<!-- `make peers` writes everything from here to the next comment. -->"
 LATENCY_NOTE = (
     "For tq, send to start times a blocking `send` to a `def` task in a default worker's thread.\n"
-    "[Performance](operations/performance.md#latency) times `AsyncClient` and an empty `async def` task "
+    "[Performance](../operations/performance.md#latency) times `AsyncClient` and an empty `async def` task "
     "with 256 slots."
 )
 CHART_SERIES = ("default", "auto", "tuned")

@@ -1,4 +1,4 @@
-"""Compare tq's durable functions with other engines. A full run also updates docs/comparison.md."""
+"""Compare tq's durable functions with other engines. A full run also updates docs/project/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from benchmarks.peers.durable.trial import run_rounds
 from benchmarks.peers.figures import describe_rounds
 from benchmarks.peers.options import parse_arguments
 
-PAGE = ROOT / "docs" / "comparison.md"
+PAGE = ROOT / "docs/project/benchmarks.md"
 
 
 def main() -> None:
@@ -25,10 +25,10 @@ def main() -> None:
     engines = [ENGINES[name] for name in arguments.names]
     conditions = _conditions(engines, arguments.rounds)
     results = run_rounds(engines, arguments.rounds)
-    sections = [conditions, report.results_table(results)]
+    text = f"{conditions}\n\n{report.results_table(results)}"
+    print(text)
     if {TQ, *report.BASELINES} <= set(engines):
-        sections.append(report.targets_table(results))
-    print(text := "\n\n".join(sections))
+        print(f"\n{report.targets_table(results)}")
     if len(engines) == len(ENGINES) and arguments.rounds > 1:
         PAGE.write_text(replace_generated(PAGE.read_text(), report.BEGIN, text))
 

@@ -16,7 +16,7 @@ def test_figures_have_two_significant_digits():
 @pytest.mark.parametrize(
     ("name", "begin"),
     [
-        ("comparison", report.BEGIN),
+        ("project/benchmarks", report.BEGIN),
         *(
             ("operations/performance", performance.BEGIN.format(section=name))
             for name in performance.SECTIONS

@@ -50,6 +50,8 @@ def test_a_measure_that_only_tq_has_is_blank_for_the_others():
 
 
 def test_a_run_keeps_the_task_queues_results_on_the_page():
-    updated = replace_generated((ROOT / "docs" / "comparison.md").read_text(), report.BEGIN, "new figures")
+    updated = replace_generated(
+        (ROOT / "docs/project/benchmarks.md").read_text(), report.BEGIN, "new figures"
+    )
 
     assert updated.index("| Celery | default |") < updated.index("new figures")
