@@ -80,7 +80,13 @@ nav:
       - gRPC: reference/grpc.md
       - TCP protocol: reference/protocol.md
       - Glossary: reference/glossary.md
-      - Older releases and cluster versions: upgrades/upgrade-reference.md
+  - Upgrades:
+      - To 0.6.0: upgrades/0.6.0.md
+      - To 0.5.0: upgrades/0.5.0.md
+      - To 0.4.0: upgrades/0.4.0.md
+      - To 0.3.0: upgrades/0.3.0.md
+      - To 0.2.0: upgrades/0.2.0.md
+      - Cluster versions and older releases: upgrades/upgrade-reference.md
   - Project:
       - Performance and sizing: operations/performance.md
       - Benchmarks: project/benchmarks.md

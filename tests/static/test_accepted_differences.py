@@ -8,7 +8,7 @@ import re
 import pytest
 
 from tests.differential.accepted import ACCEPTED
-from tests.static.sources import ROOT, text_of
+from tests.static.sources import ROOT, sources, text_of
 from tests.support.release import LAST_RELEASE, RELEASES
 from tests.system.releases.suites import SUITES
 
@@ -16,22 +16,10 @@ QUOTATION_CHARS_MIN = 20
 """A shorter one could match by chance."""
 
 
-def sections(page, heading):
-    """Yield the match of each heading with its text, up to the next heading of its level or above."""
-    text = text_of(ROOT / page)
-    for match in re.finditer(rf"(?m)^(#+) {heading}.*\n", text):
-        yield match, re.split(rf"(?m)^#{{1,{len(match[1])}}} ", text[match.end() :])[0]
-
-
 def notices_after(release):
     """The actions and fixes of all later releases, as one line."""
     earlier = list(RELEASES)[: list(RELEASES).index(release) + 1]
-    actions = [
-        body
-        for page in ("docs/operations/upgrading.md", "docs/upgrades/upgrade-reference.md")
-        for heading, body in sections(page, r"For (\d\S+)")
-        if heading[2] not in earlier
-    ]
+    actions = [text_of(page) for page in sources("docs/upgrades/[0-9]*.md") if page.stem not in earlier]
     later_log = text_of(ROOT / "CHANGELOG.md").partition(f"\n## {release}")[0]
     fixes = re.findall(r"(?ms)^### Fixed\n(.*?)(?=^#|\Z)", later_log)
     return " ".join(" ".join([*actions, *fixes]).split())

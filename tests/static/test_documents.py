@@ -131,7 +131,7 @@ def test_each_release_opens_with_highlights_and_leaves_its_actions_to_the_upgrad
     *releases, first = text_of(ROOT / "CHANGELOG.md").split("\n## ")[1:]
 
     assert {re.findall(r"(?m)^### (.+)", text)[0] for text in (*releases, first)} == {"Highlights"}
-    assert all("[Action needed](docs/operations/upgrading.md#for-" in text for text in releases)
+    assert all("[Action needed](docs/upgrades/" in text for text in releases)
 
 
 def test_every_page_that_the_code_names_exists() -> None:
