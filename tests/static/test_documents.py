@@ -60,13 +60,20 @@ def test_the_index_groups_the_pages_as_the_site_does() -> None:
     index = ROOT / "docs" / "index.md"
     sections = re.findall(r"(?m)^## (.+)\n\n((?:\|.*\n)+)", text_of(index))
 
-    assert contents_of(index, sections) == site_contents()
+    assert contents_of(index, sections) == site_contents()[:-1]
+
+
+def test_the_architecture_page_lists_the_design_notes() -> None:
+    page = ROOT / "docs/project/architecture.md"
+    sections = re.findall(r"(?m)^## (Design notes)\n\n((?:\|.*\n)+)", text_of(page))
+
+    assert contents_of(page, sections) == site_contents()[-1:]
 
 
 def test_the_readme_links_to_the_first_pages_and_to_each_other_group() -> None:
     readme = ROOT / "README.md"
     table = text_of(readme).partition("\n## Documentation\n")[2]
-    first, *others = site_contents()
+    first, *others, _design_notes = site_contents()
 
     assert contents_of(readme, re.findall(r"(?m)^\| (\w+) \| (\[.*)", table)) == [first]
     assert re.findall(r"(?m)^\| \[(.+?)\]\(docs/index\.md#", table) == [title for title, _ in others]

@@ -1,1 +1,1 @@
-"""`make chaos-app`: examples/document_pipeline under faults. See docs/examples/reference-application.md."""
+"""`make chaos-app`: examples/document_pipeline under faults. See tests/README.md."""

@@ -58,9 +58,9 @@ def using(resource):
     return operations(lambda op: op.uses & resource)
 
 
-def test_the_manual_lists_exactly_the_resources_that_are_flooded():
+def test_the_design_note_lists_exactly_the_resources_that_are_flooded():
     section = (
-        (ROOT / "docs/operations/namespaces.md").read_text().split("| Shared resource |")[1].split("\n\n")[0]
+        (ROOT / "tq/broker/engine/DESIGN.md").read_text().split("| Shared resource |")[1].split("\n\n")[0]
     )
     assert re.findall(r"^\| ([^|]+) \|", section, re.MULTILINE) == list(FLOODS)
 
