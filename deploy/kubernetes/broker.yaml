@@ -117,7 +117,7 @@ spec:
             - {name: APP_HASH, valueFrom: {secretKeyRef: {name: tq, key: app-hash}}}
             - {name: WORKER_HASH, valueFrom: {secretKeyRef: {name: tq, key: worker-hash}}}
             - {name: METRICS_HASH, valueFrom: {secretKeyRef: {name: tq, key: metrics-hash}}}
-          # TQ_BACKUP_DIR=s3://bucket/tq, and its credentials. Without it, losing the volumes loses everything.
+          # TQ_BACKUP_DIR=s3://bucket/backups, and its credentials. Without it, losing the volumes loses everything.
           envFrom:
             - secretRef: {name: tq-backup, optional: true}
           ports:

@@ -153,7 +153,7 @@ def test_the_manual_brings_back_a_broker_whose_time_is_ahead(tmp_path, stack, cl
         .partition("## The broker's time is wrong")[2]
     )
     script = section.partition("```sh\n")[2].partition("```")[0]
-    values = {"/var/lib/tq": tmp_path / "data", "s3://bucket/tq": url, "2030-01-31T09:30:00Z": until}
+    values = {"/var/lib/tq": tmp_path / "data", "s3://bucket/backups": url, "2030-01-31T09:30:00Z": until}
     for example, value in values.items():
         script = script.replace(example, str(value))
     for program, *arguments in map(shlex.split, script.splitlines()):

@@ -5,7 +5,7 @@ broker:
 persistence:
   data_dir: /var/lib/tq
 backup:
-  # With a URL such as s3://bucket/tq, losing every host loses only seconds. See docs/operations/backups.md.
+  # With a URL such as s3://bucket/backups, losing every host loses only seconds. See docs/operations/backups.md.
   directory: /var/backups/tq
   interval_seconds: 24h
   keep: 7
