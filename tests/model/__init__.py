@@ -1,4 +1,4 @@
-"""A model of durable tasks, which checks the six rules of `tq/app/DESIGN.md` on generated programs.
+"""A model of durable tasks, which checks the rules of `tq/app/DESIGN.md` on generated programs.
 
 `programs` writes a program, `combinations` adds to it, and `mutations` makes a second version. `execution`
 runs it on the real step code and state machine, while `rollout` changes the workers. `reference` says what it

@@ -68,6 +68,8 @@ class Worker:
     ) -> None:
         """Create the worker on the event loop that will run it.
 
+        Async tasks run on another loop, so they cannot use your loop's connections, such as a web server's.
+
         Raises BadRequest if the App has no tasks, or has process tasks and `app_path` is empty.
         """
         self._options = options
