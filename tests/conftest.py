@@ -15,6 +15,7 @@ from tests.support.areas import UNASSIGNED
 pytest_plugins = [
     "tests.support.async_tests",
     "tests.support.durations",
+    "tests.support.isolation",
     "tests.support.scheduling",
     "tests.support.watchdog",
 ]
