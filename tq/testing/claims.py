@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import warnings
+from contextlib import suppress
 from typing import cast
 
 from tq import ids
 from tq.app.batch_policy import BatchPolicy
 from tq.app.definition import Registry
 from tq.client.transport.aio_connection import ClientConnection
-from tq.limits import CLAIM_TASKS_MAX, NAMES_MAX
+from tq.errors import LeaseLost
+from tq.limits import CLAIM_TASKS_MAX, HEARTBEAT_MS_MAX, NAMES_MAX
 from tq.messages import (
     SETTLED_UNKNOWN_LIMIT,
     Claim,
@@ -38,7 +40,11 @@ NAME = "tq.testing"
 
 
 class Claimer:
-    """Registers anew for each claim, because the last task may have used a new App or queue."""
+    """Registers anew for each claim, because the last task may have used a new App or queue.
+
+    It sends no heartbeats, and so asks for the longest interval. If a task advances the clock beyond even
+    that, the broker closes the session and takes back its tasks, and nothing is left to report.
+    """
 
     _connection: ClientConnection
 
@@ -72,6 +78,7 @@ class Claimer:
                     queues,
                     task_types,
                     0,
+                    heartbeat_ms=HEARTBEAT_MS_MAX,
                     version=VERSION,
                     any_type=any_type,
                     code=code,
@@ -100,7 +107,10 @@ class Claimer:
                 result.park_reason,
                 result.is_unintended,
             )
-            reply = cast("Settled", await self._connection.request(Settle((item,))))
+            try:
+                reply = cast("Settled", await self._connection.request(Settle((item,))))
+            except LeaseLost:
+                return
             self._compensated_failures.warn(reply.compensated_types)
             if reply.codes[0] == SETTLED_UNKNOWN_LIMIT:
                 warnings.warn(f"{delivery.task_type}: {describe_unknown_limit(item.pause)}", stacklevel=1)
@@ -112,10 +122,12 @@ class Claimer:
 
     async def give_back(self, deliveries: list[Delivery]) -> None:
         if keys := tuple((each.task_id, each.token) for each in deliveries):
-            await self._connection.request(Prefetch(0, returned=keys))
+            with suppress(LeaseLost):
+                await self._connection.request(Prefetch(0, returned=keys))
 
     async def deregister(self) -> None:
-        await self._connection.request(Deregister())
+        with suppress(LeaseLost):
+            await self._connection.request(Deregister())
         self._recalled.clear()
 
     async def _claim(self, limit: int) -> list[Delivery]:
