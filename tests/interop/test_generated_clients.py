@@ -88,7 +88,7 @@ def test_python_client_parses_every_read_that_needs_no_argument(generated, clien
 def test_typescript_client_submits_a_task_and_reads_its_result(document, rest_url, copy_to_cache):
     project = copy_to_cache("tests/interop/typescript")
     tools = project / "node_modules" / ".bin"
-    run("npm", "install", "--no-audit", "--no-fund", "--no-package-lock", directory=project)
+    run("npm", "ci", "--no-audit", "--no-fund", directory=project)
     run(tools / "openapi-typescript", document, "--output", "schema.ts", directory=project)
     run(tools / "tsc", "--strict", "--module", "nodenext", "client.ts", directory=project)
     script = "import { add } from './client.js'; console.log(await add(process.argv[1], 20, 22));"

@@ -17,7 +17,7 @@ from tests.system.e2e.newcomer import blocks_of
 from tq import Client
 
 SOURCES = ROOT / "tests" / "interop" / "node"
-INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--no-package-lock", "--prefer-offline")
+INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--prefer-offline")
 *PROGRAMS, BUNDLE = blocks_of("docs/typescript-applications.md")
 GUIDE = {block.text.partition("\n")[0].removeprefix("// "): block.text for block in PROGRAMS}
 NO_TELEMETRY = {"NEXT_TELEMETRY_DISABLED": "1"}

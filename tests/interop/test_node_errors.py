@@ -12,7 +12,7 @@ from tq.limits import PAGE_TASKS_MAX, STEP_BYTES_MAX
 from tq.messages import ListSteps, ListTasks
 from tq.messages.workflows import FAILED
 
-INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--no-package-lock", "--prefer-offline")
+INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--prefer-offline")
 SECRET = "fake0credential"
 
 

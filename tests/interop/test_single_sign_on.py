@@ -70,7 +70,7 @@ def wait_for_answer(process, url):
 def origin(site, copy_to_cache):
     """The proxy's. Only the addresses in the shipped files change."""
     project, directory = copy_to_cache("tests/interop/oidc"), site.directory
-    run("npm", "install", "--no-audit", "--no-fund", "--no-package-lock", directory=project)
+    run("npm", "ci", "--no-audit", "--no-fund", directory=project)
     with ExitStack() as stack:
         provider_port, port = (stack.enter_context(ReservedPort()).number for _ in range(2))
         # Chromium accepts a secure cookie from localhost without TLS.
