@@ -135,7 +135,7 @@ UNSTARTED_VERSION = 5
 KNOWN_QUEUE_TYPES_VERSION = 5
 """Once all namespaces together exceeded the limit on queue types, even tasks of a known one were refused."""
 
-# ---------------------------------------------------------------- version 6 (unreleased)
+# ---------------------------------------------------------------- version 6 (tq 0.6.0)
 
 EXHAUSTION_VERSION = 6
 """`OpenSession.parking_types` and `SettleItem.is_unintended` were ignored, so no task awaited a retry."""
