@@ -131,12 +131,13 @@ class Process:
                     name = (thread / "comm").read_text().strip()
                     log.write(f"thread {thread.name} {name}: state {state}, in the kernel at {waits_in}\n")
 
-    def events(self) -> Iterator[dict[str, object]]:
-        """The JSON log lines of this run so far. Other lines are skipped."""
+    def events(self, containing: str = "") -> Iterator[dict[str, object]]:
+        """The JSON log lines of this run so far. Other lines, and those without `containing`, are skipped."""
+        wanted = containing.encode()
         with self.log_path.open("rb") as log:
             log.seek(self._log_start)
             for line in log.read().splitlines():
-                if line.startswith(b"{"):
+                if line.startswith(b"{") and wanted in line:
                     try:
                         yield json.loads(line)
                     except ValueError:  # a line that is still being written
@@ -147,7 +148,7 @@ class Process:
 
         def logged() -> dict[str, object] | None:
             ended = not self.is_running
-            found = next((line for line in self.events() if line.get("event") == name), None)
+            found = next((line for line in self.events(name) if line.get("event") == name), None)
             if found is None and ended:
                 raise ProcessFailed(f"ended with {self.wait()} before {name!r}\n{self.log_tail()}")
             return found

@@ -3,33 +3,46 @@
 import asyncio
 import time
 
-from lab import processes
+from lab.processes import ProcessFailed
 
 DEADLINE_S = 120
 """For any wait that only a hang should outlast. A passing test never waits it out, so it is generous."""
 POLL_S = 0.002
+POLL_S_MAX = 0.05
+POLL_SHARE = 0.03
+"""Polls are this share of the time already waited apart, so that a long wait costs little CPU."""
 
 
-def wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=POLL_S):
+def wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=None):
     """Return the first truthy value of `condition()`, or raise ProcessFailed after `timeout` seconds.
 
     `what` describes the wait in the error: a string, or a function that returns one.
+    `every` fixes the seconds between polls.
     """
-    return processes.wait_until(condition, timeout, what=lambda: _describe(what), every=every)
+    started_s = time.monotonic()
+    while not (value := condition()):
+        if (waited_s := time.monotonic() - started_s) >= timeout:
+            raise ProcessFailed(f"waited {timeout:.0f} s: {_describe(what)}")
+        time.sleep(_pause_s(every, waited_s))
+    return value
 
 
-async def async_wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=POLL_S):
+async def async_wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=None):
     """Like `wait_until`, but raises TimeoutError. `condition` may be a coroutine function."""
-    deadline = time.monotonic() + timeout
+    started_s = time.monotonic()
     while True:
         value = condition()
         if asyncio.iscoroutine(value):
             value = await asyncio.wait_for(value, timeout)
         if value:
             return value
-        if time.monotonic() >= deadline:
+        if (waited_s := time.monotonic() - started_s) >= timeout:
             raise TimeoutError(f"waited {timeout:g} s for {_describe(what)}")
-        await asyncio.sleep(every)
+        await asyncio.sleep(_pause_s(every, waited_s))
+
+
+def _pause_s(every, waited_s):
+    return min(max(POLL_S, waited_s * POLL_SHARE), POLL_S_MAX) if every is None else every
 
 
 def _describe(what):
