@@ -1,26 +1,56 @@
 #!/bin/sh
-# Runs each make target in turn, even after one has failed. Then lists their outcomes and durations.
-# Usage: run_targets.sh TARGET...
+# Runs make targets, even after one has failed. Then lists their outcomes and durations.
+# Usage: run_targets.sh TARGET... [--lanes COUNT TARGET...]
+# The targets after --lanes run COUNT at a time, and the output of each appears when it has ended.
 set -u
 
-report=""
-status=0
-
-note() {
-  line=$(printf '%-18s %-7s %3d min %02d s' "$1" "$2" $(($3 / 60)) $(($3 % 60)))
-  report="$report$line
-"
+# Prints the idle and the total ticks of all cores, where the system reports them.
+ticks() {
+  awk '/^cpu / {for (i = 2; i <= 9; i++) total += $i; printf "%.0f %.0f", $5 + $6, total}' /proc/stat 2>/dev/null
 }
 
-began=$(date +%s)
-for target in "$@"; do
-  echo "== make $target"
-  started=$(date +%s)
-  if "${MAKE:-make}" --no-print-directory --jobs=1 "$target"; then outcome=passed; else outcome=FAILED status=1; fi
-  note "$target" "$outcome" $(($(date +%s) - started))
-  echo "== $line"
-done
-note total "" $(($(date +%s) - began))
+# row NAME OUTCOME START_SECONDS START_TICKS
+row() {
+  seconds=$(($(date +%s) - $3))
+  idle=$(echo "$4 $(ticks)" | awk '$4 > $2 {printf "  %3d %% idle", 100 * ($3 - $1) / ($4 - $2)}')
+  printf '%-24s %-7s %3d min %02d s%s\n' "$1" "$2" $((seconds / 60)) $((seconds % 60)) "$idle"
+}
 
-printf '\n%s' "$report"
+run() {
+  echo "== make $1"
+  started=$(date +%s)
+  started_ticks=$(ticks)
+  if "${MAKE:-make}" --no-print-directory --jobs=1 "$1"; then outcome=passed; else outcome=FAILED; fi
+  echo "== $(row "$1" "$outcome" "$started" "$started_ticks" | tee -a "$scratch/report")"
+  test "$outcome" = passed
+}
+
+# xargs calls this script again for each target. Unlike a shell's background jobs, its children obey Ctrl-C.
+if test "${1:-}" = --in-lane; then
+  scratch=$2
+  echo "== started $3"
+  run "$3" >"$scratch/$3.log" 2>&1
+  status=$?
+  cat "$scratch/$3.log"
+  exit "$status"
+fi
+
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+began=$(date +%s)
+began_ticks=$(ticks)
+status=0
+while test $# -gt 0 && test "$1" != --lanes; do
+  run "$1" || status=1
+  shift
+done
+if test $# -gt 2; then
+  lanes=$2
+  shift 2
+  printf '%s\n' "$@" | xargs -n 1 -P "$lanes" sh "$0" --in-lane "$scratch" || status=1
+fi
+
+echo
+cat "$scratch/report"
+row total "" "$began" "$began_ticks"
 exit "$status"
