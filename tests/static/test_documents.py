@@ -10,6 +10,7 @@ import yaml
 
 import tq
 from tests.static.sources import ROOT, name_of, sources, text_of
+from tests.support.areas import LONG_PARTS
 from tq import errors, limits, task
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
 from tq.broker.machine.versions import SUPPORTED_VERSION
@@ -165,11 +166,11 @@ def test_every_error_code_is_on_the_protocol_page() -> None:
 
 
 def test_every_make_target_a_document_names_exists() -> None:
-    targets = set(MAKE_TARGET.findall(text_of(ROOT / "Makefile")))
+    targets = set(MAKE_TARGET.findall(text_of(ROOT / "Makefile"))) | {part.target for part in LONG_PARTS}
     named = {
         (name_of(path), target)
         for path in sources("*.md")
-        for target in re.findall(r"`make ([a-z-]+)", text_of(path))
+        for target in re.findall(r"`make ([a-z0-9-]+)", text_of(path))
     }
 
     assert {pair for pair in named if pair[1] not in targets} == set()
@@ -178,14 +179,18 @@ def test_every_make_target_a_document_names_exists() -> None:
 def test_every_target_of_the_makefile_does_something() -> None:
     """A phony target without a rule succeeds silently."""
     makefile = text_of(ROOT / "Makefile")
-    for variable, value in re.findall(r"(?m)^(\w+) := ([a-z -]+)$", makefile):
+    for variable, value in re.findall(r"(?m)^(\w+) := ([a-z0-9 -]+)$", makefile):
         makefile = makefile.replace(f"$({variable})", value)
     phony = re.search(r"^\.PHONY: (.+)$", makefile, re.MULTILINE)
     assert phony is not None
     names = phony[1].split()
 
     # Either other targets behind the colon, or a recipe below.
-    assert [name for name in names if not re.search(rf"(?m)^{name}:(?: +[^ #]|.*\n\t)", makefile)] == []
+    assert [
+        name
+        for name in names
+        if not re.search(rf"(?m)^(?:[\w-]+ )*{name}(?: [\w-]+)*:(?: +[^ #]|.*\n\t)", makefile)
+    ] == []
 
 
 def test_the_changelog_has_an_unreleased_section() -> None:

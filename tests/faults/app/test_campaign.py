@@ -4,14 +4,13 @@ import pytest
 
 from tests.faults.app.campaign import run
 
-SEED = 1
 SECONDS_MAX = 1_800
 """Allows for the campaign's own bounds, which say more than a timeout does."""
 
 
 @pytest.mark.timeout(SECONDS_MAX)
-def test_the_application_bills_correctly_under_faults(tmp_path):
-    verdict = run(tmp_path, SEED, seconds=0, report=print)
+def test_the_application_bills_correctly_under_faults(tmp_path, campaign_seed):
+    verdict = run(tmp_path, campaign_seed, seconds=0, report=print)
 
     assert verdict.violations == []
     assert verdict.missing == []

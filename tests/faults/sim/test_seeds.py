@@ -1,7 +1,5 @@
 """The simulator seeds after those in `tests/unit/sim`. Their coverage is printed after the test run."""
 
-from collections.abc import Callable
-
 import pytest
 
 from tests.sim.seed_checks import SHARE, check_seeds
@@ -10,5 +8,5 @@ SEEDS = 300
 
 
 @pytest.mark.parametrize("first", range(SHARE + 1, SEEDS + 1, SHARE))
-def test_seeds_violate_no_invariant(first: int, record_property: Callable[[str, object], None]) -> None:
-    check_seeds(first, record_property)
+def test_seeds_violate_no_invariant(first, campaign_seed, record_property):
+    check_seeds((campaign_seed - 1) * SEEDS + first, record_property)

@@ -18,11 +18,11 @@ QUICK = (sys.executable, "-m", "tests.system.broker.stackduck.quick_broker")
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
-async def test_no_acknowledged_job_is_lost_and_none_completed_twice(tmp_path: Path, with_redis: bool) -> None:
-    seed = 1
-    print(f"seed {seed}")
+async def test_no_acknowledged_job_is_lost_and_none_completed_twice(
+    tmp_path: Path, with_redis: bool, campaign_seed: int
+) -> None:
 
-    campaign = Campaign(tmp_path, random.Random(seed), broker=QUICK, with_redis=with_redis)
+    campaign = Campaign(tmp_path, random.Random(campaign_seed), broker=QUICK, with_redis=with_redis)
     verdict = await campaign.run(1, kinds=KINDS if with_redis else KINDS[1:])
 
     assert verdict.acknowledged

@@ -9,25 +9,23 @@ from tests.system.integrations.rustq.faults import ADD_SECONDS, run
 from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
 from tq.integrations.rustq import WorkerOptions
 
-SEED = 20_260
-
 
 async def test_redis_dies_and_stops_under_load_and_no_job_is_lost_or_completed_twice(
-    deployment: Deployment,
+    deployment: Deployment, campaign_seed: int
 ) -> None:
-    history = await run(deployment, deployment.redis_server, rounds=3, seed=SEED)
+    history = await run(deployment, deployment.redis_server, rounds=3, seed=campaign_seed)
 
-    assert history.violations == [], f"seed {SEED}"
+    assert history.violations == [], f"seed {campaign_seed}"
     assert history.counts["set_aside"] == 0
     assert len(history.acknowledged) > 10
 
 
 async def test_rabbitmq_dies_and_stops_under_load_and_no_job_is_lost_or_completed_twice(
-    deployment: Deployment,
+    deployment: Deployment, campaign_seed: int
 ) -> None:
-    history = await run(deployment, deployment.rabbit_server, rounds=2, seed=SEED)
+    history = await run(deployment, deployment.rabbit_server, rounds=2, seed=campaign_seed)
 
-    assert history.violations == [], f"seed {SEED}"
+    assert history.violations == [], f"seed {campaign_seed}"
     assert history.counts["set_aside"] == 0
     assert len(history.acknowledged) > 10
 
