@@ -21,7 +21,7 @@ def notices_after(release):
     earlier = list(RELEASES)[: list(RELEASES).index(release) + 1]
     actions = [text_of(page) for page in sources("docs/upgrades/[0-9]*.md") if page.stem not in earlier]
     later_log = text_of(ROOT / "CHANGELOG.md").partition(f"\n## {release}")[0]
-    fixes = re.findall(r"(?ms)^### Fixed\n(.*?)(?=^#|\Z)", later_log)
+    fixes = re.findall(r"(?ms)^### Fixed\n(.*?)(?=^#{1,3} |\Z)", later_log)
     return " ".join(" ".join([*actions, *fixes]).split())
 
 
