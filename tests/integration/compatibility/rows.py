@@ -25,7 +25,8 @@ def declared_kinds() -> set[str]:
     for path in Path(state.__file__).parent.rglob("*.py"):
         source = path.read_text()
         kinds |= {f"extra/{chr(each[1])}" for each in _bytes_in(source) if len(each) == 2 and each[0] == 0xFF}
-        kinds |= {f"meta/{name.rstrip('/')}" for name in _meta_names_in(source)}
+        # A prefix with a space is that of a reason, such as "fatal: ", and not of a key.
+        kinds |= {f"meta/{name.rstrip('/')}" for name in _meta_names_in(source) if " " not in name}
     return kinds
 
 

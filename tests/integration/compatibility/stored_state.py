@@ -23,6 +23,8 @@ from tests.integration.compatibility.broker import (
     read_contents,
     serving,
 )
+from tests.integration.compatibility.cafe import Cafe
+from tests.integration.compatibility.generations import GENERATIONS, SharedBackup
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import Travel
 from tests.support.release import LAST_RELEASE
@@ -36,7 +38,10 @@ from tq.parameters import Parameters
 from tq.task import BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
 
 CONTINUOUS = "continuous"
-DIRECTORIES = ("stopped", "crashed", "backup", "interrupted", "application", CONTINUOUS, HISTORIES, OBJECTS)
+DIRECTORIES = (
+    *("stopped", "crashed", "backup", "interrupted", "application"),
+    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS),
+)
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 BACKLOG = 2_500
 """More dependents and members than two log entries handle."""
@@ -283,6 +288,7 @@ async def write_directories() -> None:
     assert used == COMMAND_CODES.keys(), COMMAND_CODES.keys() - used
     await write_application(Path("application"))
     await write_interrupted(Path("interrupted"))
+    await SharedBackup(Path(GENERATIONS)).write_conflict()
 
 
 async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> None:
@@ -310,7 +316,7 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
             await write_namespaces(client, name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel, Auction, Rental):
+            for application in (Shop, Travel, Auction, Rental, Cafe):
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
             clock.advance(3_000)

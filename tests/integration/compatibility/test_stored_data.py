@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import re
+import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 import msgpack
 import pytest
 
+from tests.integration.broker.backup.running import restored
 from tests.integration.compatibility import frameworks, rows, surface
 from tests.integration.compatibility.application import ORDER, Shop
 from tests.integration.compatibility.auction import PHOTO, REFUSAL, Auction
@@ -19,21 +22,26 @@ from tests.integration.compatibility.broker import (
     read_contents,
     serving,
 )
+from tests.integration.compatibility.cafe import IDLE_S, Cafe
+from tests.integration.compatibility.generations import GENERATIONS, SharedBackup, ids_of
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.release import RELEASES, releases_since, unpack
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import AsyncClient, Client, Restarted, State, TaskFailed, ids, messages, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 from tq.clock import ManualClock
+from tq.errors import InvalidStatus, NoReply, Rejected
 from tq.task import FlowSpec, TaskSpec
 
 pytestmark = pytest.mark.anyio
 since_0_2_0 = pytest.mark.parametrize("release", releases_since("0.2.0"))
 since_0_3_0 = pytest.mark.parametrize("release", releases_since("0.3.0"))
-since_0_5_0 = pytest.mark.parametrize("release", releases_since("0.5.0"))
 since_0_4_0 = pytest.mark.parametrize("release", releases_since("0.4.0"))
+since_0_5_0 = pytest.mark.parametrize("release", releases_since("0.5.0"))
+since_0_6_0 = pytest.mark.parametrize("release", releases_since("0.6.0"))
 COUNT_OF_RUNNING = re.compile(
     r"(running|waiting|is_holding|workers|in_progress|pending|oldest_pending_age_ms|depth_\w+)(_count)?="
     r"|longest_running\."
@@ -53,10 +61,17 @@ def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("unpacked")
+
+
 @pytest.fixture
-def recorded(release: str, tmp_path: Path) -> Path:
-    archive = surface.directory_of(release) / "directories.tar.xz"
-    unpack(archive.read_bytes(), tmp_path)
+def recorded(release: str, unpacked: Path, tmp_path: Path) -> Path:
+    """A copy of the release's directories. Unlike `copytree`, `cp` keeps a sparse journal sparse."""
+    if not (original := unpacked / release).exists():
+        unpack((surface.directory_of(release) / "directories.tar.xz").read_bytes(), original)
+    subprocess.run(["cp", "-pR", *original.iterdir(), tmp_path], check=True)
     return tmp_path
 
 
@@ -255,7 +270,7 @@ async def test_selects_races_and_offloaded_values_continue(recorded: Path, direc
 async def test_parked_patched_and_continued_tasks_finish(recorded: Path, directory: str) -> None:
     clock = ManualClock(RECORDED_AT_MS)
     async with serving(recorded / directory, clock) as at, AsyncClient(at["tcp"]) as client:
-        assert (await client.list_tasks(parked=True)).total == 4
+        assert (await client.list_tasks(parked=True, queue="rental")).total == 4
         clock.advance(10_000)  # past the backoff of the parked tasks
         await until_count(client, 4, status="pending", queue="rental")
         with Rental(at["tcp"], clock) as rental:
@@ -280,6 +295,103 @@ def test_saved_histories_are_replayed(recorded: Path, version: str, verdict: str
 
     assert {f"two.rent: {verdict}", "two.invoice: 1 fit", "two.meter: 1 fit"} <= set(report)
     assert not rental.calls
+
+
+async def continue_cafe(data_dir: Path, clock: ManualClock, act: Callable[[Cafe], None]) -> None:
+    """Call `act` for the work named `two`, which `stopped` has in its store and `crashed` in its journal."""
+    async with serving(data_dir, clock) as at:
+        with Cafe(at["tcp"], clock) as cafe:
+            cafe.serve("two")
+            await asyncio.to_thread(act, cafe)
+
+
+@since_0_6_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_answers_stand_and_open_asks_are_answered(recorded: Path, directory: str) -> None:
+    def act(cafe: Cafe) -> None:
+        assert [cafe.answer("busy", item) for item in ("tea", "milk")] == [1, 2]
+        for item, reason in (("caviar", "sold out"), (7, "str")):
+            with pytest.raises(Rejected, match=reason):
+                cafe.answer("busy", item)
+        assert cafe.answer("cancelled", "tea") == 1
+        with pytest.raises(NoReply):
+            cafe.answer("cancelled", "wine")
+
+        cafe.handle("busy").signal("age checked")
+        cafe.order("busy", "juice")
+
+        assert [cafe.answer("busy", item) for item in ("wine", "water", "juice")] == [3, 4, 5]
+        assert cafe.calls == ["pour wine", "pour water", "pour juice"]
+
+    await continue_cafe(recorded / directory, ManualClock(RECORDED_AT_MS), act)
+
+
+@since_0_6_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_a_closed_task_refuses_messages_and_an_idle_one_closes(recorded: Path, directory: str) -> None:
+    def assert_closed(cafe: Cafe, name: str) -> None:
+        assert not cafe.handle(name).info().has_ended
+        with pytest.raises(InvalidStatus):
+            cafe.order(name, "tea")
+
+    def act(cafe: Cafe) -> None:
+        assert_closed(cafe, "closed")
+
+        clock.advance(IDLE_S * 1_000)
+        wait_until(lambda: cafe.handle("closed").status() == cafe.handle("idle").status() == "pending")
+        cafe.worker.drain()
+
+        assert cafe.handle("closed").result(DEADLINE_S) == ["soup"]
+        assert_closed(cafe, "idle")
+
+    clock = ManualClock(RECORDED_AT_MS)
+    await continue_cafe(recorded / directory, clock, act)
+
+
+@since_0_6_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_exhausted_tasks_stay_parked_until_a_retry_or_a_cancel(recorded: Path, directory: str) -> None:
+    def act(cafe: Cafe) -> None:
+        assert cafe.worker.drain() == []
+        assert cafe.app.client.stats().exhausted_count == 8
+
+        cafe.handle("retried").retry()
+        cafe.handle("caller").retry()
+        cafe.handle("refunded").cancel()
+        cafe.handle("dropped").cancel(compensate=False)
+        cafe.worker.drain()
+
+        assert [cafe.handle(name).result(DEADLINE_S) for name in ("retried", "caller")] == ["cake", "cake"]
+        assert cafe.calls == ["refund refunded"]
+        assert cafe.app.client.stats().exhausted_count == 4  # those named `one`
+
+    await continue_cafe(recorded / directory, ManualClock(RECORDED_AT_MS), act)
+
+
+@since_0_6_0
+async def test_each_cluster_continues_its_generation_of_a_backup(recorded: Path) -> None:
+    backup = SharedBackup(recorded / GENERATIONS)
+
+    await backup.submit("original", "upgraded", generation=1, minute=3)
+    await backup.submit("rehearsal", "also upgraded", generation=2, minute=4)
+
+    assert await restored(backup.store, number=1) == ids_of("shared", "real", "upgraded")
+    assert await restored(backup.store, number=2) == ids_of("shared", "rehearsed", "also upgraded")
+
+
+@since_0_6_0
+async def test_a_restore_must_choose_between_generations_and_begins_another(
+    recorded: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    backup = SharedBackup(recorded / GENERATIONS)
+    assert await backup.restore("recovered") == 1
+    assert "--generation" in capsys.readouterr().err
+    assert await restored(backup.store, RECORDED_AT_MS) == ids_of("shared")
+
+    assert await backup.restore("recovered", "--generation=1") == 0
+    await backup.submit("recovered", "later", generation=3, minute=3)
+
+    assert await restored(backup.store) == ids_of("shared", "real", "later")
 
 
 @since_0_5_0
