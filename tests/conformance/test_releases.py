@@ -8,11 +8,18 @@ import pytest
 from lab.processes import Process
 from tests.conformance.node import PACKAGE, PRELUDE, evaluate, node, run
 from tests.integration.compatibility import surface, typescript
-from tests.support.release import releases_since
+from tests.support.release import (
+    LAST_RELEASE,
+    extract_release,
+    is_unchanged_since,
+    releases_since,
+    upgrades_since,
+)
 from tests.support.waiting import wait_until
 from tq import Client
 
-pytestmark = pytest.mark.parametrize("release", releases_since("0.4.0"))
+FIRST_RELEASE = "0.4.0"
+upgrades = pytest.mark.parametrize("release", upgrades_since(FIRST_RELEASE))
 
 PUBLIC_TESTS = ("durable", "sending", "silence", "working")
 """The other module imports private files."""
@@ -69,15 +76,35 @@ def built(tmp_path_factory):
     return cache(lambda release: typescript.build_release(tmp_path_factory.mktemp("release"), release))
 
 
-def test_nothing_released_was_removed_or_changed(release):
-    changes = surface.breaking_changes(surface.load(release, "typescript"), typescript.describe(PACKAGE))
+@pytest.fixture(scope="module")
+def current_surface():
+    return typescript.describe(PACKAGE)
+
+
+def released_module(release, module):
+    """CI leaves out a module of the last release that `test_node_suite` runs as the tree's own."""
+    is_repeat = release == LAST_RELEASE and is_unchanged_since(release, PACKAGE / f"test/{module}.test.mjs")
+    return pytest.param(release, module, marks=pytest.mark.long("last-release") if is_repeat else ())
+
+
+@pytest.mark.parametrize("release", releases_since(FIRST_RELEASE))
+def test_nothing_released_was_removed_or_changed(release, current_surface):
+    changes = surface.breaking_changes(surface.load(release, "typescript"), current_surface)
 
     assert not changes, "\n".join(changes)
 
 
-@pytest.mark.parametrize("module", PUBLIC_TESTS)
-def test_the_releases_own_tests_pass(release, module, built, env, tmp_path):
-    shutil.copytree(built(release) / "test", tmp_path / "test")
+@pytest.mark.parametrize(
+    ("release", "module"),
+    [
+        released_module(release, module)
+        for release in releases_since(FIRST_RELEASE)
+        for module in PUBLIC_TESTS
+    ],
+)
+def test_the_releases_own_tests_pass(release, module, env, tmp_path):
+    directory = f"{typescript.SDK}/test"
+    shutil.move(extract_release(tmp_path, release, [directory]).path / directory, tmp_path / "test")
     # 0.4.0 took a URL as its example of a value that is refused, but a URL has a toJSON.
     tests = tmp_path / f"test/{module}.test.mjs"
     tests.write_text(tests.read_text().replace('new URL("tq://x")', "new (class URL {})()"))
@@ -90,6 +117,7 @@ def test_the_releases_own_tests_pass(release, module, built, env, tmp_path):
     assert "\n# pass 0\n" not in report
 
 
+@upgrades
 @pytest.mark.parametrize("change", ["upgrade", "rollback"])
 def test_a_waiting_task_finishes_on_the_other_version(release, change, built, env, tmp_path):
     before, after = (built(release), PACKAGE) if change == "upgrade" else (PACKAGE, built(release))
@@ -115,6 +143,7 @@ def test_a_waiting_task_finishes_on_the_other_version(release, change, built, en
     assert (tmp_path / "calls").read_text().split() == ["quote", "card", "pay"]
 
 
+@upgrades
 def test_an_error_parks_a_task_only_if_the_release_recorded_its_code(release, built, env, tmp_path):
     env = env | {"CANCELLED": str(tmp_path / "cancelled"), "QUEUE": f"error-{release}"}
     command = [node(), "--input-type=module", "--eval", PRELUDE + CANCELLING_WORKER]

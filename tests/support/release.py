@@ -35,6 +35,17 @@ def releases_since(version: str) -> list[str]:
     return list(RELEASES)[list(RELEASES).index(version) :]
 
 
+def upgrades_since(version: str) -> list[object]:
+    """`releases_since` as the parameters of a test that runs their processes.
+
+    CI takes only the first and the last, so that its duration does not grow with each release.
+    """
+    return [
+        pytest.param(each, marks=() if each in (version, LAST_RELEASE) else pytest.mark.long("upgrades"))
+        for each in releases_since(version)
+    ]
+
+
 class Release(NamedTuple):
     """A directory that contains the release's `tq` package."""
 
@@ -64,6 +75,12 @@ def extract_release(directory: Path, version: str, paths: Sequence[str] = ("tq",
     elif not (directory / "tq").exists():
         (directory / "tq").symlink_to(_shared_package(commit))
     return Release(directory)
+
+
+def is_unchanged_since(version: str, path: Path) -> bool:
+    """Whether a file of the working tree is as in a release. False without the git history."""
+    command = ["git", "diff", "--quiet", RELEASES[version], "--", path]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
 def _shared_package(commit: str) -> Path:

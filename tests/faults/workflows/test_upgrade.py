@@ -10,7 +10,7 @@ from msgpack import packb, unpackb
 
 from lab.processes import TCP_ONLY, Process, broker_address
 from tests.support.brokers import start_broker
-from tests.support.release import extract_release, releases_since
+from tests.support.release import extract_release, releases_since, upgrades_since
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Retry, ids
 from tq.messages.workflows import CALL, SIGNAL, WAITING
@@ -81,7 +81,7 @@ def releases(tmp_path_factory):
     }
 
 
-@pytest.mark.parametrize("version", releases_since("0.2.0"))
+@pytest.mark.parametrize("version", upgrades_since("0.2.0"))
 def test_the_tasks_that_a_release_left_waiting_finish_after_an_upgrade(tmp_path, releases, version):
     release, has_streams = releases[version], version != "0.2.0"
     with ExitStack() as stack:
@@ -124,7 +124,7 @@ def site(tmp_path_factory):
         yield Site(tmp_path_factory.mktemp("site"), stack)
 
 
-@pytest.mark.parametrize("version", releases_since("0.3.0"))
+@pytest.mark.parametrize("version", upgrades_since("0.3.0"))
 def test_a_released_worker_resumes_the_tasks_that_this_one_suspended(site, releases, version):
     with site.worker():
         sequence = site.start("sequence", ("note", "a"), ("go", "now"))

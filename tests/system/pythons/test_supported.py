@@ -20,8 +20,12 @@ INTERPRETER_TESTS = (
 )
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage")
 TWO_PROCESSES = ("-n", "2", "--dist", "loadfile")
-OTHER_PYTHONS = [python for python in PYTHONS if python != THIS_PYTHON]
-"""`make test` and `make test-workers` run the same tests on this one."""
+OTHER_PYTHONS = [
+    pytest.param(python, marks=() if python == PYTHONS[-1] else pytest.mark.long("pythons"))
+    for python in PYTHONS
+    if python != THIS_PYTHON
+]
+"""Other areas run the same tests on this one. CI adds only the newest."""
 
 
 def test_the_tested_versions_are_the_declared_ones():

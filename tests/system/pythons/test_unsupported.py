@@ -12,7 +12,10 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 from tq import Client
 
-pytestmark = pytest.mark.timeout(900)  # they may have to download an interpreter
+pytestmark = [
+    pytest.mark.long("pythons"),
+    pytest.mark.timeout(900),  # they may have to download an interpreter
+]
 
 FREE_THREADED = "3.14t"
 ADVICE = (

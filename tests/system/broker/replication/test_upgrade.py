@@ -10,9 +10,9 @@ from threading import Event
 import pytest
 
 from lab.cluster import Brokers
-from lab.processes import start_worker
+from lab.processes import program, start_worker
 from tests.support.brokers import NAMES, define_cluster, start_cluster
-from tests.support.release import RELEASES, extract_release
+from tests.support.release import extract_release, upgrades_since
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
 from tq.broker.machine.versions import SUPPORTED_VERSION
@@ -20,7 +20,7 @@ from tq.errors import Unsupported
 from tq.version import VERSION
 
 BATCHES_MAX = 5_000
-CURRENT = (sys.executable, "-m", "tq.broker")
+CURRENT = (program("tq-broker"),)
 CLUSTER_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6}
 DIFFERENT_RULE = (
     sys.executable,
@@ -74,7 +74,7 @@ def logged(brokers: Brokers, event: str) -> set[str]:
     }
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", upgrades_since("0.1.0"))
 def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp_path: Path) -> None:
     old = extract_release(tmp_path / "release", release).command("tq.broker")
     old_version = CLUSTER_VERSIONS[release]
@@ -111,7 +111,7 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
             replace(brokers, "n2", CURRENT)
             wait_until(lambda: versions("cluster_version") == {SUPPORTED_VERSION}, every=0.2)
 
-        assert versions("version") == {VERSION}
+        wait_until(lambda: versions("version") == {VERSION}, every=0.2)
         client.run_now(scheduled)
         acknowledged[scheduled] = b"early"
         assert client.wait_for_results(list(acknowledged), timeout=DEADLINE_S) == list(acknowledged.values())

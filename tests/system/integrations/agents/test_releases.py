@@ -11,7 +11,7 @@ import tq
 from lab.processes import TCP_ONLY, Process, broker_address, start_worker
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
-from tests.support.release import extract_release, releases_since
+from tests.support.release import extract_release, upgrades_since
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq.integrations.pydantic_ai import resolve
 
@@ -20,7 +20,7 @@ def answer(directory: str) -> str: ...
 
 
 @pytest.mark.parametrize("is_changed", [False, True], ids=["same code", "strict and changed"])
-@pytest.mark.parametrize("version", releases_since("0.4.0"))
+@pytest.mark.parametrize("version", upgrades_since("0.4.0"))
 def test_no_request_or_tool_call_of_the_release_is_repeated(version, is_changed, tmp_path, monkeypatch):
     release = extract_release(tmp_path / "release", version)
     (release.path / "tests").symlink_to(ROOT / "tests")
