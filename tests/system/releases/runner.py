@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,13 +17,13 @@ from tests.system.releases.suites import SUITES
 RUN_SECONDS_MAX = 1_500
 
 
-def run_suite(directory, release):
+def run_suite(directory, release, suite):
     """Run the tests that were extracted to `directory`, and return the report of `plugin`."""
-    suite = SUITES[release]
     (directory / "tq").symlink_to(ROOT / "tq")
     shutil.copy(plugin.__file__, directory / "release_plugin.py")
     paths = [f"{suite.directory}/{path}" for path in suite.paths.split()]
     options = ["-p", "release_plugin", "--basetemp=tmp", "--tb=short", "--continue-on-collection-errors"]
+    options += ["-p", "no:schemathesis"]  # unused, and slow to import
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "COV"))
     }
@@ -61,9 +62,38 @@ def surprises(suite, outcomes):
     return found
 
 
-def surprises_of(release, directory):
+def changed_part(suite, released, tree):
+    """Narrow the suite to the modules that differ between two checkouts. The tree runs the others itself."""
+    base = released / suite.directory
+    listed = [base / path for path in suite.paths.split()]
+    modules = [each for path in listed for each in (path.rglob("test_*.py") if path.is_dir() else [path])]
+    changed = sorted(
+        str(module.relative_to(base))
+        for module in modules
+        if any(differs(each, tree / each.relative_to(released)) for each in _sources_of(module))
+    )
+    differences = tuple(each for each in suite.differences if each.test.partition("::")[0] in changed)
+    return suite._replace(paths=" ".join(changed), tests_min=len(changed), differences=differences)
+
+
+def differs(released_file, tree_file):
+    return not tree_file.exists() or tree_file.read_bytes() != released_file.read_bytes()
+
+
+def _sources_of(module):
+    """A test module, and those that it imports from its own directory, such as a table of its cases."""
+    imports = re.findall(rf"(?m)^from tests\S*\.{module.parent.name}\b(.*)", module.read_text())
+    siblings = [module.with_name(f"{name}.py") for name in re.findall(r"\w+", " ".join(imports))]
+    return [module, *(each for each in siblings if each.exists())]
+
+
+def surprises_of(release, directory, *, only_changed=False):
     """Extract the release's tests to the empty `directory`, run them, and describe what was not expected."""
-    report = run_suite(extract_release(directory, release, (".", ":!tq")).path, release)
+    extract_release(directory, release, (".", ":!tq"))
+    suite = changed_part(SUITES[release], directory, ROOT) if only_changed else SUITES[release]
+    if not suite.paths:
+        return []
+    report = run_suite(directory, release, suite)
 
     assert report["package"] == str((ROOT / "tq").resolve()), f"the tests imported {report['package']}"
-    return surprises(SUITES[release], report["outcomes"])
+    return surprises(suite, report["outcomes"])

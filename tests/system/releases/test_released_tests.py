@@ -3,15 +3,34 @@
 import pytest
 
 from tests.support.release import LAST_RELEASE
-from tests.system.releases.runner import RUN_SECONDS_MAX, surprises, surprises_of
+from tests.system.releases.runner import RUN_SECONDS_MAX, changed_part, surprises, surprises_of
 from tests.system.releases.suites import Difference, Suite
 
 
 @pytest.mark.timeout(RUN_SECONDS_MAX + 60)
-def test_the_last_releases_own_tests_pass(tmp_path_factory):
-    found = surprises_of(LAST_RELEASE, tmp_path_factory.mktemp("release"))
+@pytest.mark.parametrize("modules", ["changed", pytest.param("all", marks=pytest.mark.long("last-release"))])
+def test_the_last_releases_own_tests_pass(modules, tmp_path_factory):
+    """The tree runs an unchanged module too, but with its own fixtures, which could hide a break."""
+    found = surprises_of(LAST_RELEASE, tmp_path_factory.mktemp("release"), only_changed=modules == "changed")
 
     assert not found, "\n\n".join(found)
+
+
+def test_a_module_has_changed_if_it_is_edited_or_gone_or_its_table_is_edited(tmp_path):
+    same = {"test_same.py": "", "test_cases.py": "from tests.app.table import CASES"}
+    checkouts = {
+        "released": same | {"test_edited.py": "old", "table.py": "old", "test_gone.py": ""},
+        "tree": same | {"test_edited.py": "new", "table.py": "new", "test_added.py": ""},
+    }
+    for checkout, files in checkouts.items():
+        (directory := tmp_path / checkout / "tests/app").mkdir(parents=True)
+        for name, text in files.items():
+            (directory / name).write_text(text)
+    kept, dropped = (Difference(f"app/test_{name}.py::test", "", "", "") for name in ("edited", "same"))
+
+    part = changed_part(Suite("tests", "app", 9, (kept, dropped)), tmp_path / "released", tmp_path / "tree")
+
+    assert part == Suite("tests", "app/test_cases.py app/test_edited.py app/test_gone.py", 3, (kept,))
 
 
 @pytest.mark.parametrize(
