@@ -14,7 +14,8 @@ from tests.differential.scenarios.runner import FIRST_RELEASE, run_scenarios
 from tests.differential.versions import TREE
 from tests.support.release import releases_since
 
-VERSIONS_AT_ONCE = 2
+RUNS_AT_ONCE = 2
+"""Each version has one run for the programs, and one for the scenarios, which mostly wait."""
 
 
 def observe_corpus(
@@ -25,12 +26,15 @@ def observe_corpus(
     drawn_programs = generate(seed, programs)
     drawn_scenarios = generate_scenarios(seed)
 
-    def observe(position: int, version: str) -> Observations:
-        place = directory / f"{position}-{version}"
-        observations = run_programs(version, drawn_programs, place / "programs", sources)
-        if version in (*releases_since(FIRST_RELEASE), TREE):
-            return observations | run_scenarios(version, drawn_scenarios, place / "scenarios", sources)
-        return observations
+    def programs_of(version: str, place: Path) -> Observations:
+        return run_programs(version, drawn_programs, place / "programs", sources)
 
-    with ThreadPoolExecutor(VERSIONS_AT_ONCE) as threads:
-        return list(threads.map(observe, range(len(versions)), versions))
+    def scenarios_of(version: str, place: Path) -> Observations:
+        if version not in (*releases_since(FIRST_RELEASE), TREE):
+            return {}
+        return run_scenarios(version, drawn_scenarios, place / "scenarios", sources)
+
+    places = [directory / f"{position}-{version}" for position, version in enumerate(versions)]
+    with ThreadPoolExecutor(RUNS_AT_ONCE) as threads:
+        runs = [threads.map(observe, versions, places) for observe in (programs_of, scenarios_of)]
+        return [{**of_programs, **of_scenarios} for of_programs, of_scenarios in zip(*runs, strict=True)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from functools import cache
 from itertools import combinations
 from random import Random
 from typing import Any, ClassVar, Self, get_args, get_type_hints
@@ -50,7 +51,8 @@ class Scenario:
         return {field.name: get_args(types[field.name]) or (False, True) for field in fields(cls)[1:]}
 
     @classmethod
-    def draw(cls, seed: int) -> list[Self]:
+    @cache
+    def draw(cls, seed: int) -> tuple[Self, ...]:
         """Prefer new pairs of values, then new triples, since most breaks need no more. Avoid repeats."""
         random = Random(f"{cls.family} {seed}")
         dimensions = cls.dimensions()
@@ -70,7 +72,7 @@ class Scenario:
             drawn.append(max(candidates, key=novelty))
             for size in sizes:
                 covered.update(combinations(drawn[-1].choices, size))
-        return drawn
+        return tuple(drawn)
 
     def __str__(self) -> str:
         return f"{self.name}: {', '.join(f'{name}={value!r}' for name, value in self.choices)}"

@@ -10,16 +10,31 @@ from tests.differential.accepted import ACCEPTED
 from tests.differential.comparison import compare, describe
 from tests.differential.corpus import observe_corpus
 from tests.differential.programs import PROGRAMS, SEED, generate
+from tests.differential.recording import load_recording
 from tests.differential.scenarios.families import FAMILIES
 from tests.differential.versions import TREE
 from tests.support.release import LAST_RELEASE
 
-pytestmark = pytest.mark.timeout(1200)  # the first test to need the differences runs the whole corpus twice
+pytestmark = pytest.mark.timeout(1200)  # the first test to need the differences runs the whole corpus
 
 
 @pytest.fixture(scope="module")
 def since_last_release(tmp_path_factory):
-    return compare(*observe_corpus((LAST_RELEASE, TREE), tmp_path_factory.mktemp("differential")))
+    """Run the release only if its recording would fail the test, since the machine may be the cause."""
+    recorded = load_recording()
+    (on_tree,) = observe_corpus([TREE], tmp_path_factory.mktemp("tree"))
+    differences = compare(recorded, on_tree)
+    if all(each.is_explained_by(ACCEPTED) for each in differences):
+        return differences
+    (on_release,) = observe_corpus([LAST_RELEASE], tmp_path_factory.mktemp("release"))
+    return compare(on_release, on_tree)
+
+
+@pytest.mark.long("last-release")
+def test_the_last_release_does_what_was_recorded(tmp_path):
+    differences = compare(load_recording(), *observe_corpus([LAST_RELEASE], tmp_path))
+
+    assert not differences, f"- the recording, + {LAST_RELEASE}\n\n{describe(differences)}"
 
 
 def test_the_programs_have_every_value_of_every_dimension():
