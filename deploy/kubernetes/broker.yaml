@@ -117,7 +117,7 @@ spec:
             - {name: APP_HASH, valueFrom: {secretKeyRef: {name: tq, key: app-hash}}}
             - {name: WORKER_HASH, valueFrom: {secretKeyRef: {name: tq, key: worker-hash}}}
             - {name: METRICS_HASH, valueFrom: {secretKeyRef: {name: tq, key: metrics-hash}}}
-          # TQ_BACKUP_DIR=s3://bucket/tq, and its credentials. Without it, losing the volumes loses everything.
+          # TQ_BACKUP_DIR=s3://bucket/backups, and its credentials. Without it, losing the volumes loses everything.
           envFrom:
             - secretRef: {name: tq-backup, optional: true}
           ports:
@@ -147,7 +147,7 @@ spec:
             preStop:
               exec: {command: [sleep, "5"]}
           resources:
-            # See docs/performance.md. A CPU limit would throttle heartbeats and cause elections.
+            # See docs/operations/performance.md. A CPU limit would throttle heartbeats and cause elections.
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 4Gi}
           securityContext:

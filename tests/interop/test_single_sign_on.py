@@ -37,7 +37,7 @@ FETCH = """async ([path, options]) => {
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """A broker with the manual's rules."""
-    section = (ROOT / "docs" / "security.md").read_text().partition("## Single sign-on")[2]
+    section = (ROOT / "docs/operations/security.md").read_text().partition("## Single sign-on")[2]
     config = re.search(r"```yaml\n(.*?)```", section, re.DOTALL)[1].replace("${SSO_HASH}", hash_of(PROXY_KEY))
     config += f"    - {{name: ops, key_hash: '{hash_of(OPS_KEY)}', permissions: [admin], namespace: '*'}}\n"
     with serving(tmp_path_factory.mktemp("broker"), key=OPS_KEY, config=config) as found:
@@ -70,7 +70,7 @@ def wait_for_answer(process, url):
 def origin(site, copy_to_cache):
     """The proxy's. Only the addresses in the shipped files change."""
     project, directory = copy_to_cache("tests/interop/oidc"), site.directory
-    run("npm", "install", "--no-audit", "--no-fund", "--no-package-lock", directory=project)
+    run("npm", "ci", "--no-audit", "--no-fund", directory=project)
     with ExitStack() as stack:
         provider_port, port = (stack.enter_context(ReservedPort()).number for _ in range(2))
         # Chromium accepts a secure cookie from localhost without TLS.
