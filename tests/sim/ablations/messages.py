@@ -131,7 +131,7 @@ MESSAGES = (
         "M3",
         "votes come from voters",
         (Change(MessageHandler, "_is_voter", lambda self, peer: True),),
-        Scenario(test_inbound.test_vote_of_one_node_counts_once_and_that_of_an_observer_never),
+        Scenario(test_inbound.test_vote_of_an_observer_or_of_an_earlier_term_does_not_count),
     ),
     Ablation(
         "M4",

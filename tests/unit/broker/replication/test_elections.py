@@ -7,6 +7,7 @@ import pytest
 from tests.unit.broker.replication import virtual_cluster
 from tests.unit.broker.replication.single_core import ONES, SingleCore
 from tests.unit.broker.replication.virtual_cluster import TIMES
+from tq.broker.replication.raft.elections import ROUND_ASKS
 from tq.broker.replication.raft.messages import Message, PreVote, PreVoteRequest, Vote, VoteRequest
 
 SLOW_SECONDS = 0.1
@@ -91,3 +92,14 @@ def test_answer_to_the_first_question_of_a_round_counts_after_the_second_was_ask
     sent = node.hear("b", PreVote(1, question.round, True))
 
     assert ("b", VoteRequest(2, 5, 1, False)) in sent
+
+
+def test_pre_vote_of_an_earlier_round_does_not_count() -> None:
+    node = SingleCore(ONES)
+    earlier, *_, current = (node.ask() for _ in range(ROUND_ASKS + 1))
+
+    node.hear("b", PreVote(1, earlier.round, True))
+    assert node.core.status.role == "follower"
+
+    node.hear("b", PreVote(1, current.round, True))
+    assert node.core.status.role == "candidate"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.manual_core import ManualCore
+from tests.sim.manual_core import ManualCore, chain, chunk
 from tests.sim.memory_journal import MemoryJournal
 from tests.unit.broker.replication.single_core import ONES, THREE, SingleCore
 from tests.unit.broker.replication.virtual_cluster import TIMES
@@ -19,6 +19,7 @@ from tq.broker.replication.raft.messages import (
     PreVote,
     PreVoteRequest,
     TermNotice,
+    TimeoutNow,
     Vote,
     VoteRequest,
     Voucher,
@@ -144,7 +145,7 @@ def test_answer_from_another_term_or_connection_commits_nothing() -> None:
     assert node.core.status.commit_index == 6
 
 
-def test_vote_of_one_node_counts_once_and_that_of_an_observer_never() -> None:
+def test_vote_of_an_observer_or_of_an_earlier_term_does_not_count() -> None:
     """The library counts answers (reproduction t14)."""
     node = SingleCore(ONES)
     asked = node.ask()
@@ -313,3 +314,34 @@ def test_answer_that_claims_more_than_the_log_holds_stops_the_node() -> None:
     term = node.win_election()
     with pytest.raises(AssertionError, match="claims entry"):
         node.hear("b", Ack(term, 1, 50, is_match=True, is_reject=False))
+
+
+def test_entries_compared_with_an_earlier_leader_are_not_committed_by_the_next_ones_heartbeat() -> None:
+    node = SingleCore()
+    node.append(0, ONES, term=1)
+
+    node.hear("c", LeaderHeartbeat(2, 1, 5))
+
+    assert (node.log, node.committed) == (ONES, [])
+
+
+@pytest.mark.parametrize(
+    ("peer", "term", "role"), [("b", 3, "candidate"), ("b", 2, "follower"), ("c", 3, "follower")]
+)
+def test_only_the_leader_can_hand_over_and_only_in_its_current_term(peer, term, role) -> None:
+    node = SingleCore(ONES)
+    node.append(5, [], term=3)
+
+    node.hear(peer, TimeoutNow(term))
+
+    assert node.core.status.role == role
+
+
+@pytest.mark.parametrize(("last_term", "is_installed"), [(1, False), (2, True)])
+def test_snapshot_that_ends_inside_the_log_is_installed_if_the_terms_differ(last_term, is_installed) -> None:
+    node = SingleCore(ONES)
+    last = chain(*ONES[:3], (last_term, b"4"))[-1]
+
+    node.hear("b", chunk(2, 1, last, b"state", b"state"))
+
+    assert (node.copies.installed is not None) is is_installed

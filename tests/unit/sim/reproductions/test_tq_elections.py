@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.sim.manual_core import ManualCore, append, chain
 from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.raft.membership import Configuration, pack_configuration
-from tq.broker.replication.raft.messages import Ack, TermNotice, VoteRequest
+from tq.broker.replication.raft.messages import Ack, PreVote, PreVoteRequest, TermNotice, Vote, VoteRequest
 from tq.errors import BrokerUnavailable, TqError
 
 
@@ -14,11 +14,15 @@ def test_t14_one_voter_who_answers_twice_does_not_elect() -> None:
 
     node.campaign("AA")
     assert not node.sent(VoteRequest), "its questions are counted once, too"
-    node.campaign("AB")
-    assert node.sent(VoteRequest)
-    node.campaign("AA")
+    node.hear("B", PreVote(node.core.status.term, node.sent(PreVoteRequest)[-1].round, True))
+    vote = Vote(node.sent(VoteRequest)[-1].term)
 
-    assert node.core.status.role != "leader"
+    node.hear("A", vote)
+    node.hear("A", vote)
+    assert node.core.status.role == "candidate"
+
+    node.hear("B", vote)
+    assert node.core.status.role == "leader"
 
 
 def test_t15_an_observer_cannot_depose_the_leader_or_get_entries_applied() -> None:
