@@ -181,6 +181,8 @@ def test_namespaces_see_only_their_rows_and_are_erased_alone(driver, tmp_path) -
     for each in (before, middle, after):
         store.write(each.place((table, key, each.prefix) for table in Table for key in keys))
 
+    assert middle.get(Table.ENDED, b"k") == middle.prefix
+    assert middle.get_many(Table.ENDED, [b"k", before.prefix + b"k"]) == [middle.prefix, None]
     assert list(middle.scan(Table.ENDED)) == [(key, middle.prefix) for key in keys]
     assert [key for key, _ in middle.scan(Table.ENDED, b"\x00", b"\xff", reverse=True)] == [b"k", b"\x00"]
     assert list(store.scan(Table.ENDED)) == []

@@ -6,9 +6,18 @@ from typing import get_args
 
 import pytest
 
-from tq.broker.auth.permissions import PERMISSION_OF, OpenAccess, Permission, Principal, denial, principal
-from tq.errors import AuthenticationFailed
+from tq.broker.auth.permissions import (
+    PERMISSION_OF,
+    OpenAccess,
+    Permission,
+    Principal,
+    choose_namespace,
+    denial,
+    principal,
+)
+from tq.errors import AuthenticationFailed, PermissionDenied
 from tq.messages import Backup, Cancel, GetHealth, GetTask, Ping, Purge, Register, Request, Settle, Submit
+from tq.protocol.operations import OPERATIONS, Scope
 
 REQUEST_TYPES = set(get_args(Request))
 
@@ -64,3 +73,27 @@ def test_every_client_is_admin_without_authentication() -> None:
     OpenAccess().authenticate("", verdicts.append)
 
     assert verdicts == [principal("anonymous", [Permission.ADMIN], namespace="*")]
+
+
+@pytest.mark.parametrize(("setting", "own"), [("shop", "shop"), ("", "default")])
+def test_key_reaches_no_namespace_with_a_similar_name(setting: str, own: str) -> None:
+    who = principal("key", [Permission.ADMIN], namespace=setting)
+
+    assert choose_namespace(who, own) == choose_namespace(who, "") == own
+    for other in (f"{own}2", f"my{own}", own[:-1]):
+        assert isinstance(choose_namespace(who, other), PermissionDenied)
+
+
+@pytest.mark.parametrize(
+    ("setting", "scopes"),
+    [
+        ("*", set(Scope)),
+        ("", {Scope.NAMESPACE, Scope.CLUSTER}),
+        ("default", {Scope.NAMESPACE}),
+        ("shop", {Scope.NAMESPACE}),
+    ],
+)
+def test_namespace_of_an_admin_key_limits_the_scope_of_its_requests(setting: str, scopes: set[Scope]) -> None:
+    who = principal("key", [Permission.ADMIN], namespace=setting)
+
+    assert {OPERATIONS[each].scope for each in who.request_types} == scopes

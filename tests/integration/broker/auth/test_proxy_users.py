@@ -110,6 +110,7 @@ async def test_each_user_gets_the_first_matching_rule_and_is_named_in_the_audit_
         ("platform", "", None),
         ("v@example.com.example.org", "", None),
         ("v@exampleXcom", "", None),
+        ("v@Example.com", "", None),
     ],
 )
 async def test_names_match_exactly_except_for_a_star(server, user, groups, permissions):

@@ -130,6 +130,22 @@ def test_log_truncated_between_two_records_is_refused(killed: tuple[Path, int], 
         )
 
 
+def test_log_that_lacks_only_the_last_synced_write_is_refused(tmp_path: Path) -> None:
+    database = open_database(tmp_path / "database", create=True)
+    for number in range(2):
+        batch = database.batch()
+        batch.put(key(number), b"value", database.handles["rows"])
+        database.write(batch)
+        database.sync()
+    cut = shutil.copytree(tmp_path / "database", tmp_path / "cut")
+    database.close()
+    _, log = wal_files(str(cut))[-1]
+    os.truncate(log, [record.stop for record in records(log)][-2])
+
+    with pytest.raises(StoreDamaged, match="were synced"):
+        open_database(cut).close()
+
+
 @pytest.mark.parametrize("which", [0, 1, -1])
 def test_missing_log_is_refused(killed: tuple[Path, int], copy: Path, which: int) -> None:
     wal_files(str(copy))[which][1].unlink()

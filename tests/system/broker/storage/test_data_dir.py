@@ -144,3 +144,23 @@ def test_the_format_starts_at_1_and_only_rises(tmp_path: Path) -> None:
 
 def test_directories_and_backups_are_readable_up_to_the_supported_cluster_version() -> None:
     assert FORMAT_MAX == backups.FORMAT_MAX == SUPPORTED_VERSION
+
+
+def test_a_raised_format_survives_later_changes_of_the_marker(tmp_path: Path) -> None:
+    directory = open_dir(tmp_path)
+    directory.raise_format(3)
+    directory.raise_format(2)
+    directory.mark_used()
+    directory.close()
+
+    assert read_marker(tmp_path).format == 3
+
+
+@pytest.mark.parametrize("emptied", ["store", "journal"])
+def test_empty_directory_in_place_of_a_database_is_corruption(tmp_path: Path, emptied: str) -> None:
+    first_start(tmp_path)
+    shutil.rmtree(tmp_path / emptied)
+    (tmp_path / emptied).mkdir()
+
+    with pytest.raises(StoreDamaged, match=f"{emptied} is missing or has no CURRENT"):
+        open_dir(tmp_path)

@@ -76,3 +76,11 @@ def test_note_that_does_not_fit_is_a_programmers_error(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="does not fit"):
         marker.write(SyncPosition(note=bytes(NOTE_BYTES_MAX + 1)))
     marker.close()
+
+
+def test_a_changed_bit_in_the_newest_slot_leaves_the_one_before(tmp_path: Path) -> None:
+    write(tmp_path, 4)
+    path = tmp_path / FILE_NAME
+    path.write_bytes(path.read_bytes().replace(b"note 4", b"note 5"))
+
+    assert read_sync_marker(str(tmp_path))[1].sequence == 3
