@@ -7,6 +7,7 @@ from typing import Any, get_args
 from tests.support.samples import SAMPLES
 from tq import messages
 from tq.protocol.operations import (
+    OPERATIONS,
     PUSH_OF_TYPE,
     REPLY_OF,
     REQUEST_OF_TYPE,
@@ -15,6 +16,7 @@ from tq.protocol.operations import (
     FrameType,
     Route,
     requests_where,
+    wait_ms_of,
 )
 from tq.protocol.schemas import PUSHES, REPLIES
 from tq.task import TaskSpec
@@ -102,3 +104,15 @@ def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
         messages.LoadSteps,
         messages.Emit,
     }
+
+
+def test_writes_are_audited_unless_they_are_routine_or_a_workers() -> None:
+    audited = {request for request, operation in OPERATIONS.items() if operation.is_audited}
+
+    assert audited >= {messages.Cancel, messages.Purge, messages.Backup}
+    assert audited.isdisjoint({messages.GetTask, messages.Submit, messages.Settle})
+
+
+def test_only_a_read_that_waits_has_a_waiting_time() -> None:
+    assert wait_ms_of(messages.GetTask(bytes(16), wait_ms=5)) == 5
+    assert wait_ms_of(messages.Ping()) == 0

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.unit.protocol.cases import CASES
 from tests.unit.protocol.pairs import open_pair
 from tests.unit.protocol.strategies import any_value, replies, requests, rows
-from tq.limits import INT_MAX
+from tq.limits import INT_MAX, PROTOCOL_VERSION
 from tq.messages import Ping, Submit
 from tq.protocol import schemas
 from tq.protocol.fields import (
@@ -31,7 +31,7 @@ from tq.protocol.fields import (
     read_each,
 )
 from tq.protocol.frames import frame
-from tq.protocol.operations import REPLY_OF, FrameType
+from tq.protocol.operations import REPLY_OF, TYPE_OF, FrameType
 from tq.task import TaskSpec
 from tq.task_options import RULES
 
@@ -169,3 +169,30 @@ def test_an_ordinary_submit_takes_the_short_paths():
     assert pair.peer.receive_lone_reply(pair.broker.encode_lone_reply(1, reply)) == (1, reply)
     assert pair.broker.pending_replies == 0
     assert pair.peer.awaited_request_ids == []
+
+
+@pytest.mark.parametrize("version", [1, PROTOCOL_VERSION])
+@pytest.mark.parametrize("kind", [TYPE_OF[Ping], FrameType.ACK, 255])
+@pytest.mark.parametrize("values", [[1], [2], ["no id"]])
+def test_a_repeated_unexpected_or_invalid_frame_is_read_as_receive_reads_it(version, kind, values):
+    short, general = open_pair(version=version), open_pair(version=version)
+    for pair in (short, general):
+        pair.peer.send_request(Ping())
+    reads = [frame(kind, msgpack.packb(values))] * 2
+
+    check_same_as_receive(short.broker, general.broker, short.broker.receive_lone_request, reads)
+    check_same_as_receive(short.peer, general.peer, short.peer.receive_lone_reply, reads)
+
+
+def test_a_reply_takes_the_general_path_while_another_is_pending_or_queued():
+    pair = open_pair()
+    reply = REPLY_OF[Submit](1, b"\x01")
+    for _ in range(2):
+        pair.peer.send_request(Submit((TaskSpec(bytes(16), "echo"),)))
+    pair.to_broker()
+
+    for request_id in (1, 2):
+        assert pair.broker.encode_lone_reply(request_id, reply) is None
+        pair.broker.send_reply(request_id, reply)
+
+    assert pair.to_peer() == [(1, reply), (2, reply)]

@@ -103,6 +103,7 @@ def test_version_4_frees_the_keys_at_once():
     assert leased(abandon(*running(version=4))) == [2]
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", range(12))
 def test_no_more_handlers_run_than_a_limit_allows(seed):
     """The workers' own record of their handlers is checked, and not the machine's counts."""
@@ -162,3 +163,34 @@ def test_no_more_handlers_run_than_a_limit_allows(seed):
     stop("v")
     stop("w")
     assert not any(key.running for key in it.machine.state.flow.keys.values())
+
+
+def test_abandoning_a_lease_that_has_ended_takes_no_key():
+    it, lease = running()
+    it.submit(spec(3, flow=ONE_AT_A_TIME))
+    assert leased(it.settle(1)) == [2]
+
+    abandon(it, lease)
+
+    assert leased(it.settle(2)) == [3]
+
+
+def test_each_abandoned_attempt_of_a_key_frees_only_its_own_place():
+    it = Scenario()
+    it.apply(RaiseVersion(5))
+    it.submit(*[spec(number, max_retries=0, flow=FlowSpec(concurrency=2)) for number in range(1, 5)])
+    leases = [(task_id(number), it.token(number)) for number in leased(it.open(capacity=4))]
+
+    assert [leased(abandon(it, lease)) for lease in leases] == [[], []]
+    assert [leased(end(it, lease)) for lease in leases] == [[3], [4]]
+
+
+def test_a_revoked_lease_can_end_after_its_cap_was_cleared():
+    it, lease = running("queue")
+    it.submit(spec(3))
+    it.cancel(1, force=True)
+    assert leased(it.apply(SetOverride("queue", "default"))) == [2]
+    it.node = it.node.restart()
+
+    assert leased(end(it, lease)) == [3]
+    assert not it.machine.state.flow.keys

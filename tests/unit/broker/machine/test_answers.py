@@ -20,6 +20,7 @@ from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge
 from tq.messages import TaskRef
 from tq.messages.answers import NO_REPLY, REJECTED, REPLIED, UNANSWERED, Answer, NewAnswer
 from tq.messages.workflows import DONE, SIGNAL, TIMED_OUT, WAITING
+from tq.task import Cause
 
 IDLE_MS = 1_000
 
@@ -201,6 +202,11 @@ def retry_from_later_step(session):
     session.retry_from(1, "goodbye")
 
 
+def fail_in_later_step_and_retry(session):
+    session.settle(1, cause=Cause.FATAL, failed_steps=("archive",))
+    assert isinstance(session.retry(1).replies[0], TaskRef)
+
+
 def time_out_again_and_retry(session):
     session.reply(WaitForStep(session.ref(1, "say", 2), SIGNAL, 0, closes=True))
     retry(session)
@@ -214,6 +220,7 @@ def time_out_again_and_retry(session):
         (retry, True),
         (retry_from_wait, True),
         (retry_from_later_step, False),
+        (fail_in_later_step_and_retry, False),
         (time_out_again_and_retry, False),
     ],
 )

@@ -90,6 +90,7 @@ def test_dependency_that_ends_twice_resolves_both_sets_of_dependents(scenario: S
     assert {scenario.state(n) for n in range(2, 14)} == {DEAD_LETTER}
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", range(20))
 def test_restarted_node_agrees_under_random_commands(scenario: Scenario, seed: int) -> None:
     rng = Random(seed)

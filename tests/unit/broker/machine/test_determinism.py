@@ -18,6 +18,7 @@ from tq.broker.machine.state import POLICIES_MAX, MachineState
 from tq.broker.tables import Table
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", range(3))
 def test_same_log_gives_the_same_state_and_rows(seed: int) -> None:
     scenario = random_workload(seed)
@@ -28,6 +29,7 @@ def test_same_log_gives_the_same_state_and_rows(seed: int) -> None:
     assert again.rows.tables == scenario.node.rows.tables
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", range(10, 14))
 def test_restart_at_any_point_gives_the_same_results(seed: int) -> None:
     scenario = random_workload(seed)
@@ -45,6 +47,7 @@ def test_restart_at_any_point_gives_the_same_results(seed: int) -> None:
             restarted[-1].check_each = False
 
 
+@pytest.mark.bulk
 def test_digest_does_not_depend_on_the_hash_seed() -> None:
     program = (
         "from tests.unit.broker.machine.workload import random_workload;"

@@ -145,13 +145,66 @@ def test_cheap_tasks_do_not_starve_an_expensive_one(broker, queue, priority):
 def test_reserved_task_goes_to_a_worker_that_serves_it(broker):
     broker.open(capacity=2)
     broker.open("w2", capacity=1, queues=("other",))
-    submit(broker, (1, 2), limits(tokens(10)))
-    submit(broker, (3,), limits(tokens(1)), queue="other")
+    submit(broker, (1,), limits(tokens(8)))
+    submit(broker, (2,), limits(tokens(10)))
+    assert leased(submit(broker, (3,), limits(tokens(1)), queue="other")) == [], "two are left, but reserved"
     broker.apply(commands.SetPause("default", True, ""))
 
     assert leased_to(broker.wait(1_000)) == {"w2": [3]}
     broker.apply(commands.SetPause("default", False, ""))
     assert leased_to(broker.wait(100)) == {"w1": [2]}
+
+
+def test_reserved_task_without_a_free_slot_does_not_delay_others(broker):
+    broker.open(capacity=2)
+    broker.open("w2", capacity=1, queues=("other",))
+    submit(broker, (1,), limits(tokens(8)))
+    submit(broker, (2,), limits(tokens(10)))
+    assert leased(submit(broker, (3,), limits(tokens(1)), queue="other")) == [], "two are left, but reserved"
+    assert leased(submit(broker, (4,))) == [4]
+
+    assert leased_to(broker.wait(1_000)) == {"w2": [3]}
+
+
+def test_two_unnamed_rates_of_a_task_count_separately(broker):
+    broker.open(capacity=9)
+
+    assert leased(submit(broker, (1, 2), limits(RateSpec(1, 1_000), FAST))) == [1]
+    assert sorted(broker.machine.state.flow.keys) == [("rate", "send", ""), ("rate", "send#2", "")]
+    assert [leased(broker.wait(ms)) for ms in (999, 1)] == [[], [2]]
+
+
+def test_clearing_a_rate_cap_starts_its_tasks_and_leaves_no_timer(broker):
+    broker.open(capacity=9)
+    broker.apply(SetOverride("queue", "default", rate_count=1))
+    assert leased(submit(broker, (1, 2))) == [1]
+
+    assert leased(broker.apply(SetOverride("queue", "default"))) == [2]
+    assert broker.machine.state.flow.timers.first() is None
+
+
+def test_clearing_a_cap_that_was_never_reached_forgets_it(broker):
+    broker.apply(SetOverride("queue", "default", 5))
+    broker.apply(SetOverride("queue", "default"))
+
+    assert is_forgotten(broker)
+
+
+def test_raising_a_priority_reorders_the_tasks_of_a_key(broker):
+    submit(broker, (1, 2), FlowSpec(concurrency=1), priority=1)
+
+    broker.change(2, 9)
+
+    assert leased(broker.open(capacity=2)) == [2]
+
+
+@pytest.mark.parametrize(("key", "is_noted"), [("{tenant}", True), ("{", False), ("tenant", False)])
+def test_key_that_looks_like_an_unfilled_template_is_noted(broker, key, is_noted):
+    submit(broker, (1,), FlowSpec(concurrency=1, concurrency_key=key))
+
+    assert broker.machine.state.flow.unfilled == (
+        ("send", ("concurrency", "send", key)) if is_noted else None
+    )
 
 
 def test_task_saves_up_only_in_its_slowest_bucket(broker):
@@ -573,6 +626,7 @@ def follow_model(broker, seed):
     return model.seen
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", range(3))
 def test_machine_agrees_with_the_model_through_failovers(broker, seed):
     seen = follow_model(broker, seed)
@@ -580,6 +634,7 @@ def test_machine_agrees_with_the_model_through_failovers(broker, seed):
     assert all(seen[event] for event in ("closed rate", "closed breaker", "recovery", "debt"))
 
 
+@pytest.mark.bulk
 def test_durable_probes_agree_with_the_model(broker):
     broker.apply(commands.RaiseVersion(4))
 
@@ -588,6 +643,7 @@ def test_durable_probes_agree_with_the_model(broker):
     assert all(seen[event] for event in ("trial", "failed trial", "recovery"))
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize(
     ("owner", "name", "defect", "violation"),
     [

@@ -1,5 +1,7 @@
 """Selects, cancelled waits, positions and depth. `test_signal_model` covers the order of signals."""
 
+from itertools import permutations
+
 import pytest
 
 from tests.unit.broker.machine.scenario import spec
@@ -196,3 +198,46 @@ def test_a_retry_reopens_a_wait_likewise_in_version_3(has_signal, state):
     broker.retry(1)
 
     assert broker.ask("go").state == state
+
+
+@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("order", list(permutations((1, 2, 3))))
+def test_signals_that_cancelled_waits_return_keep_the_order_of_their_arrival(version, order):
+    broker = Broker(version)
+    values = [b"1", b"2", b"3", b"4"]
+    for value in values:
+        broker.signal(1, "go", value)
+    assert [broker.ask("go", occurrence=each).value for each in (1, 2, 3)] == values[:3]
+
+    for position, occurrence in enumerate(order, 1):
+        broker.ask("go", occurrence=occurrence, position=position, is_cancelled=True)
+
+    assert [broker.ask("go", occurrence=each).value for each in (4, 5, 6, 7)] == values
+
+
+def test_a_signal_wakes_a_waiting_task_in_version_3():
+    broker = Broker(version=3)
+    broker.ask("go")
+    broker.suspend(1)
+
+    broker.signal(1, "go", b"value")
+
+    assert broker.ask("go").value == b"value"
+
+
+def test_a_task_from_version_3_receives_a_signal_of_a_new_name_after_the_upgrade():
+    broker = Broker(version=3)
+    broker.signal(1, "old", b"1")
+    broker.apply(RaiseVersion(4))
+
+    broker.signal(1, "new", b"2")
+
+    assert [broker.ask(name).value for name in ("new", "old")] == [b"2", b"1"]
+
+
+def test_a_result_replaces_the_bytes_of_a_saved_failure_in_version_3():
+    broker = Broker(version=3)
+    broker.reply(RecordStep(broker.ref(1, "pay"), b"failure", state=FAILED))
+
+    assert broker.save(1, "pay", b"ok").value == b"ok"
+    assert broker.owner(1).value_bytes == len(b"ok")

@@ -92,6 +92,7 @@ def test_expiry_of_a_deleted_keys_field_spares_its_successor(broker):
     assert broker.machine.kv.totals == (1, 1, 3, 0)
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", range(4))
 def test_random_commands_match_a_model_on_every_replica_and_leave_no_rows(broker, seed, monkeypatch):
     monkeypatch.setattr(collector, "STEP_FIELDS_MAX", 2)
@@ -126,3 +127,36 @@ def test_random_commands_match_a_model_on_every_replica_and_leave_no_rows(broker
     broker.apply(*map(DeleteField, KEYS))
     collect(broker)
     assert broker.node.rows.tables[KV_TABLE] == {kv_rows.TOTALS_ROW: kv_rows.Totals().pack()}
+
+
+@pytest.mark.parametrize(
+    ("key", "field", "left"), [("a", "x", ["y"]), ("a", "absent", ["x", "y"]), ("absent", "x", ["x", "y"])]
+)
+def test_deleting_a_field_leaves_the_others(broker, key, field, left):
+    broker.apply(PutField("a", "x", b"12"), PutField("a", "y", b"12"))
+
+    broker.apply(DeleteField(key, field))
+
+    assert contents(broker) == {("a", each): b"12" for each in left}
+    assert broker.machine.kv.totals[:3] == (1, len(left), 2 * len(left))
+
+
+def test_a_key_ends_when_its_last_field_expires(broker):
+    broker.apply(PutField("a", "", b"1", ttl_ms=1_000))
+    broker.now_ms += 1_000
+
+    collect(broker)
+
+    assert broker.node.rows.tables[KV_TABLE] == {kv_rows.TOTALS_ROW: kv_rows.Totals().pack()}
+
+
+@pytest.mark.parametrize(
+    ("prefix", "start_key", "found"),
+    [("", "", ["a", "ab", "é"]), ("a", "", ["a", "ab"]), ("a", "ab", ["ab"]), ("é", "a", ["é"])],
+)
+def test_a_key_range_has_the_keys_with_the_prefix_from_the_start_key(broker, prefix, start_key, found):
+    broker.apply(*[PutField(key, "", b"1") for key in KEYS])
+
+    rows = store_of(broker).scan(KV_TABLE, *kv_rows.key_range(prefix, start_key))
+
+    assert [kv_rows.key_of(row_key) for row_key, _ in rows] == found

@@ -184,3 +184,15 @@ def test_a_chain_repeats_the_error_of_its_member_without_its_left_work():
     assert [broker.record(each).reason.partition("; its member")[0] for each in (8, 9)] == [
         "ValueError: broken"
     ] * 2
+
+
+def test_compensations_lapse_when_a_member_of_a_chain_without_a_caller_completes(broker):
+    broker.send(chain(9, call(2), call(3)))
+    broker.compensate(2, "undo", call(4))
+    broker.finish(2)
+    assert broker.running() == [1, 3]
+
+    broker.fail(3)
+    broker.drain_agenda()
+
+    assert broker.running() == [1]

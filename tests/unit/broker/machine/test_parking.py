@@ -458,6 +458,7 @@ def _run(it, number):
         it.finish(number)
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", range(12))
 def test_generated_deploys_never_spin_diverge_or_fail_a_task(seed):
     rng, it = random.Random(seed), Deploys(2)

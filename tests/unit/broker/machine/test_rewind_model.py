@@ -201,6 +201,7 @@ def start(seed, version):
     return run
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("version", [3, 4, 5])
 @pytest.mark.parametrize("seed", range(4))
 def test_no_signal_is_lost_or_reordered_and_a_deletion_at_any_point_leaves_no_row(seed, version):

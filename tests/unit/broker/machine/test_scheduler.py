@@ -199,6 +199,7 @@ def test_ranks_of_queue_types_that_come_and_go_do_not_leak(
     assert len(node.heap) <= 23
 
 
+@pytest.mark.bulk
 def test_ten_thousand_queue_types_cost_a_lease_no_search(big: Scenario) -> None:
     queues = tuple(f"q{number}" for number in range(10_000))
     big.submit(*[spec(number, queue=queue) for number, queue in enumerate(queues)])
@@ -222,6 +223,7 @@ def test_ten_thousand_queue_types_cost_a_lease_no_search(big: Scenario) -> None:
     assert calls <= 4 * 1_000
 
 
+@pytest.mark.bulk
 def test_requeuing_ten_thousand_tasks_needs_no_search(big: Scenario) -> None:
     big.submit(*[spec(number) for number in range(10_000)])
     names = [f"w{number}" for number in range(1_000)]
@@ -234,6 +236,7 @@ def test_requeuing_ten_thousand_tasks_needs_no_search(big: Scenario) -> None:
     assert leased(big.open(capacity=10_000)) == list(range(10_000))
 
 
+@pytest.mark.bulk
 def test_ten_thousand_idle_sessions_are_not_scanned(big: Scenario) -> None:
     big.apply(*[open_command(f"w{number}", 1) for number in range(10_000)])
     group = big.machine.state.sessions[b"w0"].group
@@ -273,3 +276,21 @@ def test_session_without_task_types_serves_every_type_of_its_queues() -> None:
     assert [it.task(number).lease is not None for number in (2, 3)] == [False, True]
     it.close()
     assert not it.machine.state.groups
+
+
+@pytest.mark.parametrize(
+    ("queue", "served", "is_named"),
+    [
+        ("default", "pkg.tasks.f", True),
+        ("other", "pkg.tasks.f", False),
+        ("default", "mytasks.f", False),
+        ("default", "f", False),
+    ],
+)
+def test_wait_reason_names_the_same_function_under_another_module(queue, served, is_named):
+    scenario = Scenario()
+    scenario.open(queues=(queue,), task_types=(served,))
+
+    scenario.submit(spec(1, task_type="tasks.f"))
+
+    assert (f"a worker serves {served!r}" in scenario.wait_reason(1)) is is_named

@@ -6,9 +6,11 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.unit.broker.machine.harness import START_MS, Broker
+from tests.unit.broker.machine.scenario import leased, open_command
 from tests.unit.broker.machine.schedules import SPEC, workflow_spec
 from tq.broker.engine.schedules.planning import next_due_ms, plan_runs
 from tq.broker.machine.commands import (
+    CancelTask,
     PutSchedule,
     RaiseVersion,
     RemoveSchedule,
@@ -201,3 +203,24 @@ def test_each_node_of_a_workflow_counts_towards_the_limit(monkeypatch):
         assert "limit is 6" in reply(broker, PutSchedule(spec, False)).text
     assert reply(broker, plan(broker)) == Changed(0, 1, 0)
     assert not broker.machine.state.live_tasks, "no part of a refused run stays"
+
+
+def test_overlap_skip_submits_no_run_until_the_last_has_ended():
+    broker = scheduled(SPEC._replace(overlap="skip"))
+    assert [reply(broker, plan(broker)) for _ in range(2)] == [Changed(1, 0, 0), Changed(0, 1, 0)]
+    (run_id,) = broker.machine.state.live_tasks
+
+    broker.apply(CancelTask(run_id, False))
+
+    assert reply(broker, plan(broker)) == Changed(1, 0, 0)
+
+
+def test_workflow_that_has_started_does_not_expire():
+    broker = scheduled_workflow(expires_ms=500)
+    assert leased(broker.apply(plan(broker), open_command(task_types=("t",))))
+    before = set(broker.machine.state.live_tasks)
+    broker.now_ms += 500
+
+    broker.apply(Tick())
+
+    assert set(broker.node.restart().machine.state.live_tasks) == before

@@ -90,6 +90,7 @@ def start(seed, version):
     return run
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("version", [3, 4])
 @pytest.mark.parametrize("seed", range(10))
 def test_each_signal_reaches_the_first_wait_that_is_not_cancelled_and_a_restart_leaves_no_row(seed, version):

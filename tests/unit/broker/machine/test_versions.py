@@ -33,6 +33,7 @@ WRITTEN_BY_RELEASE = {
 """The hashes of the workload's log and rows in those releases. Never regenerate them from newer code."""
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("version", WRITTEN_BY_RELEASE)
 def test_a_released_version_writes_the_same_bytes_as_its_release(version: int) -> None:
     scenario = random_workload(5, 600, version=version)

@@ -164,6 +164,7 @@ def start(seed, *, parks=False):
     return run
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_workflow_ends_and_a_retry_completes_it_with_the_right_result(seed):
     run = start(seed)
@@ -177,6 +178,7 @@ def test_every_workflow_ends_and_a_retry_completes_it_with_the_right_result(seed
     assert broker.replay().machine.digest() == broker.machine.digest()
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("seed", SEEDS)
 def test_deleting_a_workflow_at_any_point_leaves_nothing(seed):
     run = start(seed)
@@ -188,6 +190,7 @@ def test_deleting_a_workflow_at_any_point_leaves_nothing(seed):
     assert run.broker.is_empty()
 
 
+@pytest.mark.bulk
 def test_a_task_that_has_begun_is_parked_and_retries_complete_it():
     parkings = 0
     for seed in SEEDS[:8]:

@@ -229,6 +229,7 @@ def run(seed, version, last_version=None):
     return broker
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize(
     ("version", "seeds", "written"), [(2, 4, WRITTEN_BY_0_2_0), (3, 8, WRITTEN_BY_0_3_0)]
 )
@@ -242,6 +243,7 @@ def test_a_released_version_writes_the_same_bytes_as_its_release(version, seeds,
     assert digest.hexdigest() == written
 
 
+@pytest.mark.bulk
 @pytest.mark.parametrize("version", [3, SUPPORTED_VERSION])
 @pytest.mark.parametrize("seed", range(12))
 def test_the_invariants_hold_and_everything_can_be_deleted(seed, version):
