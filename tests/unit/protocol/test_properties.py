@@ -33,7 +33,7 @@ asks = {type(case.value): case.value for case in CASES if case.is_request}
 
 @thorough
 @given(requests)
-def test_every_request_round_trips(request: Any) -> None:
+def test_every_request_round_trips_and_passes_check_request(request: Any) -> None:
     pair = open_pair()
     pair.peer.send_request(request)
 
@@ -41,11 +41,6 @@ def test_every_request_round_trips(request: Any) -> None:
 
     assert event == RequestReceived(1, request)
     assert type(event.request) is type(request)
-
-
-@thorough
-@given(requests)
-def test_check_request_accepts_every_valid_request(request: Any) -> None:
     assert check_request(request) == request
 
 
