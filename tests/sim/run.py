@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from asyncio.events import _set_running_loop
 from collections import Counter
+from collections.abc import Set
 from typing import NamedTuple
 
-from tests.sim.checker import Checker
+from tests.sim.checker import STEP_SECONDS, Checker
 from tests.sim.cluster import Cluster
 from tests.sim.consensus import NodeFactory
 from tests.sim.history import OK
@@ -41,10 +42,13 @@ class Report(NamedTuple):
         return bool(self.kinds)
 
 
-def run(schedule: Schedule, make: NodeFactory, *, to_first: bool = False) -> Report:
+def run(
+    schedule: Schedule, make: NodeFactory, *, to_first: bool = False, until: Set[str] = frozenset()
+) -> Report:
     """The same schedule gives the same report, to the last frame, in any process.
 
     to_first: stop at the first violation instead of going on to see what comes of it.
+    until: stop once all these kinds of violation were seen, even during the final checks.
     """
     world = World(schedule.seed)
     clock = lambda: EPOCH_SECONDS + world.now  # noqa: E731
@@ -57,9 +61,13 @@ def run(schedule: Schedule, make: NodeFactory, *, to_first: bool = False) -> Rep
             workload.start()
             nemesis.plan(schedule.faults)
             seen = cluster.invariants.kinds
+            if until:
+                _stop_when_seen(world, until, seen)
             world.run_until(schedule.options.seconds, unless=lambda: to_first and bool(seen))
             if not (to_first and seen):
                 Checker(cluster, workload).check()
+        except _AllSeen:
+            pass
         except StormError as error:
             cluster.invariants.violated("I15 storm", "", str(error))
         finally:
@@ -79,3 +87,13 @@ def run(schedule: Schedule, make: NodeFactory, *, to_first: bool = False) -> Rep
         world.events,
         history.waits,
     )
+
+
+class _AllSeen(Exception):
+    """Ends a run that has shown the violations that its caller expects."""
+
+
+def _stop_when_seen(world: World, wanted: Set[str], seen: Counter[str]) -> None:
+    if wanted <= seen.keys():
+        raise _AllSeen
+    world.after(STEP_SECONDS, lambda: _stop_when_seen(world, wanted, seen))

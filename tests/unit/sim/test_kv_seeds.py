@@ -4,7 +4,7 @@ from collections import Counter
 
 from tests.sim.hardened import HARDENED
 from tests.sim.run import run
-from tests.sim.schedule import from_seed
+from tests.sim.schedule import Options, Schedule, from_seed
 from tests.sim.seed_checks import KINDS, check
 from tq.broker.engine.kv.watches import KeyWatches
 
@@ -26,5 +26,6 @@ def test_seeds_violate_no_invariant():
 
 def test_checker_notices_a_watch_that_misses_changes(monkeypatch):
     monkeypatch.setattr(KeyWatches, "notify", lambda *_: None)
+    quiet = Schedule(1, Options(seconds=5.0, rate=1.0, workers=1), ()).with_kv()
 
-    assert "I19 watch is behind" in run(schedule(1).keep(()), HARDENED).kinds
+    assert "I19 watch is behind" in run(quiet, HARDENED).kinds

@@ -4,7 +4,7 @@ from collections import Counter
 
 from tests.sim.hardened import HARDENED
 from tests.sim.run import run
-from tests.sim.schedule import from_seed
+from tests.sim.schedule import Options, Schedule, from_seed
 from tests.sim.seed_checks import check
 from tq.broker.storage.memory import MemoryStore
 
@@ -29,5 +29,6 @@ def test_seeds_violate_no_invariant():
 
 def test_checker_notices_the_rows_of_a_deleted_namespace(monkeypatch):
     monkeypatch.setattr(MemoryStore, "_deletions", lambda *_: [])
+    quiet = Schedule(2, Options(seconds=12.0, rate=1.0, workers=1), ()).with_namespaces()
 
-    assert "I26 a deleted namespace is left" in run(schedule(2).keep(()), HARDENED).kinds
+    assert "I26 a deleted namespace is left" in run(quiet, HARDENED).kinds

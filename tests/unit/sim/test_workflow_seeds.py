@@ -36,17 +36,17 @@ def test_checker_notices_lost_inputs_and_steps(monkeypatch):
     monkeypatch.setattr(dispatcher, "delivered_payload", lambda member, payload, result_of: payload)
     monkeypatch.setattr(WorkflowReader, "_page", lambda *_: StepPage((), 0))
 
-    kinds = run(Schedule(1, Options(seconds=5.0, workflow_rate=4.0), ()), HARDENED).kinds
+    expected = {"I22 wrong input", "I23 wrong result", "I24 saved step ran again"}
+    report = run(Schedule(1, Options(seconds=5.0, workflow_rate=4.0), ()), HARDENED, until=expected)
 
-    assert {"I22 wrong input", "I23 wrong result", "I24 saved step ran again"} <= set(kinds)
+    assert expected <= set(report.kinds)
 
 
-def deploys():
-    return run(Schedule(1, Options(seconds=12.0, workflow_rate=4.0), ()), HARDENED)
+DEPLOYS = Schedule(1, Options(seconds=12.0, workflow_rate=4.0), ())
 
 
 def test_bad_deploys_and_replays_violate_no_invariant():
-    report = deploys()
+    report = run(DEPLOYS, HARDENED)
 
     check(report)
     assert report.counts["parkings"] and report.counts["replays"] and report.counts["failed steps"]
@@ -61,4 +61,4 @@ def test_checker_notices_a_deploy_that_fails_tasks(monkeypatch):
     monkeypatch.setattr(exhaustion, "EXHAUSTION_VERSION", 99)
 
     expected = {"I32 a deploy ended a task", "I32 a deploy used a retry", "I40 a bug ended a task"}
-    assert expected <= set(deploys().kinds)
+    assert expected <= set(run(DEPLOYS, HARDENED, until=expected).kinds)
