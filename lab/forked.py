@@ -22,10 +22,24 @@ PRELOADED = [
     *("structlog", "uvloop"),
 ]
 """Not gRPC, which reads its settings at import and is not safe to fork."""
+START_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "TZ")
+"""The prefixes of the variables that act only when an interpreter starts."""
+
+
+def _start_variables() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name.startswith(START_VARIABLES)}
+
+
+_ORIGINAL_VARIABLES = _start_variables()
+
+
+def can_fork(added: Mapping[str, str]) -> bool:
+    """Whether a fork would obey this process's environment, with `added`, as a new interpreter does."""
+    return all(name.startswith("TQ_") for name in added) and _start_variables() == _ORIGINAL_VARIABLES
 
 
 class ForkedBroker:
-    """Has the members of `subprocess.Popen` that `lab.processes.Process` uses."""
+    """A forked broker, with the members of `subprocess.Popen` that `lab.processes.Process` uses."""
 
     def __init__(self, command: Sequence[str], log_path: Path, env: Mapping[str, str]) -> None:
         context = multiprocessing.get_context("forkserver")

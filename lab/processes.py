@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
-from lab.forked import ForkedBroker
+from lab.forked import ForkedBroker, can_fork
 
 READY_SECONDS_MAX = 120.0
 """Allows for a loaded machine and a large store."""
@@ -59,7 +59,7 @@ class Process:
         self._log_start = log_path.stat().st_size if log_path.exists() else 0
         self._child: subprocess.Popen[bytes] | ForkedBroker
         environment = {**os.environ, **FAULTHANDLER_ENV, **(env or {})}
-        is_plain = directory is None and all(name.startswith("TQ_") for name in env or ())
+        is_plain = directory is None and can_fork(env or {})
         if may_fork and is_plain and command[0] == program("tq-broker"):
             self._child = ForkedBroker(list(map(str, command)), log_path, environment)
             return
