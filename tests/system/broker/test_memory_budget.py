@@ -2,6 +2,7 @@
 
 import asyncio
 import resource
+import time
 
 import grpc
 import httpx
@@ -12,6 +13,8 @@ from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.broker.engine.harness import spec
 from tests.support.brokers import start_broker
 from tq import messages as m
+from tq.broker.output.budget import WAIT_S_MAX
+from tq.errors import BrokerUnavailable
 from tq.ids import new_id
 from tq.protocol.events import Welcomed
 
@@ -110,11 +113,21 @@ async def test_concurrent_pages_of_large_steps_all_arrive(broker):
     signals = [m.Signal(task.task_id, "signal", new_id(), VALUE) for _ in range(2)]
     peer = await broker.dial(m.Submit((task,)), *signals)
 
-    requests = [peer.core.send_request(m.ListSteps(task.task_id, 0, MIB)) for _ in range(300)]
-    peer.flush()
+    page, missing = m.ListSteps(task.task_id, 0, MIB), 300
 
-    for request in requests:
-        assert [step.value for step in (await peer.reply_to(request)).steps] == [VALUE] * 2
+    while missing:
+        sent_s = time.monotonic()
+        requests = [peer.core.send_request(page) for _ in range(missing)]
+        peer.flush()
+        for request in requests:
+            reply = await peer.reply_to(request)
+            if isinstance(reply, BrokerUnavailable):
+                # A busy machine reads too slowly for the broker's bound on a wait. Clients then ask again.
+                assert time.monotonic() - sent_s > WAIT_S_MAX - 1
+            else:
+                assert [step.value for step in reply.steps] == [VALUE] * 2
+                missing -= 1
+        assert missing < len(requests)
 
 
 async def test_large_tasks_reach_many_workers_at_once(broker):
