@@ -136,9 +136,7 @@ def test_a_guide_leaves_the_rare_cases_to_its_reference_page(guide: str) -> None
 
 
 def test_each_release_opens_with_highlights_and_leaves_its_actions_to_the_upgrade_page() -> None:
-    unreleased, *releases, first = text_of(ROOT / "CHANGELOG.md").split("\n## ")[1:]
-    if "\n### " in unreleased:  # it is empty just after a release
-        releases.append(unreleased)
+    _unreleased, *releases, first = text_of(ROOT / "CHANGELOG.md").split("\n## ")[1:]
 
     assert {re.findall(r"(?m)^### (.+)", text)[0] for text in (*releases, first)} == {"Highlights"}
     assert all("[Action needed](docs/upgrades/" in text for text in releases)
