@@ -58,7 +58,8 @@ async def test_results_are_sent_when_the_buffer_is_empty(scene):
 async def test_a_task_that_counts_as_started_is_settled_at_once(scene):
     keys = await hold_back_two(scene, (scene.gates[1], False), QUICK)
     broker = scene.it.broker
-    assert not broker.of_type(Prefetch)
+    # A sweep may have reported the scene's first task, which ran before results were held back.
+    assert not [key for each in broker.of_type(Prefetch) for key in each.started if key in keys]
     scene.clock.advance(CONFIRM_AFTER_MS)
     await broker.until(lambda: any(keys[2] in each.started for each in broker.of_type(Prefetch)))
     scene.open(0)
