@@ -403,7 +403,7 @@ async def test_an_abandoned_attempt_still_holds_its_key(recorded: Path) -> None:
         assert await claim(at["tcp"], "stuck", at_least=1) == {b"two-behind"}
 
 
-async def claim(address: str, task_type: str, at_least: int = 0) -> set[bytes]:
+async def claim(address: str, task_type: str, at_least: int = 0, ignored: bytes = b"") -> set[bytes]:
     """Take tasks in a new session, because a jump of the clock ends the earlier ones for their silence."""
     async with AsyncClient(address) as client, asyncio.timeout(120):
         await client.call(
@@ -412,6 +412,7 @@ async def claim(address: str, task_type: str, at_least: int = 0) -> set[bytes]:
         claimed: set[bytes] = set()
         while True:
             claimed |= {task.task_id.rstrip(b".") for task in (await client.call(messages.Claim(10))).tasks}
+            claimed.discard(ignored)
             if len(claimed) >= at_least:
                 return claimed
 
@@ -424,7 +425,8 @@ async def test_closed_keys_hold_their_tasks_until_their_time(recorded: Path, nam
         address = address_of(at, namespace)
         assert await claim(address, "closed") == {b"two-key-opened2"}
         clock.advance(3_600_000)
-        claimed = await claim(address, "closed", at_least=5)
+        # The first session's task returns too, if the broker has noticed its lost worker by then.
+        claimed = await claim(address, "closed", at_least=5, ignored=b"two-key-opened2")
         assert claimed == {b"two-key-" + key for key in b"broken2 costly2 opened1 paused1 paused2".split()}
 
 
