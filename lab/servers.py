@@ -22,8 +22,8 @@ from typing import Self
 from lab.ports import ReservedPort
 from lab.processes import Process, ProcessFailed, has_ended, wait_until
 
-READY_SECONDS_MAX = 100.0
-"""RabbitMQ takes 4 s on an idle core, and several times that under load."""
+READY_SECONDS_MAX = 240.0
+"""RabbitMQ's start takes 8 s of CPU, and may get only a small share of a core."""
 STOP_SECONDS_MAX = 20.0
 
 
@@ -102,7 +102,7 @@ class Server(ABC):
             return self._is_ready()
 
         try:
-            wait_until(answers, READY_SECONDS_MAX, what=process.log_tail, every=0.02)
+            wait_until(answers, READY_SECONDS_MAX, what=process.log_tail, every=0.05)
         except BaseException:
             process.kill()
             raise

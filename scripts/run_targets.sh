@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs make targets, even after one has failed. Then lists their outcomes and durations.
+# Runs make targets, even after one has failed. Then lists their first failed tests, outcomes and durations.
 # Usage: run_targets.sh TARGET... [--lanes COUNT TARGET...]
 # The targets after --lanes run COUNT at a time, and the output of each appears when it has ended.
 set -u
@@ -20,7 +20,9 @@ run() {
   echo "== make $1"
   started=$(date +%s)
   started_ticks=$(ticks)
-  if "${MAKE:-make}" --no-print-directory --jobs=1 "$1"; then outcome=passed; else outcome=FAILED; fi
+  { "${MAKE:-make}" --no-print-directory --jobs=1 "$1" && touch "$scratch/$1.passed"; } | tee "$scratch/$1.out"
+  if test -e "$scratch/$1.passed"; then outcome=passed; else outcome=FAILED; fi
+  grep -E '^(FAILED|ERROR) tests/' "$scratch/$1.out" | head -n 5 | cut -c 1-400 >>"$scratch/failures"
   echo "== $(row "$1" "$outcome" "$started" "$started_ticks" | tee -a "$scratch/report")"
   test "$outcome" = passed
 }
@@ -51,6 +53,6 @@ if test $# -gt 2; then
 fi
 
 echo
-cat "$scratch/report"
+cat "$scratch/failures" "$scratch/report"
 row total "" "$began" "$began_ticks"
 exit "$status"
