@@ -11,7 +11,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 from lab.network import AddressPlan
-from lab.processes import READY_SECONDS_MAX, Process, program, wait_until
+from lab.processes import LOG_POLL_SECONDS, READY_SECONDS_MAX, Process, program, wait_until
 
 SECRET = "not a secret but long enough to be one"
 DEPTH_MAX = 10_000_000
@@ -178,7 +178,9 @@ class Brokers:
         return max(found)[1] if found else ""
 
     def wait_for_leader(self, seconds: float = READY_SECONDS_MAX) -> str:
-        return wait_until(self.leader, seconds, what=lambda: f"no leader among {self.working}")
+        return wait_until(
+            self.leader, seconds, what=lambda: f"no leader among {self.working}", every=LOG_POLL_SECONDS
+        )
 
     def followers(self) -> list[str]:
         """The working nodes besides the leader, once there is one."""

@@ -28,6 +28,8 @@ ABORT_SECONDS_MAX = 2.0
 FAULTHANDLER_ENV = {"PYTHONFAULTHANDLER": "1"}
 """Makes Python log every thread's stack on SIGABRT or a crash."""
 POLL_SECONDS = 0.005
+LOG_POLL_SECONDS = 0.025
+"""Each poll reads the whole log."""
 LOG_TAIL_LINES = 30
 TCP_ONLY = ("--rest-port", "null", "--grpc-port", "null")
 """Halves the broker's start-up time."""
@@ -153,7 +155,9 @@ class Process:
                 raise ProcessFailed(f"ended with {self.wait()} before {name!r}\n{self.log_tail()}")
             return found
 
-        return wait_until(logged, timeout, what=lambda: f"no {name!r} in its log\n{self.log_tail()}")
+        return wait_until(
+            logged, timeout, what=lambda: f"no {name!r} in its log\n{self.log_tail()}", every=LOG_POLL_SECONDS
+        )
 
     def log_tail(self) -> str:
         lines = self.log_path.read_text(errors="replace").splitlines()

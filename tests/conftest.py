@@ -3,7 +3,9 @@
 import gc
 import os
 import signal
+import sys
 from collections import Counter
+from functools import cache
 
 import coverage
 import pytest
@@ -66,6 +68,15 @@ def pytest_collection():
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _share_tls_contexts():
+    """httpx parses every public certificate for each client, even for plain HTTP. That takes 70 ms."""
+    with pytest.MonkeyPatch.context() as patch:
+        if transports := sys.modules.get("httpx._transports.default"):
+            patch.setattr(transports, "create_ssl_context", cache(transports.create_ssl_context))
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -8,16 +8,16 @@ from lab.processes import ProcessFailed
 DEADLINE_S = 120
 """For any wait that only a hang should outlast. A passing test never waits it out, so it is generous."""
 POLL_S = 0.002
-POLL_S_MAX = 0.05
-POLL_SHARE = 0.03
+POLL_S_MAX = 0.2
+POLL_SHARE = 0.05
 """Polls are this share of the time already waited apart, so that a long wait costs little CPU."""
 
 
-def wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=None):
+def wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=POLL_S):
     """Return the first truthy value of `condition()`, or raise ProcessFailed after `timeout` seconds.
 
     `what` describes the wait in the error: a string, or a function that returns one.
-    `every` fixes the seconds between polls.
+    `every` is the shortest pause between polls, in seconds.
     """
     started_s = time.monotonic()
     while not (value := condition()):
@@ -27,7 +27,7 @@ def wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=Non
     return value
 
 
-async def async_wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=None):
+async def async_wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=POLL_S):
     """Like `wait_until`, but raises TimeoutError. `condition` may be a coroutine function."""
     started_s = time.monotonic()
     while True:
@@ -42,7 +42,7 @@ async def async_wait_until(condition, timeout=DEADLINE_S, *, what="the condition
 
 
 def _pause_s(every, waited_s):
-    return min(max(POLL_S, waited_s * POLL_SHARE), POLL_S_MAX) if every is None else every
+    return max(every, min(waited_s * POLL_SHARE, POLL_S_MAX))
 
 
 def _describe(what):
