@@ -35,7 +35,9 @@ _ORIGINAL_VARIABLES = _start_variables()
 
 def can_fork(added: Mapping[str, str]) -> bool:
     """Whether a fork would obey this process's environment, with `added`, as a new interpreter does."""
-    return all(name.startswith("TQ_") for name in added) and _start_variables() == _ORIGINAL_VARIABLES
+    return (
+        all(name.startswith(("TQ_", "AWS_")) for name in added) and _start_variables() == _ORIGINAL_VARIABLES
+    )
 
 
 class ForkedBroker:

@@ -82,7 +82,9 @@ def current_surface():
 
 
 def released_module(release, module):
-    """CI leaves out a module of the last release that `test_node_suite` runs as the tree's own."""
+    """CI takes the first release, and those modules of the last that `test_node_suite` does not run."""
+    if release not in (FIRST_RELEASE, LAST_RELEASE):
+        return pytest.param(release, module, marks=pytest.mark.long("upgrades"))
     is_repeat = release == LAST_RELEASE and is_unchanged_since(release, PACKAGE / f"test/{module}.test.mjs")
     return pytest.param(release, module, marks=pytest.mark.long("last-release") if is_repeat else ())
 

@@ -21,8 +21,8 @@ SHORT_ELECTION_MS = 2_000
 """For tests that wait until a node gives up on finding a leader, which takes several election timeouts."""
 NEVER_FORKED = (
     *("tests/system/e2e/", "tests/system/broker/api/tcp/", "tests/system/broker/test_memory_budget.py"),
-    *("tests/system/broker/test_resource_limits.py", "tests/system/broker/api/test_slow_clients.py"),
-    "tests/system/broker/auth/",
+    "tests/system/broker/test_resource_limits.py::test_large_requests",
+    *("tests/system/broker/api/test_slow_clients.py", "tests/system/broker/auth/"),
 )
 """These test the command's start, exit, limits or memory. Other tests get a quicker `ForkedBroker`."""
 

@@ -3,14 +3,13 @@
 import json
 import re
 import shutil
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from threading import Event
 from urllib.request import urlopen
 
 from lab.processes import program, start_worker
+from tests.support.admin import Admin
 from tests.support.brokers import NAMES, SHORT_ELECTION_MS, define_cluster
 from tests.support.release import extract_release
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -19,7 +18,7 @@ from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.offline.digests import digest_directory
 from tq.broker.tables import Table
 
-CURRENT = (sys.executable, "-m", "tq.broker")
+CURRENT = (program("tq-broker"),)
 BATCHES_MAX = 10_000
 STILL_S = 1.0
 KILLS_MAX = 4
@@ -36,7 +35,7 @@ def _load(addresses, acknowledged):
                 payloads = [b"%d" % (len(acknowledged) + number) for number in range(3)]
                 task_ids = client.submit_tasks([Task("echo", payload) for payload in payloads])
                 acknowledged.update(zip(task_ids, payloads, strict=True))
-                if stop.wait(0.05):
+                if stop.wait(0.15):
                     return
 
     with ThreadPoolExecutor(1) as pool:
@@ -49,10 +48,9 @@ def _load(addresses, acknowledged):
 
 
 def _admin(env, *arguments):
-    command = [program("tq-admin"), *arguments, "--format", "json"]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
-    return json.loads(done.stdout)
+    done = Admin().run(*arguments, "--format", "json", **env)
+    assert (done.exit_code, done.errors) == (0, "")
+    return json.loads(done.out)
 
 
 def _events(brokers, name):
@@ -63,7 +61,7 @@ def _events(brokers, name):
 def lose_and_restore(directory, url, env, outage):
     """Upgrade from the last release, fail over, and have an outage of the store; then lose every node.
 
-    env: the whole environment of a program that uses the store. outage(brokers): a context manager.
+    env: the variables that a program needs for the store. outage(brokers): a context manager.
     """
     sections, acknowledged = {}, {}
     with ExitStack() as stack:

@@ -13,7 +13,7 @@ from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with serving(tmp_path_factory.mktemp("flow")) as site:
+    with serving(tmp_path_factory.mktemp("flow"), "--grpc-port", "0") as site:
         yield site
 
 

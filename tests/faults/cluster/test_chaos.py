@@ -17,7 +17,9 @@ from tests.faults.cluster.restore import continuous_backup
 
 SEED = 245
 """There is no time for every fault; this seed runs `follower_deaf` and a leader loss early."""
-STRIKING_SECONDS = 100
+STRIKING_SECONDS = 60
+SUBMIT_PAUSE_SECONDS = 0.06
+"""A third of the load of `make chaos`, which has the machine to itself."""
 SECONDS_MAX = 600
 """Allows for start-up, the last faults, verification and the restore on a heavily loaded machine."""
 NODES = ("n1", "n2", "n3")
@@ -35,8 +37,9 @@ async def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) 
             tmp_path, network, NODES, env=clocks.env, command=clocks.command, sections=lambda _: backup
         )
         stage = Stage(tmp_path, brokers, network, clocks)
+        options = Options(SEED, STRIKING_SECONDS, FAULTS_LEAST, submit_pause=SUBMIT_PAUSE_SECONDS)
 
-        history = await run(stage, Options(SEED, STRIKING_SECONDS, FAULTS_LEAST), FAULTS, print)
+        history = await run(stage, options, FAULTS, print)
 
     assert history.violations == []
     assert len(history.acknowledged) > 200

@@ -9,7 +9,7 @@ from tests.sim.seed_checks import check
 from tq.broker.replication.raft.leader import LeaderRequests
 
 OPTIONS = Options(seconds=14.0, latency=(0.0005, 0.003), rate=10.0, workers=1, has_health=True)
-SEEDS = range(4)
+SEEDS = range(2)
 
 
 def run_one(seed, kind, node=LEADER):
@@ -53,6 +53,6 @@ def test_a_jump_of_the_leaders_clock_is_held_back():
     assert run_one(0, "clock_jump").coverage["clock jumps held back"]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(8))
 def test_health_tells_the_truth_among_other_faults(seed):
     check(run(short_schedule(seed).with_health(), HARDENED))

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from tq.broker.replication.journal.rocks import Journal
+from tq.broker.rocksdb import preallocation
 from tq.broker.rocksdb.files import wal_files
-from tq.broker.rocksdb.preallocation import PREALLOCATED_BYTES
 from tq.broker.rocksdb.sync_marker import FILE_NAME
 from tq.broker.rocksdb.wal_reader import crc32c, end_of_records
 from tq.errors import StoreDamaged
@@ -24,6 +24,13 @@ SYNCED = 40
 SECTOR_BYTES = 512
 """The unit of atomic disk writes."""
 PAGE_BYTES = 4096
+PREALLOCATED_BYTES = 1024**2
+"""Less than a broker's, because each crash image is copied and searched."""
+
+
+@pytest.fixture(autouse=True)
+def _small_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preallocation, "PREALLOCATED_BYTES", PREALLOCATED_BYTES)
 
 
 def entry(index: int) -> bytes:

@@ -5,6 +5,7 @@ See `hosts/` for the stand-ins.
 
 from __future__ import annotations
 
+import compileall
 import json
 import re
 import shlex
@@ -54,7 +55,7 @@ while not os.path.exists("/run/home/stop"):
     assert shop.tasks.child.send().result(timeout=120)[0] == "tq-worker"
     with open("/run/home/completed", "a") as completed:
         completed.write(".")
-    time.sleep(0.1)
+    time.sleep(0.5)
 """
 SCRAPE = """
 import ssl, sys, urllib.request as http
@@ -117,6 +118,8 @@ class Operator:
 def operator(tmp_path):
     if not namespaces.possible():
         pytest.skip("needs root and permission to create namespaces")
+    # The hosts cannot write bytecode there, so every build of tq would compile setuptools three times.
+    compileall.compile_dir(Path(sysconfig.get_path("purelib"), "setuptools"), quiet=2)
     unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     boot = ["bash", str(Path(__file__).with_name("hosts") / "boot.sh")]
     paths = [sys.base_prefix, sysconfig.get_path("purelib"), str(ROOT)]

@@ -1,6 +1,5 @@
 """A cluster that backs up to SeaweedFS is lost, and restored."""
 
-import os
 from contextlib import contextmanager
 
 import pytest
@@ -20,4 +19,4 @@ def test_a_lost_cluster_is_restored_exactly_from_s3(tmp_path):
             yield
             store.resume()
 
-        lose_and_restore(tmp_path, f"{store.url}/tq", os.environ | store.client_env, outage)
+        lose_and_restore(tmp_path, f"{store.url}/tq", store.client_env, outage)

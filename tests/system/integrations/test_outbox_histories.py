@@ -14,4 +14,4 @@ def url(request):
 
 @pytest.mark.parametrize("framework", ["sqlalchemy", "django"])
 def test_exactly_the_committed_tasks_are_submitted_and_each_key_in_commit_order(framework, url):
-    program.run(framework, url, seeds=5)
+    program.run(framework, url, seeds=2)

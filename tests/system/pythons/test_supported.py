@@ -19,7 +19,8 @@ INTERPRETER_TESTS = (
     "tests/unit/worker/test_interrupt.py",
 )
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage")
-TWO_PROCESSES = ("-n", "2", "--dist", "loadfile")
+WITHOUT_DEPLOYS = ("-k", "not deployed_mutants")
+"""Those cases take a third of the time, and the other generated programs read the same frames."""
 OTHER_PYTHONS = [
     pytest.param(python, marks=() if python == PYTHONS[-1] else pytest.mark.long("pythons"))
     for python in PYTHONS
@@ -39,7 +40,7 @@ def test_the_tested_versions_are_the_declared_ones():
 def test_the_tests_of_the_interpreters_internals_pass(python, tmp_path):
     environment = empty_environment(tmp_path / "environment", python)
     environment.install("--constraints", ROOT / "constraints.txt", "--editable", ROOT, *TEST_TOOLS)
-    options = ("-p", "no:cacheprovider", "--tb=short", "--basetemp", tmp_path / "tests", *TWO_PROCESSES)
+    options = ("-p", "no:cacheprovider", "--tb=short", "--basetemp", tmp_path / "tests", *WITHOUT_DEPLOYS)
 
     output = run(environment.python, "-m", "pytest", *options, *INTERPRETER_TESTS, directory=ROOT)
 

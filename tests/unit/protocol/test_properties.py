@@ -22,7 +22,7 @@ from tq.protocol.schemas import schema_of
 from tq.protocol.validate import check_request
 from tq.task import TaskSpec
 
-thorough = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+thorough = settings(max_examples=75, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """Enough to generate each request type about twice; `tests/fuzz` runs longer."""
 
 TASK = schema_of(TaskSpec, is_request=True)

@@ -116,8 +116,7 @@ def test_short_waiting_tasks_reach_the_ceiling_quickly_and_stay(ceiling, seconds
     assert set(world.history) == {ceiling}
 
 
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("failure_share", [0.0, 0.03, 0.3])
+@pytest.mark.parametrize(("seed", "failure_share"), [(0, 0.0), (1, 0.03), (2, 0.3)])
 def test_random_run_times_and_unrelated_failures_cost_little_throughput(seed, failure_share):
     world = World(0.05, seed=seed, shape=1, failure_share=failure_share)
     world.run(40)

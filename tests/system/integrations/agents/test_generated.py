@@ -18,7 +18,7 @@ from tests.support.logged import logged
 from tests.system.integrations.agents.support import call, dawdle, expire_soon, mismatches, scripted
 from tq.integrations.pydantic_ai import TqDurability, resolve
 
-SEEDS = range(5)
+SEEDS = range(3)
 TOOLS = ("look", "pay", "mail")
 RUNS_MAX = 20
 

@@ -89,9 +89,10 @@ def check_each_ran_once(directory, handles):
     assert ledger(directory) == sorted([*handles, *(f"{label} waits" for label in handles)])
 
 
-@pytest.mark.parametrize(("mode", "readers"), [("plain", ["thread", "async"]), ("encrypted", ["process"])])
-def test_a_30_mib_result_of_each_executor_feeds_a_task_with_a_40_mib_argument(site, mode, readers):
+def test_a_30_mib_result_of_each_executor_feeds_a_task_with_a_40_mib_argument(site):
     """Each reader takes seconds of CPU, so the other pairs read smaller arguments, in the last test."""
+    is_s3 = isinstance(site.store, S3Server)
+    mode, readers = ("plain", ["thread", "async"]) if is_s3 else ("encrypted", ["process"])
     tasks, own = site.tasks[mode], content("own", 40 * MIB)
     producers = tq.group(tasks[kind].produce.s(kind, 30 * MIB) for kind in KINDS)
     consumers = tq.group(tasks[kind].consume.s(own) for kind in readers)
@@ -101,8 +102,9 @@ def test_a_30_mib_result_of_each_executor_feeds_a_task_with_a_40_mib_argument(si
     assert results == [[*(checksum(kind, 30 * MIB) for kind in KINDS), zlib.crc32(own)]] * len(readers)
 
 
-@pytest.mark.parametrize(("mode", "kind"), list(product(MODES, KINDS)))
-def test_a_20_mib_step_replays(site, tmp_path, mode, kind):
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_20_mib_step_replays(site, tmp_path, kind):
+    mode = "encrypted" if isinstance(site.store, S3Server) else "plain"  # the opposite of the test above
     handle = site.tasks[mode][kind].replay.send(str(tmp_path), kind, 20 * MIB)
 
     assert handle.result(DEADLINE_S) == checksum(kind, 20 * MIB)

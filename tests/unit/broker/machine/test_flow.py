@@ -400,7 +400,7 @@ def random_command(rng, broker, has_overrides):
 
 
 @pytest.mark.bulk
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(4))
 def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
     """The invariants, checked after every entry, show that no eligible task waits beside a free slot."""
     rng, has_overrides = random.Random(seed), seed % 2

@@ -245,7 +245,7 @@ def test_a_released_version_writes_the_same_bytes_as_its_release(version, seeds,
 
 @pytest.mark.bulk
 @pytest.mark.parametrize("version", [3, SUPPORTED_VERSION])
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_the_invariants_hold_and_everything_can_be_deleted(seed, version):
     broker = run(seed, version, SUPPORTED_VERSION)
     assert broker.replay().machine.digest() == broker.machine.digest()

@@ -65,7 +65,7 @@ def serving(
     if config:
         (directory / "tq.yaml").write_text(config)
         arguments = (*arguments, "--config", str(directory / "tq.yaml"))
-    with start_broker(directory, *arguments, command=command) as broker:
+    with start_broker(directory, "--grpc-port", "null", *arguments, command=command) as broker:
         found = broker.wait_for_event("ready")["addresses"]
         assert isinstance(found, dict)
         with Client(str(found["tcp"]), api_key=key) as client:
