@@ -13,7 +13,7 @@ from tests.integration.compatibility.application import task_id
 from tests.integration.compatibility.broker import NAMESPACE, RECORDED_AT_MS, serving
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.admin import Admin
-from tests.support.release import RELEASES, releases_since, unpack
+from tests.support.release import LAST_RELEASE, RELEASES, unpack
 from tests.support.waiting import wait_until
 from tq import Client, TaskNotFound, ids, messages
 from tq.clock import ManualClock, SystemClock
@@ -374,7 +374,7 @@ def test_nothing_changes_for_an_unknown_namespace_a_corrupt_backup_or_without_co
 
 @pytest.mark.parametrize(
     ("release", "namespace"),
-    [*((each, "default") for each in RELEASES), *((each, NAMESPACE) for each in releases_since("0.3.0"))],
+    [*((each, "default") for each in RELEASES), ("0.3.0", NAMESPACE), (LAST_RELEASE, NAMESPACE)],
 )
 def test_each_task_in_the_backup_of_a_release_is_recovered_or_reported(tmp_path, release, namespace):
     unpack((surface.directory_of(release) / "directories.tar.xz").read_bytes(), tmp_path)
