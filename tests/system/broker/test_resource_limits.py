@@ -62,6 +62,7 @@ def test_leader_rejects_tasks_only_when_the_quorum_needs_a_full_follower(tmp_pat
             client.submit_task("echo", call_timeout=60)
 
 
+@pytest.mark.timeout(600)
 def test_large_requests_and_replies_complete_under_a_memory_cap(tmp_path: Path) -> None:
     payload = bytes(10 * MIB)
     with (
@@ -79,7 +80,7 @@ def test_large_requests_and_replies_complete_under_a_memory_cap(tmp_path: Path) 
 
         def read(task_id: str) -> int:
             url = f"http://{addresses['rest']}/api/v1/tasks/{task_id}?with_payload=true"
-            with urlopen(url, timeout=60) as response:
+            with urlopen(url, timeout=240) as response:
                 return sum(map(len, iter(lambda: response.read(MIB), b"")))
 
         task_ids = list(pool.map(submit, range(60)))

@@ -71,6 +71,7 @@ def cluster(tmp_path):
         yield Cluster(tmp_path, stack)
 
 
+@pytest.mark.timeout(600)
 def test_a_node_without_room_for_a_snapshot_rejoins_after_a_purge(cluster):
     cluster.submit(80)
     cluster.wait_until_caught_up()

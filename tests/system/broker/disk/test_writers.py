@@ -20,6 +20,8 @@ from tq.workflow import Call, Composite
 
 MIB = 1024**2
 WRITERS = "tests.system.broker.disk.writers"
+REPLICATING_S_MAX = 300
+"""Three nodes need about a minute of CPU for 300 MB of results."""
 
 
 @pytest.fixture
@@ -55,6 +57,7 @@ def has_stopped_leasing(client):
     return "no task starts" in " ".join(client.health().problems) and not client.stats().in_progress_count
 
 
+@pytest.mark.timeout(3 * REPLICATING_S_MAX)
 def test_large_results_stop_leasing_on_three_nodes_until_a_purge(tmp_path):
     with ExitStack() as stack:
         disks = {
@@ -70,7 +73,7 @@ def test_large_results_stop_leasing_on_three_nodes_until_a_purge(tmp_path):
         client.submit_tasks([call("produce", 1_000_000) for _ in range(300)])
         stack.enter_context(start_writers(tmp_path, brokers.addresses, 300))
 
-        wait_until(lambda: has_stopped_leasing(client), every=0.2)
+        wait_until(lambda: has_stopped_leasing(client), REPLICATING_S_MAX, every=0.2)
         (waiting,) = client.list_tasks(status="pending", limit=1).tasks
         assert "to leave disk space for results" in waiting.state_reason
         for address in brokers.addresses.split(","):
@@ -84,7 +87,7 @@ def test_large_results_stop_leasing_on_three_nodes_until_a_purge(tmp_path):
             purged += client.purge("completed")
             return purged == 300
 
-        wait_until(all_have_run, 180, every=0.5)
+        wait_until(all_have_run, REPLICATING_S_MAX, every=0.5)
         assert "unreachable" not in {member.role for member in client.cluster().members}
 
 
