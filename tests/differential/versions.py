@@ -31,14 +31,14 @@ def python_of(version: str, directory: Path) -> tuple[str, ...]:
 
 
 def build_node_sdk(version: str, directory: Path) -> Path:
-    """Compile the SDK into a new `directory` with the tree's npm packages, and return its entry point."""
+    """Return the SDK's entry point. A release is compiled into `directory`, with the tree's npm packages."""
     packages = ROOT / SDK / "node_modules"
     if not packages.exists():
         raise FileNotFoundError(f"{packages} is missing; run `make typescript`")
-    source = ROOT if version == TREE else extract_release(directory, version, [SDK]).path
-    package = directory / SDK
-    package.mkdir(parents=True, exist_ok=True)
+    if version == TREE:
+        return ROOT / SDK / "dist" / "index.mjs"
+    package = extract_release(directory, version, [SDK]).path / SDK
     (package / "node_modules").symlink_to(packages)
-    options = ("--project", source / SDK, "--outDir", package / "dist", "--noCheck", "--declaration", "false")
+    options = ("--project", package, "--outDir", package / "dist", "--noCheck", "--declaration", "false")
     subprocess.run([packages / ".bin" / "tsc", *options], check=True, timeout=BUILD_S_MAX)
     return package / "dist" / "index.mjs"
