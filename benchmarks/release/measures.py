@@ -16,6 +16,7 @@ from benchmarks.cluster_faults import kill_leaders
 from benchmarks.deployment import Deployment, deployed
 from benchmarks.fleet import load as fleet
 from benchmarks.harness import lab, memory_of
+from benchmarks.release.payloads import write_rates
 from benchmarks.streams.__main__ import values_per_second
 from benchmarks.streams.tasks import emit_many
 from benchmarks.workflows import tasks as workflows
@@ -233,6 +234,12 @@ MEASURES = {
         ("broker CPU per task at 5,000 separate tasks a second, µs", "the rate that was reached"),
         partial(_steady_load, 5_000, "--concurrency", "256"),
         samples_per_round=1,
+    ),
+    "payloads": Measure(
+        ("submit 3 GiB of payloads, MiB per second", "the same, written directly to a store"),
+        lambda: nullcontext(write_rates),
+        samples_per_round=1,
+        needs_warm_up=False,
     ),
     "failover": _with_new_brokers(
         f"from the leader's kill to the next write, mean of {KILLS} in ms", _failover_ms
