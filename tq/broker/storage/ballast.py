@@ -17,7 +17,7 @@ from tq.telemetry.logs import get_logger
 
 NAMES = ("ballast-1", "ballast-2")
 FILE_BYTES_MAX = 256 * 1024**2
-"""Covers replaying the logs and one compaction."""
+"""Covers replaying the logs and one compaction; see `COMPACTION_BYTES` in `rocksdb/options.py`."""
 RESERVE_SHARE = 4
 """Each file is a quarter of the disk reserve."""
 MARGIN_FILES = 2
