@@ -57,7 +57,7 @@ class SyncMarker:
         path = Path(directory, FILE_NAME)
         blank = _pack(1, SyncPosition()).ljust(_SLOT_BYTES, b"\0")
         with open(path, "wb") as file:
-            file.write(blank + bytes(_SLOT_BYTES))
+            file.write(bytes(_SLOT_BYTES) + blank)  # `write` keeps odd generations in the second slot
             file.flush()
             sync_file(file.fileno())
         sync_directory(directory)

@@ -44,7 +44,7 @@ def test_the_last_position_is_read_back_after_reopening(tmp_path: Path, count: i
     assert read_sync_marker(str(tmp_path))[1] == SyncPosition(99)
 
 
-@pytest.mark.parametrize("count", [4, 5])
+@pytest.mark.parametrize("count", [1, 4, 5])
 def test_torn_newest_slot_leaves_the_one_before(tmp_path: Path, count: int) -> None:
     write(tmp_path, count)
     path = tmp_path / FILE_NAME
@@ -54,6 +54,18 @@ def test_torn_newest_slot_leaves_the_one_before(tmp_path: Path, count: int) -> N
     path.write_bytes(content)
 
     assert read_sync_marker(str(tmp_path))[1].sequence == count - 1
+
+
+def test_a_marker_that_an_earlier_release_created_is_used(tmp_path: Path) -> None:
+    write(tmp_path, 0)
+    path = tmp_path / FILE_NAME
+    path.write_bytes(path.read_bytes()[512:] + bytes(512))
+
+    marker = SyncMarker.open(str(tmp_path))
+    marker.write(SyncPosition(99))
+    marker.close()
+
+    assert read_sync_marker(str(tmp_path)) == (2, SyncPosition(99))
 
 
 def test_a_marker_without_a_valid_slot_is_corruption(tmp_path: Path) -> None:
