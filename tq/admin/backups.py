@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 MANIFEST = "manifest.json"
-FORMAT_MAX = 6
+FORMAT_MAX = 7
 """The newest backup format this release reads. A backup's format is the cluster version of its data."""
 MANIFEST_BYTES_MAX = 64 * 1024 * 1024
 """Enough for several hundred thousand files."""

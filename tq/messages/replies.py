@@ -287,10 +287,13 @@ class Settled(NamedTuple):
 
     compensated_types: the types of the tasks that are compensated now, and that `Register.parking_types`
     would have parked instead.
+    parked_for_signals: the tasks that are parked now only because they have accepted a plain signal. A worker
+    cannot predict that, since the signal may have arrived during the attempt.
     """
 
     codes: Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]
     compensated_types: Annotated[tuple[str, ...], Since(6)] = ()
+    parked_for_signals: tuple[Uuid, ...] = ()
 
 
 SETTLED_OK, SETTLED_LEASE_LOST, SETTLED_UNKNOWN_LIMIT = 0, 1, 2
@@ -309,6 +312,7 @@ class Delivery(NamedTuple):
     is_isolated: it may have killed a worker. The session gets no other task for a moment or, if this is its
     last attempt, until it ends.
     restarts: how often it was retried with `Retry.restart`, itself or through its chain or group.
+    has_not_begun: whatever `saved_steps` and `restarts` suggest, `Register.parking_types` does not apply yet.
     """
 
     task_id: Uuid
@@ -330,6 +334,7 @@ class Delivery(NamedTuple):
     is_blocking: Annotated[bool, Since(3)] = False
     is_isolated: Annotated[bool, Since(3)] = False
     restarts: Annotated[int, Since(4)] = 0
+    has_not_begun: bool = False
 
 
 class Claimed(NamedTuple):

@@ -20,7 +20,7 @@ from tq.broker.machine.effects import ApplyResult, DeliverTasks, NotifyDrain, Re
 from tq.broker.machine.flow.keys import Key
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.records import ISOLATED, PREFETCHED, Lease, LiveTask, TaskExtras
-from tq.broker.machine.workflows.rows import WorkflowRows
+from tq.broker.machine.workflows.rows import Durable, WorkflowRows
 from tq.broker.output.budget import output_of
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
@@ -280,6 +280,7 @@ class TaskDispatcher(Component):
     def _delivery(self, task: LiveTask, payload: bytes) -> Delivery:
         policy, lease, extras = task.policy, task.lease, task.extras
         assert lease is not None, "a running task has a lease"
+        owner = self._workflows.durable(task.seq) if extras is not None and extras.is_owner else None
         return Delivery(
             task.task_id,
             lease.token,
@@ -293,20 +294,22 @@ class TaskDispatcher(Component):
             policy.max_retries,
             self._buffer.metadata(task.seq) if extras is not None and extras.has_metadata else {},
             lease.mode == PREFETCHED,
-            self._workflows.durable(task.seq).steps if extras is not None and extras.is_owner else 0,
+            0 if owner is None else owner.steps,
             task.counters.errors + task.counters.timeouts if task.attempts > 1 else -1,
-            *(() if extras is None else self._conditions(task, extras, lease)),
+            *(() if extras is None else self._conditions(task, extras, lease, owner)),
         )
 
     def _conditions(
-        self, task: LiveTask, extras: TaskExtras, lease: Lease
-    ) -> tuple[int, int, bool, bool, int]:
+        self, task: LiveTask, extras: TaskExtras, lease: Lease, owner: Durable | None
+    ) -> tuple[int, int, bool, bool, int, bool]:
         """Return the last fields of a Delivery. Only a first attempt can expire."""
         expires_in_ms = 0
         if extras.expires_at_ms and task.attempts == 1:
             expires_in_ms = max(1, extras.expires_at_ms - self._clock.now_ms())
         is_blocking = any(map(_is_blocked, extras.keys))
-        return _limits_of(extras), expires_in_ms, is_blocking, lease.mode >= ISOLATED, extras.restarts
+        is_isolated = lease.mode >= ISOLATED
+        has_not_begun = extras.restarts > 0 if owner is None else not owner.has_begun
+        return _limits_of(extras), expires_in_ms, is_blocking, is_isolated, extras.restarts, has_not_begun
 
 
 def _is_blocked(key: Key) -> bool:

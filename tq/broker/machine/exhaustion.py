@@ -29,8 +29,7 @@ def park_if_declared(state: MachineState, task: LiveTask, lease: Lease, reason: 
     if extras is None or not extras.is_owner or state.version < EXHAUSTION_VERSION:
         return False
     owner = state.workflows.durable(task.seq)
-    has_begun = owner.reached or owner.code  # the code stays when it continues as new
-    if not has_begun or _is_part_of_compensation(state, owner):
+    if not owner.has_begun or _is_part_of_compensation(state, owner):
         return False
     session, task_type = state.sessions[lease.session_id], task.policy.queue_type.task_type
     if not session.parks(task_type):
@@ -41,6 +40,8 @@ def park_if_declared(state: MachineState, task: LiveTask, lease: Lease, reason: 
     owner.waits, owner.due_ms = (), 0  # so that no signal or child wakes it
     state.hold(task)
     state.exhausted.add(task)
+    if not owner.has_reached_steps:
+        state.parked_for_signals.append(task.task_id)
     return True
 
 

@@ -223,8 +223,9 @@ class MachineState:
         self.opened_or_closed: list[Session] = []
         self.suspended: list[tuple[ReadyQueue, int]] = []
         self.revived = 0
-        # For `Settled.compensated_types`: one item for each such task.
+        # For the fields of `Settled` with these names: one item for each such task.
         self.compensated_types: list[str] = []
+        self.parked_for_signals: list[bytes] = []
         self.ended_records: dict[bytes, EndedRecord] = {}
         # Many tasks in one entry may depend on the same finished tasks.
         self.archive_cache: dict[bytes, EndedRecord | None] = {}

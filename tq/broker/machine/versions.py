@@ -10,7 +10,7 @@ from tq.errors import Unsupported
 
 BASE_VERSION = 1
 """The version of tq 0.1.0, and of any log that has not raised it."""
-SUPPORTED_VERSION = 6
+SUPPORTED_VERSION = 7
 """The highest version that this release can apply."""
 
 # ---------------------------------------------------------------- version 2 (tq 0.2.0)
@@ -141,6 +141,11 @@ EXHAUSTION_VERSION = 6
 """`OpenSession.parking_types` and `SettleItem.is_unintended` were ignored, so no task awaited a retry."""
 UNCOMPENSATED_CANCEL_VERSION = 6
 """A cancel could not leave out the compensations."""
+
+# ---------------------------------------------------------------- version 7 (tq 0.7.0)
+
+PLAIN_SIGNALS_VERSION = 7
+"""A task that failed before its first step was never parked, even if it had accepted a plain signal."""
 
 
 def require_supported(version: int) -> None:

@@ -212,6 +212,13 @@ class ResultSender:
             assert isinstance(reply, Settled)
             self._count(batch, reply.codes)
             self._compensated_failures.warn(reply.compensated_types)
+            for task_id in reply.parked_for_signals:
+                log.warning(
+                    "signals_kept",
+                    "a task that has accepted signals failed before its first step; it is parked until"
+                    " `tq-admin retry`",
+                    task_id=ids.to_text(task_id),
+                )
             self._on_commit(time.perf_counter() - self._sent_s)
         elif not isinstance(error, TqError) or error.outcome is not Outcome.REJECTED:
             self._failures += 1

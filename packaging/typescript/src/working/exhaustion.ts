@@ -2,6 +2,7 @@
 
 import { Cause, NAMES_MAX } from "../generated/constants.js";
 import type { Delivery } from "../generated/messages.js";
+import { idToText } from "../ids.js";
 import { parked, type Settlement } from "./outcomes.js";
 import type { Program } from "./program.js";
 
@@ -45,6 +46,17 @@ export class Exhaustion {
     if (!hasBegun || settlement.parkReason || !isExhausted(settlement, delivery, hasProgressed))
       return settlement;
     return { ...parked(`it has failed, and is tried again because ${UNSUPPORTED}`), error: settlement.error };
+  }
+
+  onParkedForSignals(taskIds: Uint8Array[]): void {
+    for (const taskId of taskIds) {
+      this.program.log(
+        "warning",
+        "signals_kept",
+        "a task that has accepted signals failed before its first step; it is parked until `tq-admin retry`",
+        { task_id: idToText(taskId) },
+      );
+    }
   }
 
   /** Name the option once for each task type that it would have kept from being compensated. */

@@ -366,11 +366,12 @@ export class Worker implements AttemptOwner {
           ([attempt]) => attempt.isStopped && (this.#running.has(attempt) || this.#overdue.has(attempt)),
         );
         for (const [attempt] of abandoned) this.#abandoned.add(attempt);
-        const { compensatedTypes } = await connection.request("Settle", {
+        const { compensatedTypes, parkedForSignals } = await connection.request("Settle", {
           items: batch.map(([, item]) => item),
           abandoned: abandoned.map(([, { taskId, token }]) => [taskId, token]),
         });
         this.exhaustion.onCompensated(compensatedTypes);
+        this.exhaustion.onParkedForSignals(parkedForSignals);
       } catch (error) {
         // Either means that this connection has no session.
         const mustRegister = error instanceof LeaseLost || error instanceof NotLeader;

@@ -456,7 +456,9 @@ def _split(
             error = next((each for each in replies if isinstance(each, TqError)), None)
             parts = [each for each in replies if isinstance(each, Settled)]
             compensated_types = dict.fromkeys(name for each in parts for name in each.compensated_types)
-            on_reply(error or Settled(b"".join(each.codes for each in parts), tuple(compensated_types)))
+            parked = tuple([task_id for each in parts for task_id in each.parked_for_signals])
+            codes = b"".join(each.codes for each in parts)
+            on_reply(error or Settled(codes, tuple(compensated_types), parked))
 
     return [(items[start : start + items_max], on_part) for start in starts]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import AddSignal
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import INBOX_VERSION
+from tq.broker.machine.versions import INBOX_VERSION, PLAIN_SIGNALS_VERSION
 from tq.broker.machine.workflows import inboxes, rows
 from tq.broker.machine.workflows.owners import durable_of
 from tq.broker.machine.workflows.rows import Durable, StepRecord
@@ -41,6 +41,8 @@ def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
     if refusal := _check_receiver(owner) or check_size(owner, len(value)):
         return refusal
     owner.signals += 1
+    if not is_asked and state.version >= PLAIN_SIGNALS_VERSION:
+        owner.has_plain_signal = True
     if state.version >= INBOX_VERSION:
         arrival = inboxes.Arrival(state.clock_ms, owner.signals, name, signal_id, is_asked)
         inboxes.deliver(state, owner, arrival, value)
