@@ -9,7 +9,6 @@ from contextlib import closing
 
 from benchmarks.harness import SCRATCH, lab
 from tq import Client, Task
-from tq.broker.storage.keys import seq_key
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 
@@ -39,6 +38,8 @@ def _store_s(batch: list[bytes], batches: int) -> float:
     ):
         started = time.perf_counter()
         for first in range(0, batches * len(batch), len(batch)):
-            store.write([(Table.PAYLOAD, seq_key(seq), payload) for seq, payload in enumerate(batch, first)])
+            store.write(
+                [(Table.PAYLOAD, seq.to_bytes(8), payload) for seq, payload in enumerate(batch, first)]
+            )
         store.sync()
         return time.perf_counter() - started
