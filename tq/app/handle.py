@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast, overload
 
-from tq.app.asking import Question, SignalValue, check_not_own
+from tq.app.asking import Question, SignalValue, check_not_own, key_keyword
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.namespace_checks import Origin, check_reference
 from tq.app.running import RUNNING
@@ -213,18 +213,21 @@ class Handle(Generic[R]):
             is_remote = isinstance(item, bytes) and needs_download(item, self._app)
             yield await in_thread(self._emitted, item) if is_remote else self._emitted(item)
 
-    def signal(self, name: str, value: object = None) -> None:
+    def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """Send a value to the task's `ctx.wait_for_signal(name)`. It is kept until the task asks for it.
 
+        key: up to 200 characters that identify the message. If the task knows the key, this sends nothing.
+        A task's keys are shared by all message names, and with `ask`.
         Raises InvalidStatus if the task has finished, and PayloadTooLarge if the value exceeds 1 MiB and the
         App has no `offload`. May also raise BadRequest or OffloadFailed.
         """
-        self._app.client.signal(self._id, name, SignalValue(self._app, self._types, value).store())
+        stored = SignalValue(self._app, self._types, value).store()
+        self._app.client.signal(self._id, name, stored, **key_keyword(key))
 
-    async def asignal(self, name: str, value: object = None) -> None:
+    async def asignal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """`signal` for async code."""
         stored = await SignalValue(self._app, self._types, value).astore()
-        await self._app.async_client.signal(self._id, name, stored)
+        await self._app.async_client.signal(self._id, name, stored, **key_keyword(key))
 
     @overload
     def ask(

@@ -51,7 +51,7 @@ class Answer(NamedTuple):
 
 
 def message_id(task_id: bytes, key: object) -> bytes:
-    """Return the id of the signal that asks this task under this key. Raises BadRequest for a bad key."""
+    """Return the id of the signal that this task gets under this key. Raises BadRequest for a bad key."""
     if not (isinstance(key, str) and 0 < len(key) <= limits.MESSAGE_KEY_CHARS_MAX):
         raise BadRequest(
             f"key: must be a string of 1 to {limits.MESSAGE_KEY_CHARS_MAX} characters, not {key!r:.80}"

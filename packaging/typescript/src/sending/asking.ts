@@ -23,6 +23,11 @@ export interface DeliveryOptions extends Abortable {
   timeout?: Duration | null;
 }
 
+export interface SignalOptions extends Abortable {
+  /** Up to 200 characters. If the task knows the key, under any message name, nothing is sent. */
+  key?: string;
+}
+
 export interface AskOptions<Reply = unknown> extends DeliveryOptions {
   /** Up to 200 characters. If the task knows the key, nothing is sent, and the earlier message's answer is returned. */
   key?: string;
@@ -53,9 +58,10 @@ export class OutgoingSignal {
     readonly sender: Sender,
     readonly name: string,
     value: unknown,
-    readonly options: DeliveryOptions,
+    readonly options: DeliveryOptions & SignalOptions,
   ) {
     checkSignalName(name);
+    if (options.key !== undefined) checkKey(options.key);
     const [{ timeout = DEFAULT_TIMEOUT }, { offloader }] = [options, sender];
     this.timeoutMs = timeout === null ? Infinity : durationMs(timeout, "timeout");
     this.#deadline = performance.now() + this.timeoutMs;
@@ -73,7 +79,8 @@ export class OutgoingSignal {
   }
 
   sendTo(id: string): Promise<void> {
-    return this.send(idFromText(id), newId(), false);
+    const taskId = idFromText(id);
+    return this.send(taskId, messageId(taskId, this.options.key), false);
   }
 
   protected async send(taskId: Uint8Array, signalId: Uint8Array, isAsked: boolean): Promise<void> {
@@ -97,7 +104,7 @@ export class Question<Reply> extends OutgoingSignal {
     super(sender, name, value, options);
     checkSchema(options.schema, "ask", "schema");
     this.#schema = options.schema;
-    this.#key = options.key === undefined ? newKey() : checkKey(options.key);
+    this.#key = options.key ?? newKey();
   }
 
   override async sendTo(id: string): Promise<void> {
@@ -126,11 +133,9 @@ export class Question<Reply> extends OutgoingSignal {
     return `ask again with { key: ${JSON.stringify(this.#key)} } to get its answer`;
   }
 
-  /** Every library derives the message's id in this way, so a key means the same in each language. */
   #idsAt(id: string): ReadAnswer {
     const taskId = idFromText(id);
-    const digest = createHash("sha256").update(taskId).update(this.#key).digest();
-    return { taskId, signalId: digest.subarray(0, ID_BYTES) };
+    return { taskId, signalId: messageId(taskId, this.#key) };
   }
 
   async #wait(id: string): Promise<Answer> {
@@ -159,6 +164,15 @@ export class Question<Reply> extends OutgoingSignal {
   #read(request: ReadAnswer): Promise<Answer> {
     return this.sender.call("ReadAnswer", request, this.options.signal, (request.waitMs ?? 0) + REPLY_MS);
   }
+}
+
+/**
+ * Return the id of a message. Every library derives it in this way, so a key means the same in each language.
+ * @internal
+ */
+export function messageId(taskId: Uint8Array, key: string | undefined): Uint8Array {
+  if (key === undefined) return newId();
+  return createHash("sha256").update(taskId).update(checkKey(key)).digest().subarray(0, ID_BYTES);
 }
 
 function newKey(): string {

@@ -6,14 +6,14 @@ import { type Duration, durationMs } from "../durations.js";
 import { BadRequest, OutcomeUnknown, TaskFailed, TimeoutError, TqError } from "../errors.js";
 import { Cause, Role, State, Status, STEP_BYTES_MAX } from "../generated/constants.js";
 import type { StreamPage, TaskView } from "../generated/messages.js";
-import { idFromText, idToText, newId } from "../ids.js";
+import { idFromText, idToText } from "../ids.js";
 import type { Objects } from "../offload/offloader.js";
 import { show } from "../text.js";
 import { pack } from "../values/pack.js";
 import { mayHaveReferences } from "../values/references.js";
 import { unpack } from "../values/unpack.js";
 import { pause, within } from "../waiting.js";
-import { type AskOptions, Question } from "./asking.js";
+import { type AskOptions, messageId, Question, type SignalOptions } from "./asking.js";
 import type { Abortable } from "./options.js";
 import type { Sender } from "./sender.js";
 
@@ -106,8 +106,9 @@ export class Handle<Result = unknown> {
   }
 
   /** Send a value to the task's `waitForSignal` or `receive`. It is kept until the task asks for it. */
-  async signal(name: string, value: unknown = null, options: Abortable = {}): Promise<void> {
-    checkOptions(options, ["signal"], "signal");
+  async signal(name: string, value: unknown = null, options: SignalOptions = {}): Promise<void> {
+    checkOptions(options, ["key", "signal"], "signal");
+    const signalId = messageId(this.#taskId, options.key);
     const { offloader } = this.#sender;
     const objects: Objects = new Map();
     const packed = offloader.refer(
@@ -117,7 +118,7 @@ export class Handle<Result = unknown> {
     if (objects.size) await this.#sender.write(objects, options.signal);
     await this.#sender.call(
       "Signal",
-      { taskId: this.#taskId, name, signalId: newId(), value: packed },
+      { taskId: this.#taskId, name, signalId, value: packed },
       options.signal,
     );
   }
