@@ -13,6 +13,7 @@ from tq.admin.output.printer import Result, show
 from tq.admin.output.progress import progress
 from tq.admin.session import Options, call, connected_for_write, print_message
 from tq.errors import TqError
+from tq.task import DEAD_LETTER
 
 if TYPE_CHECKING:
     from tq.client.sync import Client
@@ -26,6 +27,7 @@ def retry_parked(options: Options, task_type: str, max_retries: int | None) -> N
         check_names(client, "", task_type)
         counted = messages.ListTasks(task_type=task_type, limit=1, with_result=False, parked=True)
         parked_count = call(client, counted, messages.TaskPage).total
+        dead_count = _count_dead_letters(client)
         done, skipped, _, reason = retry_in_steps(client, request, parked_count)
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
     show(Result({"done": done, "skipped": skipped}, [facts]), options)
@@ -36,6 +38,17 @@ def retry_parked(options: Options, task_type: str, max_retries: int | None) -> N
             "tq-admin: no parked task waits for a retry. Each resumes once a worker can run it;"
             " `tq-admin list --parked` gives the causes"
         )
+    if dead_count:
+        print_message(
+            f"tq-admin: --parked does not retry dead letters, and this namespace has {number(dead_count)}. A"
+            " compensation, or a task that fails in its first step, becomes one; see `tq-admin dead-letters`"
+        )
+
+
+def _count_dead_letters(client: Client) -> int:
+    """Count all types, since a compensation has another type than its task."""
+    request = messages.ListTasks(DEAD_LETTER, limit=1, with_result=False)
+    return call(client, request, messages.TaskPage).total
 
 
 def retry_in_steps(client: Client, request: messages.RetryMany, count: int) -> messages.Changed:
