@@ -24,8 +24,15 @@ REPEATED_RUN = "repeated_run"
 class GivenAnswer:
     """Compares the requests of one agent run with the saved ones. Create and use it inside that run."""
 
-    def __init__(self, agent: str, saved: Sequence[str], requests: Sequence[str]) -> None:
-        """saved: the names of all saved steps at its level, oldest first. requests: those of its requests."""
+    def __init__(
+        self, agent: str, saved: Sequence[str], requests: Sequence[str], *, has_failed: bool
+    ) -> None:
+        """Read the run's history.
+
+        saved: the names of all saved steps at its level, oldest first. requests: those of its requests.
+        has_failed: it gave no answer, so a retry makes further requests with or without a deploy.
+        """
+        self._has_failed = has_failed
         self._agent = agent
         self._saved = saved
         self._taken = 0
@@ -45,7 +52,7 @@ class GivenAnswer:
 
     async def before_request(self) -> None:
         self._taken += 1
-        if self._is_judged and self._taken == self._expected + 1:
+        if self._is_judged and self._taken == self._expected + 1 and not self._has_failed:
             await self._park_if_used("asks the model again after its saved answer")
 
     async def after_answer(self) -> None:

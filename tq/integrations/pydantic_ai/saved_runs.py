@@ -20,6 +20,7 @@ import tq
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.changed_prompts import NumberedRuns, digest_of_prompt, numbered_runs
 from tq.integrations.pydantic_ai.given_answers import REPEATED_RUN, GivenAnswer
+from tq.messages.workflows import STEP, WAITING
 
 _MODEL_OPERATION = re.compile(r"([a-z_]+?)(_stream)?(\.(?!.* (run|turn) ).*)?")
 """Matches `request_stream.gpt-5`, but not the name of another run's step."""
@@ -41,7 +42,8 @@ class SavedRun:
         self._saved = saved
         self.names = names
         self._model_steps: dict[str, deque[str]] = {}
-        self.answer = GivenAnswer(agent, saved, self._unreached("request"))
+        requests = self._unreached("request")
+        self.answer = GivenAnswer(agent, saved, requests, has_failed=self._has_failed_after(requests))
         self.numbered: NumberedRuns | None = None
         self.prompt_digest: str | None = None
 
@@ -91,24 +93,38 @@ class SavedRun:
 
     def _unreached(self, operation: str) -> deque[str]:
         if operation not in self._model_steps:
-            start = f"{self.agent}__model."
-            names = (start + operation + mode + self._suffix for mode in ("", "_stream"))
-            shortened = {runs.shorten(name, self._chars_max) for name in names}
-            self._model_steps[operation] = deque(
-                name for name in self._saved if name in shortened or self._is_use(name, start, operation)
-            )
+            self._model_steps[operation] = deque(self._uses_among(self._saved, operation))
         return self._model_steps[operation]
 
-    def _is_use(self, name: str, start: str, operation: str) -> bool:
+    def _uses_among(self, steps: Sequence[str], operation: str) -> list[str]:
+        start = f"{self.agent}__model."
+        names = (start + operation + mode + self._suffix for mode in ("", "_stream"))
+        shortened = {runs.shorten(name, self._chars_max) for name in names}
+        return [name for name in steps if name in shortened or self._operation_of(name, start) == operation]
+
+    def _operation_of(self, name: str, start: str) -> str | None:
+        """Return what a step of this run asks of the model, or None for any other step."""
         if not (name.startswith(start) and name.endswith(self._suffix)):
-            return False
+            return None
         parts = _MODEL_OPERATION.fullmatch(name.removeprefix(start).removesuffix(self._suffix))
-        return parts is not None and parts[1] == operation
+        return None if parts is None else parts[1]
+
+    def _has_failed_after(self, requests: Sequence[str]) -> bool:
+        """Whether a retry calls one of its model or tool steps again, after its last saved request."""
+        withdrawn = _withdrawn_after(set(requests)) if requests else []
+        return bool(
+            self._uses_among(withdrawn, "request")
+            or any(self._operation_of(name, f"{self.agent}__model.") for name in withdrawn)
+            or self._tools_among(withdrawn, len(requests))
+        )
 
     def called_tools(self, turn: int) -> set[str]:
         """Return the tools that have a step in a turn, and any whose shortened step name may be of it."""
+        return self._tools_among(self._saved, turn)
+
+    def _tools_among(self, steps: Sequence[str], turn: int) -> set[str]:
         start, tools = f"{self.agent}__tool:", set()
-        for name in self._saved:
+        for name in steps:
             if name.startswith(start):
                 tool = name.removeprefix(start).partition(" ")[0]
                 kept = name[: -runs.DIGEST_CHARS] if len(name) == self._chars_max else name
@@ -116,6 +132,20 @@ class SavedRun:
                 if name.startswith(expected) or expected.startswith(kept):
                     tools.add(tool)
         return tools
+
+
+def _withdrawn_after(requests: Set[str]) -> list[str]:
+    """Return the steps at this level that follow all these saved ones, and whose failure a retry withdrew."""
+    ctx, found = tq.current(), []
+    prefix = ctx.step_prefix
+    for step in () if ctx.steps is None else reversed(ctx.steps.replay.saved.values()):
+        if step.kind == STEP and step.name.startswith(prefix):
+            name = step.name.removeprefix(prefix)
+            if step.state == WAITING and not step.is_cancelled:
+                found.append(name)
+            elif name in requests:
+                break
+    return found
 
 
 SAVED_RUN: ContextVar[SavedRun | None] = ContextVar("tq_saved_agent_run", default=None)

@@ -219,3 +219,72 @@ def test_prompts_that_hold_the_time_replay_their_answers_under_strict(tq_app, tu
     with logged("warning") as log:
         tq_app.finish(chat.send())
     assert (len(requests), bool(log.lines("agent_prompt_changed"))) == (turns, turns > 1)
+
+
+class Batch:
+    """Runs an agent for each item, collects the errors, and raises the first at the end."""
+
+    def __init__(self, tq_app, failing, run_id=lambda item: None):
+        self.tq_app, self.failing, self.run_id, self.calls = tq_app, failing, run_id, []
+
+    def note(self, what):
+        self.calls.append(what)
+        if (what, self.calls.count(what)) == self.failing:
+            raise ModelHTTPError(503, "model")
+
+    def deploy(self, rejects=lambda: False):
+        model = scripted([call("look")], before=lambda: self.note("model"))
+        agent = Agent(model, name="clerk", capabilities=[TqDurability()])
+
+        @agent.tool_plain
+        async def look():
+            self.note("tool")
+            return "seen"
+
+        @agent.output_validator
+        async def validate(text):
+            if rejects():
+                raise ModelRetry("again")
+            return text
+
+        async def batch():
+            outputs, errors = [], []
+            for item in "abc":
+                try:
+                    outputs.append((await agent.run(item, run_id=self.run_id(item))).output)
+                except ModelHTTPError as error:
+                    errors.append(error)
+            if errors:
+                raise errors[0]
+            return outputs
+
+        app = tq.App(self.tq_app.address)
+        task = app.task(batch, name="batch")
+        self.tq_app.serve(app)
+        return task
+
+
+@pytest.mark.parametrize("run_id", [lambda item: None, lambda item: item * 200], ids=["numbered", "long id"])
+@pytest.mark.parametrize("failing", [("model", 2), ("model", 4), ("tool", 1)], ids=str)
+def test_a_deploy_does_not_park_a_run_that_waits_for_a_retry(tq_app, failing, run_id):
+    batch = Batch(tq_app, failing, run_id)
+    handle = batch.deploy().send()
+    tq_app.drain()
+
+    batch.deploy()
+
+    assert (tq_app.finish(handle), len(batch.calls)) == (["seen"] * 3, 10)
+
+
+@pytest.mark.parametrize("failing", [("model", 4), ("tool", 2)], ids=str)
+def test_the_failure_of_another_run_does_not_excuse_a_changed_answer(tq_app, failing):
+    batch = Batch(tq_app, failing)
+    handle = batch.deploy().send()
+    tq_app.drain()
+    calls = list(batch.calls)
+
+    batch.deploy(rejects=lambda: True)
+    tq_app.advance("1m")
+    tq_app.drain()
+
+    assert "asks the model again" in handle.info().state_reason and batch.calls == calls
