@@ -72,7 +72,12 @@ class StallReports:
             if len(self._logged_s) >= CAUSES_REMEMBERED_MAX:
                 self._logged_s.clear()
             self._logged_s[cause] = now_s
-            log.warning("still waiting for task %s, because %s", ids.to_text(nodes[0].task_id), cause)
+            log.warning(
+                "still waiting for task %s, because %s",
+                ids.to_text(nodes[0].task_id),
+                cause,
+                extra={"stalled_task_id": ids.to_text(stalled.task_id)},
+            )
         return True
 
 
