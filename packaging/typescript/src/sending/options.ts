@@ -128,7 +128,17 @@ export function taskSpec(options: CallOptions, payload: Uint8Array, keys: Keys):
   };
 }
 
-export function epochMs(time: Date, name: string): number {
+export /** Warn if a duration ends before the task is due. A Date is a deliberate deadline. */
+export function warnOfEarlyExpiry(task: TaskSpec, expires: Duration | Date | undefined): void {
+  if (expires === undefined || typeof expires === "object") return;
+  const waitMs = task.scheduleAtMs ? task.scheduleAtMs - Date.now() : (task.delayMs ?? 0);
+  if (waitMs <= 0 || waitMs < durationMs(expires, "expires")) return;
+  warnOnce(
+    `${task.taskType} expires before it is due, so it will not run: expires counts from the send; add the delay to it`,
+  );
+}
+
+function epochMs(time: Date, name: string): number {
   if (!types.isDate(time) || !(time.getTime() > 0))
     throw new BadRequest(`${name} is ${show(time)}; it must be a Date after 1970`);
   return time.getTime();

@@ -16,8 +16,7 @@ import {
   type CallOptions,
   expiryMs,
   mergeOptions,
-  taskSpec,
-} from "./options.js";
+  taskSpec, warnOfEarlyExpiry } from "./options.js";
 import type { Sender } from "./sender.js";
 import { Workflow } from "./workflows.js";
 
@@ -140,6 +139,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
       }
       const isNamed = hasInput && isFirstLeftOut && isExternal;
       const metadata = isNamed ? { ...task.metadata, [INPUT_NAME]: first } : task.metadata;
+      warnOfEarlyExpiry(task, merged.expires);
       // An expiry that is a duration counts from each send.
       return { ...task, metadata, expiresAtMs: expiryMs(merged.expires) };
     };
