@@ -16,7 +16,7 @@ from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import SubmitOptions
 from tq.app.values.serialization import pack_arguments
-from tq.app.workflows import Composition, Signature, Workflow
+from tq.app.workflows import Signature, Workflow
 from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
 from tq.client.task import Task
 from tq.clock import SystemClock
@@ -41,16 +41,13 @@ class AppSchedules:
     def __init__(self, app: ScheduleApp) -> None:
         self._app = app
 
-    def declare(self, name: str, workflow: Composition[Any], **options: Unpack[ScheduleOptions]) -> None:
-        """Schedule a chain or group for as long as this App's workers run, as `@app.cron` does for a task.
+    def declare(self, name: str, workflow: Workflow[Any], **options: Unpack[ScheduleOptions]) -> None:
+        """Schedule `f.s(...)`, a chain or a group for as long as this App's workers run, like `@app.cron`.
 
         It sends no request, so it can be called at import. Raises BadRequest or PayloadTooLarge.
         """
-        if not isinstance(workflow, Composition):
-            raise BadRequest(
-                f"declare needs a chain or group, not {workflow!r:.80}; use @app.cron for a task"
-            )
-        spec = schedule_spec(name, self._template(name, workflow), **_with_defaults(workflow, options))
+        options = _with_defaults(workflow, options)
+        spec = schedule_spec(name, self._template(name, workflow), **options)
         self._app.add_schedule(check_request(SetSchedule(spec)).schedule)
 
     def set(self, name: str, call: Workflow[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:

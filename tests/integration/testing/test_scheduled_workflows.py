@@ -119,8 +119,8 @@ def declaring_app():
         found.schedules.declare("a", group(one.s()), every="1h")
     with pytest.raises(BadRequest, match="already declared"):
         found.every("1h", name="a")(lambda: None)
-    with pytest.raises(BadRequest, match="needs a chain or group"):
-        found.schedules.declare("c", one.s(), every="1h")
+    with pytest.raises(BadRequest, match="needs a call such as"):
+        found.schedules.declare("c", one, every="1h")
     return found
 
 
