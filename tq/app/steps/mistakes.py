@@ -74,9 +74,9 @@ class Mistakes:
         if outcomes and self._context.delivery.attempt > 1 and has_only_replayed:
             replay.warn(
                 "retry_without_progress",
-                "this run only replayed saved steps and failed, so a retry will too if they decide it;"
-                f" the last are {listed(outcomes[-LISTED_MAX:])}; to run a step and those after it again,"
-                " use `tq-admin retry ID --from-step NAME`",
+                "this run only replayed saved steps and failed; if a bug is the cause, deploy a fix, and a"
+                " plain retry goes on from here; if a saved result is, run its step and the later ones again"
+                f" with `tq-admin retry ID --from-step NAME`; the last are {listed(outcomes[-LISTED_MAX:])}",
             )
 
     def warn_of_futile_snooze(self, *, has_called_step: bool) -> None:
