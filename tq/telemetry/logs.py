@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 """The level names that `configure` accepts, with their `logging` numbers."""
 FORMATS = ("text", "json")
+_SHORT_TEXT = "short text"
 
 WITHHELD = frozenset(
     {"payload", "payload_json", "result", "token", "api_key", "password", "secret", "authorization"}
@@ -120,6 +121,11 @@ def default_format() -> str:
     return "text" if os.isatty(1) else "json"
 
 
+def shortened(format: str) -> str:
+    """Return the format to `configure` under `--dev`, where text needs neither the date nor the worker id."""
+    return _SHORT_TEXT if format == "text" else format
+
+
 def configure(level: str, format: str, stream: TextIO | None = None, *, clock: Clock | None = None) -> None:
     """Configure logging for the process, replacing any earlier configuration.
 
@@ -129,7 +135,7 @@ def configure(level: str, format: str, stream: TextIO | None = None, *, clock: C
     """
     if level not in LEVELS:
         raise ValueError(f"log level {level!r} is not one of {', '.join(LEVELS)}")
-    if format not in FORMATS:
+    if format not in (*FORMATS, _SHORT_TEXT):
         raise ValueError(f"log format {format!r} is not one of {', '.join(FORMATS)}")
     stream = stream or sys.stdout
     # A worker wraps stdout to log what tasks print. Logging into that wrapper would recurse.
@@ -200,7 +206,7 @@ class _LogOutput:
                 wrapper_class=structlog.BoundLoggerBase,
                 context_class=dict,
             ).bind()
-            for name, render in (("json", _as_json), ("text", _as_text))
+            for name, render in (("json", _as_json), ("text", _as_text), (_SHORT_TEXT, _as_short_text))
         }
         self.level, self._format, self._stderr = level, format, None
 
@@ -297,6 +303,12 @@ def _as_text(_logger: object, _method: str, line: MutableMapping[str, Any]) -> s
     # A traceback quotes messages, so it is indented: only an event starts in the first column.
     traceback = str(line["exception"]).rstrip("\n").split("\n") if line.get("exception") else ()
     return "\n    ".join(map(_escape, (text, *traceback)))
+
+
+def _as_short_text(logger: object, method: str, line: MutableMapping[str, Any]) -> str:
+    line.pop("worker_id", None)
+    line["timestamp"] = line["timestamp"].partition("T")[2]
+    return _as_text(logger, method, line)
 
 
 def _escape(text: str) -> str:

@@ -193,12 +193,13 @@ def test_dev_reports_a_segfault_and_restarts_the_worker(project):
 
 
 def test_dev_reloads_survives_errors_and_keeps_its_data(project):
-    source = "@app.task\ndef version(): return {}"
+    source = "@app.task\ndef version(): return current().step('read', lambda: {})"
     project.write(source.format(1))
     worker, dashboard = start_dev(project)
     assert "<html" in fetch(dashboard)
     assert project.result(project.send("version")) == 1
     wait_for_text(worker, "your application sends to 127.0.0.1:1,")
+    wait_for_text(worker, r"(?m)^[\d:.]+Z INFO .*\[deploy_options_unset\]$")
 
     project.write(source.format("("))
     wait_for_text(worker, "(?s)SyntaxError.*save to try again")

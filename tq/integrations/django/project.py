@@ -58,7 +58,7 @@ def shared_app() -> App:
     # Imports stay outside the lock: a thread that holds a module's import lock may be waiting for it.
     backends = _tq_backends()
     urls = [params.get("OPTIONS", {}).get("URL") for params in backends]
-    app = SharedApp(**_connection(urls[0] if urls else None), **_value_settings())
+    app = SharedApp(**_connection(urls[0] if urls else None), **_value_settings(), **_deploy_settings())
     if backends:
         from tq.integrations.django.runner import run_task
 
@@ -106,6 +106,19 @@ def _value_settings() -> dict[str, Any]:
         value = found[cls.__name__.lower()] = getattr(settings, name, None)
         if value is not None and not isinstance(value, cls):
             raise ImproperlyConfigured(f"{name} is a {type(value).__name__}, not a tq.{cls.__name__}")
+    return found
+
+
+def _deploy_settings() -> dict[str, Any]:
+    found = {}
+    for option, choices in (("replay", ("strict", "lenient")), ("on_exhausted", ("park", "dead_letter"))):
+        name = f"TQ_{option.upper()}"
+        if (value := getattr(settings, name, None)) in choices:
+            found[option] = value
+        elif value is not None:
+            raise ImproperlyConfigured(
+                f"{name} is {value!r:.80}; it must be {' or '.join(map(repr, choices))}"
+            )
     return found
 
 

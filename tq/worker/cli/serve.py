@@ -18,7 +18,7 @@ from tq.config import WorkerConfig
 from tq.errors import BadRequest, TqError
 from tq.messages import CreateNamespace
 from tq.parsing import parse_location
-from tq.telemetry.logs import get_logger
+from tq.telemetry.logs import get_logger, shortened
 from tq.worker import signals
 from tq.worker.cli import checks
 from tq.worker.cli.settings import configure_framework, connect_options, startup_settings, worker_options
@@ -61,6 +61,8 @@ def serve(
     """Return the exit code. `link` leads to the supervisor and `init_link` to the init process, if any."""
     os.environ[INDEX_VARIABLE] = os.environ.get(INDEX_VARIABLE) or "0"
     startup = startup_settings(config, app_path)
+    if dev:
+        startup = startup._replace(log_format=shortened(startup.log_format))
     if startup.tracks_subprocesses:
         watch_commands()
     try:
@@ -91,7 +93,7 @@ def serve(
         elif init_link is not None:
             options = replace(options, supervisor_fd=init_link.fileno())
         if dev:
-            options = replace(options, is_log_throttled=False)
+            options = replace(options, is_log_throttled=False, gives_hints=True)
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
         connect = connect_options(startup.share_connection(app))
         if is_address_repeated:

@@ -86,9 +86,16 @@ async def _supervise(
     return exit_code
 
 
+class SourceFilter(watchfiles.PythonFilter):
+    """Accepts Python files, except those of installed packages, whatever their environment is named."""
+
+    def __call__(self, change: watchfiles.Change, path: str) -> bool:
+        return super().__call__(change, path) and "site-packages" not in Path(os.path.relpath(path)).parts
+
+
 async def _reload_on_change(supervisor: Supervisor, stopped: asyncio.Event) -> None:
     watcher = watchfiles.awatch(
-        ".", watch_filter=watchfiles.PythonFilter(), stop_event=stopped, ignore_permission_denied=True
+        ".", watch_filter=SourceFilter(), stop_event=stopped, ignore_permission_denied=True
     )
     try:
         async for changes in watcher:

@@ -1,0 +1,61 @@
+"""What `--dev` tells a developer, and what it leaves out."""
+
+import io
+import re
+
+import pytest
+from watchfiles import Change
+
+from tests.integration.worker.harness import working
+from tests.support.logged import logged
+from tests.support.waiting import DEADLINE_S
+from tq import App, current
+from tq.telemetry import logs
+from tq.worker.supervision.dev import SourceFilter
+
+
+def durable():
+    current().step("one", int)
+
+
+@pytest.mark.parametrize(
+    ("function", "of_app", "of_task", "is_dev", "hints"),
+    [
+        (durable, {}, {}, True, 1),
+        (durable, {}, {}, False, 0),
+        (lambda: None, {}, {}, True, 0),
+        (durable, {"replay": "lenient"}, {}, True, 0),
+        (durable, {"on_exhausted": "dead_letter"}, {}, True, 0),
+        (durable, {}, {"replay": "lenient"}, True, 0),
+        (durable, {}, {"on_exhausted": "park"}, True, 0),
+    ],
+)
+async def test_a_durable_task_without_either_option_gets_one_hint(
+    tq_broker, function, of_app, of_task, is_dev, hints
+):
+    app = App(tq_broker.address, **of_app)
+    task = app.task(function, name="job", **of_task)
+
+    with logged() as log:
+        async with working(tq_broker, app, gives_hints=is_dev):
+            for _ in range(2):
+                await (await task.asend()).aresult(DEADLINE_S)
+    await app.aclose()
+
+    assert len(log.lines("deploy_options_unset")) == hints
+
+
+def test_an_installed_package_causes_no_reload(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    names = ["shop/jobs.py", "venv/lib/python3.11/site-packages/six.py", "notes.txt"]
+
+    assert [name for name in names if SourceFilter()(Change.modified, str(tmp_path / name))] == names[:1]
+
+
+def test_only_text_lines_lose_the_date_and_the_worker():
+    with logged():
+        logs.configure("info", logs.shortened("text"), stream := io.StringIO())
+        logs.get_logger("worker").info("ready", "hello", worker_id="w1", slots=4)
+
+    assert re.fullmatch(r"[\d:.]{12}Z INFO +worker: hello \[ready\] slots=4\n", stream.getvalue())
+    assert logs.shortened("json") == "json"
