@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from tq import ids
 from tq.admin.output import humanize, tables
+from tq.admin.output.answer_steps import answer_step_names
 from tq.admin.output.model import Cell, Grid, Part, Styled, TextBlock
 from tq.admin.output.printer import Result
 from tq.admin.session import call
@@ -32,10 +33,12 @@ def with_timeline(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
     kinds = [event.kind for event in timeline.events]
     if kinds.count("run") < 2 and {"retried", "restarted", *STEP_KINDS}.isdisjoint(kinds):
         return task
-    shown = _select(timeline.events)
+    answers = answer_step_names(task.document.get("steps", ()))
+    events = [event for event in timeline.events if event.name not in answers]
+    shown = _select(events)
     rows = [_row(event, timeline.events[0].started_ms, now_ms) for event in shown]
     parts: list[Part] = [Grid(["TIMELINE", ">START", ">DURATION", "OUTCOME", "DETAIL"], rows)]
-    if hidden := len(kinds) - len(shown):
+    if hidden := len(events) - len(shown):
         parts.append(Styled(f"and {humanize.number(hidden)} earlier events; --format json lists all", "dim"))
     at = next((at for at, part in enumerate(task.view) if isinstance(part, TextBlock)), len(task.view))
     document = {**task.document, "timeline": TIMELINE.encode(timeline)}

@@ -13,6 +13,7 @@ from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.json_lookalikes import check_signal_text
 from tq.admin.output import humanize, tables
+from tq.admin.output.answer_steps import answer_step_names
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName
 from tq.admin.output.printer import Result, show
 from tq.admin.session import call, connected_for_write, options_of
@@ -143,7 +144,8 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
     if rows:
         parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows, unwrapped=3))
     if steps:
-        parts += _steps(steps, root.state, now_ms)
+        answers = answer_step_names(document["steps"])
+        parts += _steps([step for step in steps if step.name not in answers], root.state, now_ms)
     summary, *rest = task.view
     assert isinstance(summary, KeyValues)
     own = summary.pairs
@@ -261,7 +263,7 @@ def _answer_of(step: Step) -> str:
         return ""
     status = ANSWER_STATUSES[step.answer.state].replace("_", " ")
     text = "" if step.answer.state == NO_REPLY else step.answer.reason or _value_text(step.answer.value)
-    return f"; {status} {_shortened(text)}".rstrip()
+    return f"; {status} {text}".rstrip()
 
 
 def _step_detail(step: Step, now_ms: int) -> str:

@@ -36,9 +36,15 @@ def test_a_task_that_waits_for_a_signal_is_replayed(tab, site):
 
 def test_tasks_that_wait_for_a_retry_are_retried_or_cancelled(tab, site):
     retried, cancelled, rest = exhaust(site.address, "refundable", 3)
+    tab.open("/workers", "workers")
+    tab.find("releases-parked").locator('a[href$="/parked"]').wait_for()
     tab.open(f"/tasks/{retried}", "task")
+    assert f"tq-admin retry {retried}" in tab.find("why").inner_text()
+    assert "Parked" in tab.find("timeline").inner_text()
     tab.find("retry").click()
     tab.confirm()
+    tab.find("timeline").get_by_text("Retried manually").wait_for()
+    assert "Parked" in tab.find("timeline").inner_text()
     tab.open(f"/tasks/{cancelled}", "task")
     tab.find("cancel").click()
     tab.page.get_by_label("Compensations").select_option("skip")

@@ -3,6 +3,7 @@
 import uuid
 from contextlib import closing
 
+import msgpack
 import pytest
 from playwright.sync_api import expect
 
@@ -86,17 +87,23 @@ def test_waiting_task_shows_its_steps_and_takes_a_signal(tab, site):
     tab.find("result").get_by_text("{'n': 9007199254740993}").wait_for()
 
 
-def test_each_message_is_shown_with_its_answer(tab, site):
-    task_id = submit(site, task("cart"))
-    for item in (b"\xa3tea", b"\xa4gold"):
-        site.client.answers.ask(task_id, "add", item, DEADLINE_S)
+def test_each_message_is_shown_beside_its_whole_answer(tab, site):
+    task_id, long = submit(site, task("cart")), "a very long order " * 80 + "ends here"
+    for item in ("tea", "gold", long):
+        site.client.answers.ask(task_id, "add", msgpack.packb(item), DEADLINE_S)
+    site.client.signal(task_id, "add", msgpack.packb("milk"))
     site.client.answers.ask(task_id, "leave", timeout=DEADLINE_S)
     tab.open(f"/tasks/{task_id}", "task")
 
-    steps = " ".join(tab.find("steps").inner_text().split())
-    assert '"tea" replied {"items":["tea"]}' in steps
-    assert '"gold" rejected <b>sold out</b>' in steps
-    assert steps.endswith("no reply")
+    assert tab.find("message").locator(".content").all_inner_texts() == ["tea", "gold", long, "milk"]
+    assert [" ".join(text.split()) for text in tab.find("answer").all_inner_texts()] == [
+        'replied {"items":["tea"]}',
+        "rejected <b>sold out</b>",
+        f'replied {{"items":["tea","{long}"]}}',
+        f"no reply task {task_id} ended as completed without answering",
+    ]
+    assert tab.find("conversation").evaluate("list => list.scrollWidth <= list.clientWidth")
+    assert "answer " not in tab.find("steps").inner_text() + tab.find("timeline").inner_text()
 
 
 def failed_run(site, key, **options):

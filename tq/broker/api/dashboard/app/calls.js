@@ -140,12 +140,11 @@ export const workflow = async (id, query, signal) =>
 
 /**
  * @param {string} id
- * @param {number} offset
+ * @param {{offset: number, value_bytes_max?: number}} query
  * @param {Signal} [signal]
  * @returns {Promise<import('./schemas.js').StepList>}
  */
-export const steps = (id, offset, signal) =>
-  call('GET', `${API}/tasks/${part(id)}/steps`, { query: { offset }, signal });
+export const steps = (id, query, signal) => call('GET', `${API}/tasks/${part(id)}/steps`, { query, signal });
 
 /** @param {string} id @param {Signal} [signal] @returns {Promise<import('./schemas.js').TimelineShown>} */
 export const timeline = (id, signal) => call('GET', `${API}/tasks/${part(id)}/timeline`, { signal });

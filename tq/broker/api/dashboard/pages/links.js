@@ -38,10 +38,16 @@ export function runLink(id, type) {
 }
 
 const IDS = /([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})/;
+const COMMANDS = /(`tq-admin [^`]*`)/;
 
-/** Turn the task ids in a string into links. @param {string} text @returns {(string|Node)[]} */
+/**
+ * Turn the task ids in a string into links. A command stays whole, so that it can be copied.
+ * @param {string} text @returns {(string|Node)[]}
+ */
 export function withLinks(text) {
-  return text.split(IDS).map((part, at) => (at % 2 === 1 ? taskLink(part) : part));
+  const linked = (/** @type {string} */ prose) =>
+    prose.split(IDS).map((part, at) => (at % 2 === 1 ? taskLink(part) : part));
+  return text.split(COMMANDS).flatMap((part, at) => (at % 2 === 1 ? [part] : linked(part)));
 }
 
 /**

@@ -176,7 +176,7 @@ function draw(view, data, state) {
       depthChart(view, series, state.depth),
     ),
     vitals(numbers, stats, (isHour ? stats.latency : undefined) ?? series.latency),
-    releaseSection(numbers.releases, `last ${window}`, RELEASES_MAX),
+    releaseSection(numbers.releases, stats, `last ${window}`, RELEASES_MAX),
     h(
       'section',
       { 'aria-labelledby': 'failures-title', key: 'failures' },

@@ -13,10 +13,11 @@ import { releaseLink } from './links.js';
 /**
  * A section for the newest releases, if any worker has named one.
  * @param {Releases|null} found
+ * @param {{parked_count?: number, exhausted_count?: number}|null} stats
  * @param {string} window such as `last hour`
  * @param {number} [rowsMax] a suspect release is shown even beyond it
  */
-export function releaseSection(found, window, rowsMax = Infinity) {
+export function releaseSection(found, stats, window, rowsMax = Infinity) {
   if (found === null || found.releases.length === 0) return h('span', { key: 'no-releases', hidden: true });
   return h(
     'section',
@@ -31,6 +32,19 @@ export function releaseSection(found, window, rowsMax = Infinity) {
       empty: h('span'),
       columns: COLUMNS,
     }),
+    parkedNote((stats?.parked_count ?? 0) + (stats?.exhausted_count ?? 0)),
+  );
+}
+
+/** @param {number} parked */
+function parkedNote(parked) {
+  if (parked === 0) return null;
+  return h(
+    'p',
+    { class: 'faint', 'data-test': 'releases-parked' },
+    'A release can park tasks without failing them. ',
+    h('a', { href: '/parked', 'data-link': true }, `See which release parked ${pluralize(parked, 'task')}`),
+    '.',
   );
 }
 

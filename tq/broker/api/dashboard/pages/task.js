@@ -31,10 +31,11 @@ import {
   setPriority,
   closeObsoleteDialog,
 } from './task_actions.js';
+import { conversationSection, loadWholeMessages } from './task_conversation.js';
 import { facts } from './task_facts.js';
 import { followOutput, newOutput, outputSection } from './task_output.js';
 import { stackSection, stackState } from './task_stack.js';
-import { stepsSection } from './task_steps.js';
+import { answerStepTest, stepsSection } from './task_steps.js';
 import { timeline } from './task_timeline.js';
 import { loadTree, workflowGraph } from './workflow_graph.js';
 
@@ -50,7 +51,7 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
  *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[], hasTimelines: boolean,
  *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string,
- *   output: import('./task_output.js').Output,
+ *   output: import('./task_output.js').Output, messages: import('./task_conversation.js').WholeMessages,
  *   stack: import('./task_stack.js').StackState} &
  *   import('./task_actions.js').DialogState} State
  */
@@ -80,6 +81,7 @@ export const task = {
     named: undefined,
     payloadStatus: '',
     output: newOutput(),
+    messages: new Map(),
     stack: stackState(),
   }),
   refreshMs: REFRESH_MS,
@@ -155,7 +157,9 @@ async function loadWorkflow(view, state) {
   try {
     const tree = state.hasWorkflows ? await loadTree(idOf(view), state.pages, view.signal) : null;
     const offset = state.stepOffsets.at(-1) ?? 0;
-    return { tree, steps: tree?.node.steps ? await calls.steps(idOf(view), offset, view.signal) : null };
+    const steps = tree?.node.steps ? await calls.steps(idOf(view), { offset }, view.signal) : null;
+    if (steps !== null) await loadWholeMessages(idOf(view), steps, offset, state.messages, view.signal);
+    return { tree, steps };
   } catch (error) {
     // 501: the backend has no workflows. 404: the task has just been deleted.
     if (!(error instanceof ApiError) || ![404, 501].includes(error.status)) throw error;
@@ -185,13 +189,16 @@ function draw(view, loaded, state) {
     ];
   }
   const { found, tree, steps, events } = loaded;
+  const isAnswerStep = answerStepTest(steps);
+  const shown = events && { ...events, events: events.events.filter((event) => !isAnswerStep(event.name)) };
   const details = parts(view, loaded, state);
   return [
     head(view, loaded, state),
     reason(loaded, state.output.progress),
+    ...conversationSection(view, steps, state.stepOffsets, state.messages),
     ...[outputSection(state.output)].filter((node) => node !== null),
     ...stackSection(view, found, state.stack),
-    ...(isComposite(tree) ? [] : [timeline(found, events, state.unfolded, view.redraw)]),
+    ...(isComposite(tree) ? [] : [timeline(found, shown, state.unfolded, view.redraw)]),
     ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
     h(
       'div',

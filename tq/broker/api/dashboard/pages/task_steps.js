@@ -13,6 +13,7 @@ import { ENDED } from './task_actions.js';
 /** @typedef {import('../app/schemas.js').StepList} StepList */
 
 const DETAIL_CHARS_MAX = 200;
+const ANSWER_NAME = /^answer [0-9a-f]{8}-[0-9a-f-]{27}$/;
 /** The badge style of each label. */
 const KINDS = {
   waiting: 'blocked',
@@ -37,8 +38,33 @@ const KINDS = {
  * @param {number[]} offsets the start of each page after the first, up to the one shown
  */
 export function stepsSection(view, taskStatus, page, offsets) {
+  const isAnswerStep = answerStepTest(page);
+  return h(
+    'section',
+    { class: 'steps', 'aria-labelledby': 'steps-title', key: 'steps' },
+    h('h2', { id: 'steps-title' }, 'Steps'),
+    dataTable({
+      name: 'steps',
+      caption: 'Steps and signals, oldest first',
+      rows: page.steps.filter((step) => !isAnswerStep(step.name)),
+      id: (step) => `${step.kind}:${step.occurrence}:${step.name}`,
+      columns: [
+        { title: 'Step', isHead: true, cell: name },
+        { title: 'Kind', cell: (step) => step.kind },
+        { title: 'Status', cell: (step) => stepBadge(label(step, taskStatus)) },
+        { title: 'When', minScreen: 'wide', cell: (step) => ago(step.ended_at ?? step.created_at) },
+        { title: 'Detail', grows: true, cell: (step) => detail(step, label(step, taskStatus)) },
+      ],
+    }),
+    stepsPager(view, page, offsets),
+  );
+}
+
+/** @param {import('../app/types.js').View} view @param {StepList} page @param {number[]} offsets */
+export function stepsPager(view, page, offsets) {
   const { next_offset: next } = page;
   const offset = offsets.at(-1) ?? 0;
+  if (next === null && offset === 0) return null;
   /** @type {(text: string, disabled: boolean, turn: () => unknown) => HTMLElement} */
   const button = (text, disabled, turn) => {
     const onclick = () => {
@@ -47,36 +73,34 @@ export function stepsSection(view, taskStatus, page, offsets) {
     };
     return h('button', { type: 'button', class: 'small', disabled, onclick }, text);
   };
-  const range = `${count(offset + 1)}–${count(offset + page.steps.length)} of ${count(page.total)}`;
+  const range = `${count(offset + 1)}–${count(offset + page.steps.length)} of ${count(page.total)} steps`;
   return h(
-    'section',
-    { class: 'steps', 'aria-labelledby': 'steps-title', key: 'steps' },
-    h('h2', { id: 'steps-title' }, 'Steps'),
-    dataTable({
-      name: 'steps',
-      caption: 'Steps and signals, oldest first',
-      rows: page.steps,
-      id: (step) => `${step.kind}:${step.occurrence}:${step.name}`,
-      columns: [
-        { title: 'Step', isHead: true, cell: name },
-        { title: 'Kind', cell: (step) => step.kind },
-        { title: 'Status', cell: (step) => badge(label(step, taskStatus)) },
-        { title: 'When', minScreen: 'wide', cell: (step) => ago(step.ended_at ?? step.created_at) },
-        { title: 'Detail', grows: true, cell: (step) => detail(step, label(step, taskStatus)) },
-        ...(page.steps.some((step) => step.answer) ? [{ title: 'Answer', grows: true, cell: answer }] : []),
-      ],
-    }),
-    next === null && offset === 0
-      ? null
-      : h(
-          'div',
-          { class: 'pager' },
-          button('Previous', offset === 0, () => offsets.pop()),
-          button('Next', next === null, () => next === null || offsets.includes(next) || offsets.push(next)),
-          h('span', { class: 'faint' }, range),
-        ),
+    'div',
+    { class: 'pager' },
+    button('Previous', offset === 0, () => offsets.pop()),
+    button('Next', next === null, () => next === null || offsets.includes(next) || offsets.push(next)),
+    h('span', { class: 'faint' }, range),
   );
 }
+
+/** @param {StepList} page */
+export const hasAsks = (page) => page.steps.some((step) => step.answer);
+
+/**
+ * Return a test for the names of the steps that only record that a message was answered. As in tq-admin, a
+ * name stays visible if it has a readable result or an error.
+ * @param {StepList|null} page
+ * @returns {(name: string|null) => boolean}
+ */
+export function answerStepTest(page) {
+  if (page === null || !hasAsks(page)) return () => false;
+  const names = new Set(page.steps.filter((step) => !isBlank(step)).map((step) => step.name));
+  return (name) => name !== null && ANSWER_NAME.test(name) && !names.has(name);
+}
+
+/** @param {Step} step */
+const isBlank = ({ error, value_decoded: decoded }) =>
+  error === null && (decoded?.value === null || decoded?.format === 'encrypted');
 
 /** @param {Step} step */
 function name(step) {
@@ -101,7 +125,7 @@ function label(step, taskStatus) {
 }
 
 /** @param {keyof typeof KINDS} text */
-function badge(text) {
+export function stepBadge(text) {
   return h('span', { class: 'badge', 'data-kind': KINDS[text] }, text);
 }
 
@@ -125,14 +149,6 @@ function detail(step, status) {
     return step.kind === 'signal' ? 'no timeout' : child;
   }
   return [...child, value(step.value_base64) ?? (step.value_bytes ? bytes(step.value_bytes) : null)];
-}
-
-/** @param {Step} step @returns {import('../app/dom.js').Children} */
-function answer({ answer: given }) {
-  if (!given) return null;
-  if (given.status === 'no_reply') return badge('no reply');
-  const reason = given.reason && h('bdi', { title: given.reason }, truncate(given.reason, DETAIL_CHARS_MAX));
-  return h('span', null, badge(given.status), ' ', reason ?? value(given.value_base64));
 }
 
 /** @param {string | null} base64 */

@@ -6,6 +6,7 @@
 import { nowMs } from '../app/clock.js';
 import { h, s } from '../app/dom.js';
 import { count, duration, escapeName, pluralize, statusLabel } from '../app/format.js';
+import { isExhausted } from '../components/badge.js';
 import { ago, full } from '../components/time.js';
 import { timeAxis } from '../components/time_axis.js';
 import { releaseLink, taskLink, workerLink } from './links.js';
@@ -25,6 +26,7 @@ const TITLES = /** @type {Record<string, string|undefined>} */ ({
   queued: 'In the queue',
   scheduled: 'Scheduled',
   blocked: 'Waiting for other tasks',
+  parked: 'Parked',
   backoff: 'Backoff',
   snoozed: 'Snoozed',
   retried: 'Retried manually',
@@ -42,6 +44,7 @@ const COLOURS = /** @type {Record<string, string|undefined>} */ ({
   failed: 'failed',
   timed_out: 'failed',
   backoff: 'failed',
+  parked: 'failed',
   fatal: 'dead_letter',
   crash: 'dead_letter',
   dead_letter: 'dead_letter',
@@ -61,7 +64,7 @@ const COLOURS = /** @type {Record<string, string|undefined>} */ ({
  * @param {() => void} redraw
  */
 export function timeline(task, found, unfolded, redraw) {
-  const entries = entriesOf(found?.events ?? eventsOfAttempts(task), nowMs());
+  const entries = entriesOf(found ? withParked(task, found.events) : eventsOfAttempts(task), nowMs());
   const rows = rowsOf(entries, unfolded);
   const axis = timeAxis(rows.map(spanOf));
   const context = { task, axis, originMs: entries[0]?.fromMs ?? 0 };
@@ -100,6 +103,21 @@ export function timeline(task, found, unfolded, redraw) {
       ),
     ),
   );
+}
+
+/**
+ * The broker reports a task as blocked while it is parked until a retry. Only such a wait ends in a retry.
+ * @param {Task} task @param {TimelineEvent[]} events @returns {TimelineEvent[]}
+ */
+function withParked(task, events) {
+  const own = events.filter((event) => !STEP_KINDS.has(event.kind));
+  const parked = own.filter((event, at) => {
+    const next = own[at + 1];
+    return (
+      event.kind === 'blocked' && (next ? ['retried', 'restarted'].includes(next.kind) : isExhausted(task))
+    );
+  });
+  return events.map((event) => (parked.includes(event) ? { ...event, kind: 'parked' } : event));
 }
 
 /** A row's key as an attribute can hold it. @param {Entry[]} row */

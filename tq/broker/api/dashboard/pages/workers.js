@@ -103,7 +103,7 @@ function draw(view, data) {
       ),
       columns: columns(view, data.workers),
     }),
-    releaseSection(data.releases, 'last week'),
+    releaseSection(data.releases, view.shared.stats, 'last week'),
   ];
 }
 

@@ -1,0 +1,23 @@
+"""Finds the steps that only record that a message was answered. Its own row shows the answer."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+_NAME = re.compile(r"answer [0-9a-f]{8}-[0-9a-f-]{27}")
+
+
+def answer_step_names(steps: Sequence[Mapping[str, Any]]) -> set[str]:
+    """Return their names, given all steps as JSON. One with a readable result or an error stays visible."""
+    if not any(step["answer"] for step in steps):
+        return set()
+    named = [step for step in steps if _NAME.fullmatch(step["name"])]
+    return {step["name"] for step in named} - {step["name"] for step in named if not _is_blank(step)}
+
+
+def _is_blank(step: Mapping[str, Any]) -> bool:
+    if step["error"] or not (decoded := step["value_decoded"]):
+        return False
+    return decoded["value"] is None or decoded["format"] == "encrypted"
