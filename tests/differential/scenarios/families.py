@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tests.differential.scenarios import cancels, deploys, metrics, node, offloading, subprocesses
+from tests.differential.scenarios import cancels, deploys, metrics, node, offloading, scripts, subprocesses
 from tests.differential.scenarios.dimensions import Scenario
 from tests.differential.scenarios.site import Site
 
@@ -31,6 +31,7 @@ FAMILIES = {
         Family(deploys.DeployScenario, deploys.DeployOutcome, deploys.play),
         Family(offloading.OffloadScenario, offloading.OffloadOutcome, offloading.play),
         Family(metrics.MetricsScenario, metrics.MetricsOutcome, metrics.play),
+        Family(scripts.ScriptScenario, scripts.ScriptOutcome, scripts.play),
     )
 }
 
