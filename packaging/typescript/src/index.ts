@@ -29,7 +29,7 @@ export {
   Unsupported,
 } from "./errors.js";
 export { directoryStore, type ObjectStore, type OffloadOptions, s3Store } from "./offload/stores.js";
-export type { AskOptions, DeliveryOptions, SignalOptions } from "./sending/asking.js";
+export type { AskOptions, DeliveryOptions, MessageOptions } from "./sending/asking.js";
 export type { ChainMismatch } from "./sending/chain-types.js";
 export type { Breaker, Concurrency, Debounce, Rate } from "./sending/flow.js";
 export { Handle, type Progress, Restarted, type TaskStatus, type WaitOptions } from "./sending/handle.js";

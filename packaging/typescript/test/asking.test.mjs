@@ -95,6 +95,23 @@ describe("asking", { concurrency: true }, () => {
     assert.deepEqual(await handle.ask("say", "coffee", { key: "clé" }), [id, "tea"]);
   });
 
+  test("only a signal with a known key is dropped", async (t) => {
+    const { session } = serve(t, (input, ctx) => {
+      const heard = [];
+      return answering((message) => (heard.push(message.value), message.reply(heard)))(input, ctx);
+    });
+
+    const handle = await session.signal("say", 1, { key: "a" });
+    await handle.ask("say", 2, { key: "b" });
+    for (const receiver of [session, handle]) {
+      for (const key of ["a", "b"]) await receiver.signal("say", "again", { key });
+      await receiver.signal("say", 3);
+    }
+
+    assert.deepEqual(await handle.ask("say", 4), [1, 2, 3, 3, 4]);
+    await assert.rejects(handle.signal("say", 5, { key: "k".repeat(201) }), /1 to 200/);
+  });
+
   test("the message outlives a timeout or an abort, and the error names its key", async (t) => {
     const [aborting, open] = [new AbortController(), gate()];
     const slowly = async (message, ctx) => {
@@ -162,7 +179,7 @@ describe("asking", { concurrency: true }, () => {
       [() => session.ask(""), /name is ''/],
       [() => session.ask("say", 1, { schema: Number }), /Standard Schema/],
       [() => session.ask("say", 1, { timeout: "soon" }), /timeout/],
-      [() => session.signal("say", 1, { key: "k" }), /no option 'key'/],
+      [() => session.signal("say", 1, { key: "" }), /key is ''/],
       [() => session.signal("say", new Error()), /the signal 'say'/],
       [() => tq.chain(session).ask("say"), /chain or group/],
       [() => app.external("unserved").s({}, { taskId }).signal("say"), /has no unique key/],

@@ -70,6 +70,24 @@ test("a task that has saved no step is dead-lettered", async (t) => {
   await assert.rejects((await child.send({ error: "TypeError" })).result(), { status: "dead_letter" });
 });
 
+test("a task that has accepted a signal is parked before its first step, and the log says so", async (t) => {
+  const [queue, kept] = [randomUUID(), []];
+  const note = ({ event, task_id: id }) => event === "signals_kept" && kept.push(id);
+  const app = new tq.App({ onExhausted: "park", logger: { info() {}, warn: note, error: note } });
+  const cart = app.task("cart", { queue, maxRetries: 0 }, (_, ctx) =>
+    kept.length ? ctx.waitForSignal("add") : null.typo,
+  );
+  const handle = await cart.send();
+  await handle.signal("add", "tea");
+  app.work({ queues: [queue], signals: false, gracefulShutdownTimeout: 0 });
+  t.after(() => app.drain());
+
+  await until(() => kept.includes(handle.id));
+  await handle.retry();
+
+  assert.equal(await handle.result(), "tea");
+});
+
 test("a cancel compensates a parked task, unless it says not to", async (t) => {
   const shop = openShop(t, typo, {}, { onExhausted: "park", maxRetries: 0 });
   const kept = await shop.order.send();

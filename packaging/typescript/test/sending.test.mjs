@@ -136,3 +136,24 @@ test("metadata of any name reaches the handler", async (t) => {
     ["__proto__", "x"],
   ]);
 });
+
+test("a duration that ends before the task is due gets one warning, and a deadline none", async (t) => {
+  const warned = [];
+  const note = ({ message }) =>
+    /expires before it is due/.test(message) && warned.push(message.split(" ")[0]);
+  process.on("warning", note);
+  t.after(() => process.off("warning", note));
+  const inHours = (hours) => new Date(Date.now() + hours * 3_600_000);
+
+  for (const [name, options] of Object.entries({
+    delayed: { delay: "5h" },
+    scheduled: { scheduleAt: inHours(5) },
+    timely: { delay: "1h" },
+    deadline: { delay: "5h", expires: inHours(2) },
+  })) {
+    const task = new tq.App().external(name, { queue: "expiring", expires: "2h" });
+    await Promise.all([task.send({}, options), task.s({}, options).send()]);
+  }
+
+  assert.deepEqual(warned, ["delayed", "scheduled"]);
+});

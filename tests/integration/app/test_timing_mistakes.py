@@ -39,11 +39,11 @@ def sweep(limit=0):
 
 def test_a_declared_call_keeps_its_arguments_and_options(tq_app):
     app = App()
-    task = app.task(sweep, name="sweep", queue="heavy", expires="1m")
+    task = app.task(sweep, name="sweep", queue="heavy", expires="2h")
     app.schedules.declare("sweep", task.s(10), every="1h")
     tq_app.serve(app)
 
-    tq_app.advance(app.schedules.get("sweep").next_run - tq_app.now)
+    tq_app.advance("1h")
 
     assert [each.result for each in tq_app.drain()] == [[10, "heavy"]]
 

@@ -17,6 +17,12 @@ def talk():
     current().emit("second")
 
 
+@pytest.fixture(autouse=True)
+async def closing(tq_app):
+    yield
+    await tq_app.aclose()
+
+
 def delay_drains(monkeypatch, seconds):
     for name in ("TIMEOUT_FIRST_S", "OTHERS_FIRST_S"):
         monkeypatch.setattr(f"tq.testing.inline.{name}", seconds)

@@ -6,7 +6,7 @@ import re
 import pytest
 from watchfiles import Change
 
-from tests.integration.worker.harness import working
+from tests.integration.worker.harness import worker_of_broker
 from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S
 from tq import App, current
@@ -37,9 +37,10 @@ async def test_a_durable_task_without_either_option_gets_one_hint(
     task = app.task(function, name="job", **of_task)
 
     with logged() as log:
-        async with working(tq_broker, app, gives_hints=is_dev):
+        async with worker_of_broker(app, tq_broker.address, tq_broker.clock, gives_hints=is_dev):
             for _ in range(2):
                 await (await task.asend()).aresult(DEADLINE_S)
+    app.close()
     await app.aclose()
 
     assert len(log.lines("deploy_options_unset")) == hints

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.worker.harness import working
+from tests.integration.worker.harness import worker_of_broker
 from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Fatal, NoReply, current
@@ -42,7 +42,7 @@ async def test_a_signal_survives_the_failure(tq_broker, cart, is_during_attempt)
         await cart.handle.asignal("add", "tea")
 
     with logged() as log:
-        async with working(tq_broker, cart.app):
+        async with worker_of_broker(cart.app, tq_broker.address, tq_broker.clock):
             await async_wait_until(lambda: log.lines("signals_kept"))
             cart.error = None
             await cart.handle.aretry()
@@ -56,7 +56,7 @@ async def test_a_session_with_only_asks_is_not_said_to_be_parked(tq_broker, cart
         await cart.handle.aask("add", timeout=0, key="k")
 
     with logged() as log, pytest.raises(NoReply):
-        async with working(tq_broker, cart.app):
+        async with worker_of_broker(cart.app, tq_broker.address, tq_broker.clock):
             await cart.handle.aask("add", timeout=DEADLINE_S, key="k")
 
     assert "cart raised" in log.text and PARKED not in log.text
@@ -67,7 +67,7 @@ async def test_fatal_ends_a_session_that_has_a_signal(tq_broker, cart):
     await cart.handle.asignal("add", "tea")
 
     with logged() as log:
-        async with working(tq_broker, cart.app):
+        async with worker_of_broker(cart.app, tq_broker.address, tq_broker.clock):
             await async_wait_until(lambda: cart.handle.status() == "dead_letter")
 
     assert "cart failed permanently" in log.text and PARKED not in log.text

@@ -102,9 +102,9 @@ class AttemptReporter:
         self._may_hint = False
         self._log.info(
             "deploy_options_unset",
-            f"{name} is a durable task, so a bad deploy can repeat its steps or run its compensations; to park"
-            ' it instead, use App(replay="strict", on_exhausted="park"), or the Django settings TQ_REPLAY and'
-            " TQ_ON_EXHAUSTED",
+            f"{name} is a durable task, so a bad deploy can repeat its steps or run its compensations; to"
+            ' park it instead, use App(replay="strict", on_exhausted="park"), or the Django settings'
+            " TQ_REPLAY and TQ_ON_EXHAUSTED",
         )
 
     def report_batch(self, attempt: RunningAttempt, result: AttemptResult, took_ms: int) -> None:

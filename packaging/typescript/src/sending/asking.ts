@@ -23,7 +23,7 @@ export interface DeliveryOptions extends Abortable {
   timeout?: Duration | null;
 }
 
-export interface SignalOptions extends Abortable {
+export interface MessageOptions extends Abortable {
   /** Up to 200 characters. If the task knows the key, under any message name, nothing is sent. */
   key?: string;
 }
@@ -58,7 +58,7 @@ export class OutgoingSignal {
     readonly sender: Sender,
     readonly name: string,
     value: unknown,
-    readonly options: DeliveryOptions & SignalOptions,
+    readonly options: DeliveryOptions & MessageOptions,
   ) {
     checkSignalName(name);
     if (options.key !== undefined) checkKey(options.key);

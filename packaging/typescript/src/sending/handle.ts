@@ -13,7 +13,7 @@ import { pack } from "../values/pack.js";
 import { mayHaveReferences } from "../values/references.js";
 import { unpack } from "../values/unpack.js";
 import { pause, within } from "../waiting.js";
-import { type AskOptions, messageId, Question, type SignalOptions } from "./asking.js";
+import { type AskOptions, messageId, Question, type MessageOptions } from "./asking.js";
 import type { Abortable } from "./options.js";
 import type { Sender } from "./sender.js";
 
@@ -106,7 +106,7 @@ export class Handle<Result = unknown> {
   }
 
   /** Send a value to the task's `waitForSignal` or `receive`. It is kept until the task asks for it. */
-  async signal(name: string, value: unknown = null, options: SignalOptions = {}): Promise<void> {
+  async signal(name: string, value: unknown = null, options: MessageOptions = {}): Promise<void> {
     checkOptions(options, ["key", "signal"], "signal");
     const signalId = messageId(this.#taskId, options.key);
     const { offloader } = this.#sender;

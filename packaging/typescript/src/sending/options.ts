@@ -128,7 +128,7 @@ export function taskSpec(options: CallOptions, payload: Uint8Array, keys: Keys):
   };
 }
 
-export /** Warn if a duration ends before the task is due. A Date is a deliberate deadline. */
+/** Warn if a duration ends before the task is due. A Date is a deliberate deadline. */
 export function warnOfEarlyExpiry(task: TaskSpec, expires: Duration | Date | undefined): void {
   if (expires === undefined || typeof expires === "object") return;
   const waitMs = task.scheduleAtMs ? task.scheduleAtMs - Date.now() : (task.delayMs ?? 0);
@@ -138,7 +138,7 @@ export function warnOfEarlyExpiry(task: TaskSpec, expires: Duration | Date | und
   );
 }
 
-function epochMs(time: Date, name: string): number {
+export function epochMs(time: Date, name: string): number {
   if (!types.isDate(time) || !(time.getTime() > 0))
     throw new BadRequest(`${name} is ${show(time)}; it must be a Date after 1970`);
   return time.getTime();

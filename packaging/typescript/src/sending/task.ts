@@ -16,7 +16,9 @@ import {
   type CallOptions,
   expiryMs,
   mergeOptions,
-  taskSpec, warnOfEarlyExpiry } from "./options.js";
+  taskSpec,
+  warnOfEarlyExpiry,
+} from "./options.js";
 import type { Sender } from "./sender.js";
 import { Workflow } from "./workflows.js";
 
@@ -95,6 +97,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
         "the calls of sendMany cannot share a taskId or uniqueKey; use a `unique` template",
       );
     }
+    if (specs[0]) warnOfEarlyExpiry(specs[0], merged.expires);
     if (this.#schema) for (const { payload } of specs) await this.#check(payload as Uint8Array);
     const ids = await this.#sender.submit(specs, this.#declaration.isRaw, options.signal);
     return ids.map((id) => new Handle(this.#sender, id, this.#declaration.isRaw));

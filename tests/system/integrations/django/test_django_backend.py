@@ -314,3 +314,16 @@ def test_the_system_check_reports_an_invalid_url(servers):
 
     assert "is a namespace" in error.msg
     assert backend_with(URL=f"tq://{servers.address}").check() == []
+
+
+def test_settings_give_the_shared_app_its_options_for_deploys(store, monkeypatch):
+    from tq.integrations.django import project
+
+    monkeypatch.setattr(project, "_shared", None)
+    monkeypatch.setattr(project, "_apps_by_url", {})
+    with override_settings(TQ_REPLAY=True), pytest.raises(ImproperlyConfigured, match="TQ_REPLAY is True"):
+        project.shared_app()
+    with override_settings(TQ_REPLAY="strict", TQ_ON_EXHAUSTED="park"):
+        app = project.shared_app()
+
+    assert [(each.is_strict, each.parks) for each in app.definitions] == [(True, True)]
