@@ -15,9 +15,9 @@ from tests.support.waiting import DEADLINE_S
 from tq import App
 
 TESTS = """
-import time
 from concurrent.futures import ThreadPoolExecutor
 import tq
+from tests.support.waiting import wait_until
 
 @tq.App().task
 def fails_once(key):
@@ -25,8 +25,7 @@ def fails_once(key):
         raise KeyError(key)
 
 def finish_after(text, caplog, tq_app, handle):
-    while text not in caplog.text:
-        time.sleep(0.01)
+    wait_until(lambda: text in caplog.text)
     tq_app.finish(handle)
 
 def test_own_thread(tq_app, caplog):
@@ -54,7 +53,7 @@ def receipt():
 
 def test_the_warnings_escape_the_capture_and_have_the_tasks_error(tmp_path):
     (tmp_path / "test_waits.py").write_text(TESTS)
-    env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-m", "pytest", "-p", "tq.testing", "-c", os.devnull, "--rootdir", "."]
 
     run = subprocess.run(

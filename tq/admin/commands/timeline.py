@@ -33,7 +33,7 @@ def with_timeline(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
     kinds = [event.kind for event in timeline.events]
     if kinds.count("run") < 2 and {"retried", "restarted", *STEP_KINDS}.isdisjoint(kinds):
         return task
-    answers = answer_step_names(task.document.get("steps", ()))
+    answers = answer_step_names(task.document)
     events = [event for event in timeline.events if event.name not in answers]
     shown = _select(events)
     rows = [_row(event, timeline.events[0].started_ms, now_ms) for event in shown]

@@ -144,7 +144,7 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
     if rows:
         parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows, unwrapped=3))
     if steps:
-        answers = answer_step_names(document["steps"])
+        answers = answer_step_names(document)
         parts += _steps([step for step in steps if step.name not in answers], root.state, now_ms)
     summary, *rest = task.view
     assert isinstance(summary, KeyValues)

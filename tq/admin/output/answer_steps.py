@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 _NAME = re.compile(r"answer [0-9a-f]{8}-[0-9a-f-]{27}")
 
 
-def answer_step_names(steps: Sequence[Mapping[str, Any]]) -> set[str]:
-    """Return their names, given all steps as JSON. One with a readable result or an error stays visible."""
+def answer_step_names(task: Mapping[str, Any]) -> set[str]:
+    """Return their names, given the JSON of `status`. One with a readable result or an error is left out."""
+    steps = task.get("steps", ())
     if not any(step["answer"] for step in steps):
         return set()
     named = [step for step in steps if _NAME.fullmatch(step["name"])]
