@@ -7,6 +7,7 @@ import pytest
 
 from tests.conformance.python_values import TYPES, evaluate
 from tq import App, BadRequest
+from tq.app.idempotency import derive_key
 from tq.app.values.serialization import pack_result, unpack_result
 from tq.parsing import duration_ms
 
@@ -31,6 +32,13 @@ def test_durations(vector):
             duration_ms(vector["duration"], "delay")
     else:
         assert duration_ms(vector["duration"], "delay") == vector["ms"]
+
+
+@vectors("idempotency")
+def test_idempotency_keys(vector):
+    *parts, key = vector.values()
+
+    assert derive_key(*parts) == key
 
 
 @vectors("keys")

@@ -46,6 +46,7 @@ export type {
   Middleware,
   ProbeOptions,
   ReceiveOptions,
+  TaskContext,
   WorkOptions,
 } from "./working/context.js";
 export type { Logger } from "./working/log.js";

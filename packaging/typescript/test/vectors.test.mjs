@@ -9,6 +9,7 @@ import { FrameReader } from "../dist/transport/frames.js";
 import { unpackCall } from "../dist/values/calls.js";
 import { pack } from "../dist/values/pack.js";
 import { unpack } from "../dist/values/unpack.js";
+import { deriveKey } from "../dist/working/idempotency.js";
 
 const BAD_REQUEST = { name: "BadRequest" };
 
@@ -16,6 +17,11 @@ function vectors(name) {
   return JSON.parse(
     readFileSync(new URL(`../../../tests/conformance/vectors/${name}.json`, import.meta.url)),
   );
+}
+
+for (const { namespace, occurrence, step, key, ...task } of vectors("idempotency")) {
+  test(`the idempotency key ${key}`, () =>
+    assert.equal(deriveKey(namespace, task, step ? { occurrence, name: step } : undefined), key));
 }
 
 for (const { typescript, msgpack, isOneWay } of vectors("values")) {

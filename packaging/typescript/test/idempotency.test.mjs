@@ -1,0 +1,49 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { deriveKey } from "../dist/working/idempotency.js";
+import { resultOf, serve } from "./serving.mjs";
+
+const keyOf = (handle, restarts, name, occurrence = 1) =>
+  deriveKey("default", { taskType: "bill", taskId: handle.id, restarts }, name && { name, occurrence });
+
+test("a task without steps keeps its key in a retry, and gets another when it continues as new", async (t) => {
+  const keys = [];
+  const { bill } = serve(t, {
+    async bill(_, ctx) {
+      if (keys.push(ctx.idempotencyKey) === 1) throw new Error("lost");
+      if (!ctx.restarts) await ctx.continueAsNew({});
+    },
+  });
+  const handle = await bill.send();
+  await handle.result();
+  assert.deepEqual(keys, [keyOf(handle, 0), keyOf(handle, 0), keyOf(handle, 1)]);
+});
+
+test("each turn, inner step and branch has its own key in every attempt", async (t) => {
+  const keys = [];
+  const { bill } = serve(t, {
+    async bill(_, ctx) {
+      const charge = async () => {
+        await Promise.resolve();
+        if (keys.push(ctx.idempotencyKey) === 2) throw new Error("lost");
+      };
+      await ctx.step("charge", charge);
+      await ctx.step("charge", charge);
+      await ctx.step("pay", () => ctx.step("auth", charge).then(charge));
+      await Promise.all([ctx.step("a", charge), ctx.step("b", charge)]);
+    },
+  });
+  const handle = await bill.send();
+  await handle.result();
+  const steps = [["charge"], ["charge", 2], ["charge", 2], ["pay/auth"], ["pay"], ["a"], ["b"]];
+  assert.deepEqual(
+    keys,
+    steps.map((step) => keyOf(handle, 0, ...step)),
+  );
+});
+
+test("a read between steps is fatal", async (t) => {
+  const { bill } = serve(t, { bill: (_, ctx) => ctx.step("first", () => 1).then(() => ctx.idempotencyKey) });
+  await assert.rejects(resultOf(bill), { message: /Fatal.*read it inside/ });
+});

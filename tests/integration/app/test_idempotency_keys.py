@@ -1,0 +1,115 @@
+"""`ctx.idempotency_key` is the same in every attempt of a step, and differs everywhere else."""
+
+import asyncio
+from functools import partial
+from uuid import UUID
+
+import pytest
+
+from tq import App, Fatal, TaskFailed, current
+from tq.app.idempotency import derive_key
+
+
+def read():
+    return current().idempotency_key
+
+
+def key_of(handle, step="", occurrence=1, restarts=0):
+    return derive_key("shop", "bill", handle.id, restarts, occurrence if step else 0, step)
+
+
+@pytest.fixture
+def task(tq_app):
+    return App("tq://127.0.0.1:1/shop").task(name="bill")
+
+
+def test_a_task_keeps_its_key_until_it_continues_as_new(tq_app, task):
+    keys = []
+
+    @task
+    def bill():
+        keys.append(read())
+        if len(keys) == 1:
+            raise ConnectionError
+        if not current().restarts:
+            current().continue_as_new()
+
+    tq_app.finish(handle := bill.send())
+
+    assert keys == [key_of(handle), key_of(handle), key_of(handle, restarts=1)]
+
+
+def test_each_turn_inner_step_and_branch_has_its_own_key(tq_app, task):
+    async def pay():
+        return [await current().astep("auth", read), await asyncio.to_thread(read)]
+
+    @task
+    async def bill():
+        return await asyncio.gather(current().astep("pay", pay), current().astep("pay", pay))
+
+    assert tq_app.finish(handle := bill.send()) == [
+        [key_of(handle, "pay/auth"), key_of(handle, "pay")],
+        [key_of(handle, "pay#2/auth"), key_of(handle, "pay", 2)],
+    ]
+
+
+@pytest.mark.parametrize(("options", "restarts"), [({"from_step": "charge"}, 0), ({"restart": True}, 1)])
+def test_a_manual_retry_changes_the_key_only_if_it_restarts(tq_app, task, options, restarts):
+    keys = []
+
+    @task
+    def bill():
+        keys.append(current().step("charge", read))
+        raise Fatal
+
+    handle = bill.send()
+    tq_app.drain()
+    handle.retry(**options)
+    tq_app.drain()
+
+    assert keys == [key_of(handle, "charge"), key_of(handle, "charge", restarts=restarts)]
+
+
+def test_a_renamed_step_has_the_key_of_its_oldest_name(tq_app, task):
+    @task
+    def bill():
+        ctx = current()
+        ctx.renamed("a", to="b")
+        ctx.renamed("b", to="c")
+        return [ctx.step("c", read), ctx.step("c", ctx.step, "inner", read), ctx.step("a", read)]
+
+    keys = tq_app.finish(handle := bill.send())
+
+    assert keys == [key_of(handle, "a"), key_of(handle, "a#2/inner"), key_of(handle, "a", 3)]
+
+
+@pytest.mark.parametrize(
+    "misuse",
+    [
+        lambda ctx: (ctx.step("first", int), read()),
+        lambda ctx: (ctx.sleep("first", 0), read()),
+        lambda ctx: ctx.step("charge", str, read()),
+        lambda ctx: ctx.step("charge", dict, headers={"Idempotency-Key": read()}),
+        lambda ctx: ctx.step("charge", partial(str, read())),
+        lambda ctx: ctx.astep("charge", dict, key=read()),
+    ],
+)
+def test_a_key_from_outside_the_step_is_fatal(tq_app, task, misuse):
+    with pytest.raises(TaskFailed, match=r"Fatal.*read it inside"):
+        tq_app.finish(task(lambda: misuse(current())).send())
+
+
+def test_a_batch_has_no_key(tq_app):
+    @App().batch(size=2, wait="1s")
+    def save(items: list[int]) -> None:
+        read()
+
+    with pytest.raises(TaskFailed, match="batch handler"):
+        tq_app.finish(save.send(1))
+
+
+def test_a_direct_call_has_its_callers_key_or_a_random_one(tq_app, task):
+    inner = App().task(name="inner")(lambda: [read(), read()])
+
+    assert [UUID(key).version for key in set(inner())] == [4, 4]
+    assert tq_app.finish(handle := task(lambda: inner()).send()) == [key_of(handle)] * 2
