@@ -142,11 +142,11 @@ class Child:
             self._send(READY)
             metrics = SnapshotSender(partial(self._send, METRICS)) if sends_metrics else None
             while (message := self._messages.get()) is not None and not self._is_closed:
-                ticket, *fields = message
+                ticket, namespace, *fields = message
                 if not self._tickets.claim(ticket):
                     continue
                 delivery = self._delivery = Delivery(*fields)
-                result = self._attempt(delivery, runner.get_loop())
+                result = self._attempt(delivery, namespace, runner.get_loop())
                 context = self._task_context
                 has_failed = result.cause in FAILURES or (context is not None and context.cancelled)
                 if context is not None and context.steps is not None and has_failed:
@@ -182,13 +182,14 @@ class Child:
     ) -> None:
         self._notify(delivery, STEP, is_in_step, has_progressed, failed_steps)
 
-    def _attempt(self, delivery: Delivery, loop: asyncio.AbstractEventLoop) -> AttemptResult:
+    def _attempt(self, delivery: Delivery, namespace: str, loop: asyncio.AbstractEventLoop) -> AttemptResult:
         definition = self._registry.find(delivery.task_type)
         if definition is None:
             return result_from_exception(
                 LookupError(f"the child process knows no task {delivery.task_type!r}")
             )
         context = self._task_context = _ChildContext(delivery, self, self._clock)
+        context._namespace = namespace
         if self._is_draining:  # read after the line above, so that a notice meanwhile is not lost
             context.is_draining = True
         if definition.is_coroutine:

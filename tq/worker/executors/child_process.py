@@ -141,10 +141,12 @@ class ChildProcess:
         assert self._tickets is not None
         self.attempts += attempts
         tickets = self._tickets.issue(len(attempts))
+        frames = [
+            pack((ticket, each.context._namespace, *each.delivery))
+            for ticket, each in zip(tickets, attempts, strict=True)
+        ]
         # If the child has just died, its exit finds these tickets unread.
-        self.write(
-            b"".join([pack((ticket, *each.delivery)) for ticket, each in zip(tickets, attempts, strict=True)])
-        )
+        self.write(b"".join(frames))
 
     def notify(self, attempt: RunningAttempt) -> None:
         """Copy the state of an attempt's context to the child."""

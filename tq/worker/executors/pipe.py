@@ -1,6 +1,6 @@
 """Framing between the worker and a child process: a 4-byte big-endian length, then a msgpack array.
 
-The worker sends `[StartupSettings, WorkerFlags]`, then `[ticket, *Delivery]` for each task, and
+The worker sends `[StartupSettings, WorkerFlags]`, then `[ticket, namespace, *Delivery]` for each task, and
 `[NOTICE, task id, stop reason, is_draining]` when a task's context changes. The child sends
 `[type, *fields]`. Either may send `[APP_MESSAGE, bytes]` for a FrameworkApp. Nothing is pickled.
 """

@@ -132,6 +132,8 @@ class BrokerConnection:
         """read_stack: passes a lease's stack to its callback. None if the worker cannot find its handlers."""
         self._read_stack = read_stack
         self._identity = identity
+        self.namespace = DEFAULT_NAMESPACE
+        """As the broker has confirmed it. An API key may have selected it."""
         self.parks = True
         """False while the broker is known to ignore the identity's `parking_types`."""
         self._connect_options = connect
@@ -293,6 +295,7 @@ class BrokerConnection:
         identity = self._identity
         holds = self._listener.held_leases()
         self.protocol_version = connection.welcomed.version if connection.welcomed else 0
+        self.namespace = (connection.welcomed and connection.welcomed.namespace) or DEFAULT_NAMESPACE
         try:
             async with asyncio.timeout(REGISTER_TIMEOUT_S):
                 reply = await connection.request(
@@ -343,7 +346,7 @@ class BrokerConnection:
             f"registered with {connection.address}, {self.capacity} {unit}",
             worker_id=self._identity.worker_id,
             address=str(connection.address),
-            namespace=(connection.welcomed and connection.welcomed.namespace) or DEFAULT_NAMESPACE,
+            namespace=self.namespace,
             queues=self._identity.queues,
             task_types=self._identity.task_types,
             capacity=self.capacity,

@@ -218,6 +218,7 @@ class Consumer:
                 self._requeue_unknown(delivery)
                 continue
             context = TaskContext(delivery, heartbeats, clock, now_ms)
+            context._namespace = session.connection.namespace
             attempt = RunningAttempt(delivery, definition, context, now_ms, session)
             self._attempts[attempt.key] = attempt
             attempts.append(attempt)
