@@ -6,7 +6,13 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict, TypeVar, assert_type
 
+from sqlalchemy import MetaData
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
+
 from tq import App, Handle, Priority, Signature, TaskFailed, Workflow, chain, current, group
+from tq.integrations.django import once as django_once
+from tq.integrations.sqlalchemy import Once
 
 T = TypeVar("T")
 app = App()
@@ -255,3 +261,19 @@ async def session() -> AsyncIterator[str]:
 
 assert_type(connection.get(), int)
 assert_type(session.get(), str)
+
+
+async def transactions() -> None:
+    def record(session: Session, user: int) -> str:
+        return current().idempotency_key
+
+    async def arecord(session: AsyncSession, user: int) -> str:
+        return ""
+
+    once = Once(sessionmaker(), MetaData())
+    async_once = Once(async_sessionmaker(), MetaData())
+    assert_type(once.step("record", record, 1), str)
+    assert_type(await async_once.astep("record", arecord, user=1), str)
+    assert_type(await django_once.astep("record", Page, "url"), Page)
+    once.step("record", record, "1")  # type: ignore[arg-type]
+    django_once.step("record", Page, 1)  # type: ignore[arg-type]

@@ -22,7 +22,7 @@ from tq.limits import NAMESPACE_CHARS_MAX
 from tq.task import NAME_CHARS_MAX
 
 MYSQL_DIALECTS = ("mysql", "mariadb")
-_UUID_CHARS = 36
+UUID_CHARS = 36
 
 
 def now() -> datetime:
@@ -41,7 +41,7 @@ def define_table(name: str, metadata: MetaData) -> Table:
         name,
         metadata,
         Column("id", BigInteger().with_variant(Integer(), "sqlite"), primary_key=True),
-        Column("task_id", String(_UUID_CHARS), nullable=False),
+        Column("task_id", String(UUID_CHARS), nullable=False),
         Column("task_type", String(NAME_CHARS_MAX), nullable=False),
         Column("namespace", String(NAMESPACE_CHARS_MAX), nullable=False),
         Column("queue", String(NAME_CHARS_MAX), nullable=False),
