@@ -10,7 +10,7 @@ from sqlalchemy import JSON, DateTime, Dialect, ForeignKey, TypeDecorator, creat
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from examples.document_pipeline.app import app
-from tq.integrations.sqlalchemy import Outbox
+from tq.integrations.sqlalchemy import Once, Outbox
 
 engine = create_engine(os.environ.get("DATABASE_URL", "sqlite:///documents.db"), pool_pre_ping=True)
 Session = sessionmaker(engine, expire_on_commit=False)
@@ -47,6 +47,7 @@ class Base(DeclarativeBase):
 
 
 outbox = Outbox(app, Base.metadata)
+once = Once(Session, Base.metadata)
 
 
 class Document(Base):
@@ -76,6 +77,16 @@ class Analysis(Base):
     number: Mapped[int] = mapped_column(primary_key=True)
     receipt: Mapped[int]
     keywords: Mapped[list[str]] = mapped_column(JSON)
+
+
+class Sale(Base):
+    """A charge in the service's books. No constraint stops a duplicate, so only `once.step` writes it."""
+
+    __tablename__ = "sales"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    payment_key: Mapped[str]
+    cents: Mapped[int]
 
 
 class Digest(Base):

@@ -21,8 +21,8 @@ SUMMARY_WORDS = 30
 BURST = 30
 """Analyses that may arrive together. Requests that start evenly still bunch up on their way."""
 EXCERPT_CHARS = 20
-_PATHS = ("/analyses", "/summaries", "/previews", "/deletions", "/charges", "/refunds")
-_FIELDS = ("tenant", "processor", "key", "cents", "preview")
+_PATHS = ("/analyses", "/summaries", "/previews", "/deletions", "/charges", "/refunds", "/mails")
+_FIELDS = ("tenant", "processor", "key", "cents", "preview", "recipient", "subject")
 _STATUSES = {"declined": 402, "stale": 409, "unreadable": 422, "unavailable": 503, "down": 503}
 
 
@@ -44,6 +44,8 @@ class Entry:
     excerpt: str = ""
     characters: int = 0
     retry_after: int = 0
+    recipient: str = ""
+    subject: str = ""
 
 
 class FakeVendor:
@@ -71,6 +73,7 @@ class FakeVendor:
         self._charges: dict[tuple[str, str], int] = {}
         self._tokens: dict[tuple[str, str], int] = {}
         self._closed_keys: set[tuple[str, str]] = set()
+        self._mail_keys: set[str] = set()
 
     @contextmanager
     def serve(self, port: int = 0) -> Iterator[str]:
@@ -102,6 +105,9 @@ class FakeVendor:
                 entry.outcome = self._charge(entry, body["token"], is_declined=mishap == "declined")
             elif path == "/refunds":
                 entry.outcome = self._refund(entry)
+            elif path == "/mails":
+                entry.outcome = "already mailed" if body["idempotency_key"] in self._mail_keys else "mailed"
+                self._mail_keys.add(body["idempotency_key"])
             else:
                 entry.outcome = "previewed" if path == "/previews" else "deleted"
             self.ledger.append(entry)

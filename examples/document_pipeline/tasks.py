@@ -8,16 +8,27 @@ from datetime import UTC, datetime, time, timedelta
 from uuid import UUID
 
 from pydantic import BaseModel, Field, ValidationError
-from sqlalchemy import delete, func, insert, select, tuple_
+from sqlalchemy import delete, func, insert, orm, select, tuple_
 
 import tq
 from examples.document_pipeline import database, vendor
 from examples.document_pipeline.app import app
-from examples.document_pipeline.database import OPEN, Analysis, Digest, Document, Session, Status
+from examples.document_pipeline.database import (
+    OPEN,
+    Analysis,
+    Digest,
+    Document,
+    Sale,
+    Session,
+    Status,
+    once,
+    outbox,
+)
 
 CENTS_PER_PAGE = 25
 CHARACTERS_BURST = 5_000
 SUMMARY_PAGES_MAX = 10
+RECIPIENTS = ("customer", "accountant")
 REVIEW_PERIOD = timedelta(seconds=float(os.environ.get("REVIEW_SECONDS", 3 * 86_400)))
 BACKOFF = tq.Retry(base="500ms", cap="1m")
 BREAKER = tq.Breaker(failures=3, cooldown="3s")
@@ -50,10 +61,12 @@ def process(tenant: str, document_id: UUID) -> Status:
     sizes = ctx.step("measure pages", measure_pages, document_id)
     if not sizes:
         return Status.ABORTED
+    cents = len(sizes) * CENTS_PER_PAGE
     try:
-        processor = pay(document_id, len(sizes) * CENTS_PER_PAGE)
+        processor = pay(document_id, cents)
     except vendor.Declined:
         return finish(document_id, Status.DECLINED)
+    once.step("record sale", record_sale, payment_key(document_id, ctx.restarts), cents)
 
     analyses = (analyze.s(tenant, document_id, n, size) | save_pages.s() for n, size in enumerate(sizes, 1))
     # A failed page may be a bug, so it is not caught: leaving it out would publish a wrong index.
@@ -71,7 +84,10 @@ def process(tenant: str, document_id: UUID) -> Status:
 
 
 def payment_key(document_id: UUID, restarts: int) -> str:
-    """A refund closes its key, so a document that an operator restarts needs a new one."""
+    """Name a payment. The refund is another task and must name it too, so a step's own key would not do.
+
+    A refund closes its key, so a document that an operator restarts needs a new one.
+    """
     return f"{document_id}/{restarts}"
 
 
@@ -84,6 +100,22 @@ def pay(document_id: UUID, cents: int) -> str:
     except vendor.Declined:
         # Later runs replay the decline, so they do not ask the primary processor again.
         return ctx.step("charge backup", vendor.charge, vendor.BACKUP, key, cents, ctx.token)
+
+
+def record_sale(session: orm.Session, payment: str, cents: int) -> None:
+    session.add(Sale(payment_key=payment, cents=cents))
+    outbox.send(session, mail_invoice.prepare(payment))
+
+
+@app.task(name="documents.mail_invoice", max_retries=1_000, retry=BACKOFF)
+def mail_invoice(payment: str) -> None:
+    """Each turn of the loop has its own key, so each recipient gets one mail."""
+    for recipient in RECIPIENTS:
+        tq.current().step("mail", mail, recipient, payment)
+
+
+def mail(recipient: str, subject: str) -> None:
+    vendor.mail(recipient, subject, tq.current().idempotency_key)
 
 
 def wait_for_review(document_id: UUID) -> tuple[Status, str | None]:

@@ -1,4 +1,4 @@
-"""The client of the vendor, which analyzes, summarizes and previews pages, and takes payments.
+"""The client of the vendor, which analyzes, summarizes and previews pages, takes payments and sends mail.
 
 VENDOR_URL selects it. Any other error than those defined here leaves the outcome unknown, so the caller must
 repeat the request.
@@ -80,6 +80,11 @@ def charge(processor: str, key: str, cents: int, token: int) -> str:
 def refund(processor: str, key: str) -> None:
     """Refund the key's charge, if there is one, and decline any that arrives later. Idempotent."""
     _post("/refunds", processor=processor, key=key)
+
+
+def mail(recipient: str, subject: str, idempotency_key: str) -> None:
+    """Send one mail per idempotency key."""
+    _post("/mails", recipient=recipient, subject=subject, idempotency_key=idempotency_key)
 
 
 def _post(path: str, **body: object) -> Any:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from sqlalchemy import NullPool, create_engine, make_url, select, text
 from sqlalchemy.orm import Session
 
-from examples.document_pipeline.database import Analysis, Digest, Document
+from examples.document_pipeline.database import Analysis, Digest, Document, Sale
 from examples.document_pipeline.tasks import digest
 from lab.processes import ProcessFailed, wait_until
 from lab.servers import PostgresServer
@@ -37,6 +37,7 @@ from tests.faults.app.judge import (
 from tests.faults.app.large_values import LargeValues
 from tests.faults.app.releases import AUDITS
 from tests.faults.app.restores import RESTORE, SURVIVED, Restores
+from tests.faults.app.sales import check_sales
 from tests.faults.app.sessions import SessionUsers
 
 EXTRA_FAULTS_MAX = 24
@@ -171,13 +172,14 @@ class _Environment:
     def judge(self) -> list[str]:
         history = self.read_history()
         _save(history, self.deployment.directory)
-        return [*self.customers.problems, *find_violations(history)]
+        return [*self.customers.problems, *find_violations(history), *check_sales(history)]
 
     def read_history(self) -> History:
         with Session(self.deployment.engine) as session:
             return History(
                 documents={document.id: document for document in session.scalars(select(Document))},
                 analyses=list(session.scalars(select(Analysis))),
+                sales=list(session.scalars(select(Sale))),
                 batch_sizes=list(session.scalars(text("SELECT count(*) FROM analyses GROUP BY xmin::text"))),
                 digests=set(session.scalars(select(Digest.due_at))),
                 audited=list(session.scalars(select(AUDITS.c.status))),

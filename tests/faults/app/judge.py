@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, time, timedelta
 from uuid import UUID
 
-from examples.document_pipeline.database import OPEN, Analysis, Document, Status
+from examples.document_pipeline.database import OPEN, Analysis, Document, Sale, Status
 from examples.document_pipeline.fake_vendor import Entry
 from examples.document_pipeline.tasks import CENTS_PER_PAGE, payment_key
 from examples.document_pipeline.vendor import BACKUP, PROCESSORS
@@ -89,6 +89,7 @@ class History:
     audited: list[Status] = field(default_factory=list)
     retried: set[UUID] = field(default_factory=set)
     lost: Lost = field(default_factory=Lost)
+    sales: list[Sale] = field(default_factory=list)
 
 
 def find_violations(history: History) -> list[str]:
@@ -152,6 +153,8 @@ def count_evidence(history: History) -> dict[str, int]:
         "summaries with a page that broke off": seen["broken off"],
         "summaries that a reader stopped": seen["stopped"],
         "charges that were repeated with their key": len(_having("already charged", history.ledger)),
+        "mails that were repeated with their key": len(_having("already mailed", history.ledger)),
+        "sales recorded": len(history.sales),
         "drafts that a newer release resumed": history.audited.count(Status.IN_REVIEW),
         **limits.count_evidence(_accepted_analyses(history), _uncancelled_analyses(history)),
         "most pages saved by one transaction, if several": largest_batch if largest_batch > 1 else 0,
