@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from benchmarks.harness import median
 from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, IN_FLIGHT, STEPS, Caller, StartCounter
@@ -53,13 +53,17 @@ async def time_function_ms(caller: Caller, number: int) -> float:
 
 
 async def count_functions_per_s(caller: Caller, window_s: float) -> float:
-    """Keep IN_FLIGHT functions running for the window. The last ones count, and so does their time."""
+    return await count_calls_per_s(lambda number: time_function_ms(caller, number), window_s)
+
+
+async def count_calls_per_s(call: Callable[[int], Awaitable[object]], window_s: float) -> float:
+    """Keep IN_FLIGHT calls running for the window. The last ones count, and so does their time."""
     numbers = itertools.count()
     began_s = time.perf_counter()
 
     async def call_repeatedly() -> None:
         while time.perf_counter() - began_s < window_s:
-            await time_function_ms(caller, next(numbers))
+            await call(next(numbers))
 
     await asyncio.gather(*(call_repeatedly() for _ in range(IN_FLIGHT)))
     return next(numbers) / (time.perf_counter() - began_s)

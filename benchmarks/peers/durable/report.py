@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from benchmarks.harness import median
-from benchmarks.pages import table
-from benchmarks.peers.durable.engines import DBOS, RESTATE, TQ
+import platform
+import subprocess
+from collections.abc import Sequence
+from importlib.metadata import version
+
+from benchmarks.harness import ROOT, median
+from benchmarks.pages import hardware, table
+from benchmarks.peers.durable.engines import DBOS, RESTATE, TQ, Engine
 from benchmarks.peers.durable.trial import Results
 from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, IN_FLIGHT
-from benchmarks.peers.figures import format_figure
+from benchmarks.peers.figures import describe_rounds, format_figure
 
+PAGE = ROOT / "docs/project/benchmarks.md"
 BEGIN = "<!-- `make peers` writes the durable functions' results from here to the next comment. -->"
 RATE = "functions_per_s"
 TITLES = {
@@ -22,6 +28,15 @@ GOALS = {RATE: 4.0, "function_ms": 0.5, "message_ms": 0.8}
 """tq's figure divided by the better baseline's: at least this for the rate, and at most this for a time."""
 BASELINES = (RESTATE, DBOS)
 """Temporal's development server is not built for speed, so a ratio against it would mislead."""
+
+
+def conditions(engines: Sequence[Engine], rounds: int) -> str:
+    software = [f"Python {platform.python_version()}"]
+    for engine in engines:
+        software.append(f"{engine.package} {version(engine.package)}")
+        if engine.find_server:
+            software.append(subprocess.check_output((engine.find_server(), "--version"), text=True).strip())
+    return f"Each figure is {describe_rounds(rounds)}. {hardware()}.\n{', '.join(software)}."
 
 
 def results_table(results: Results) -> str:
