@@ -25,6 +25,8 @@ DESCRIBED = 32
 """Its result was searched for facts, so a fact that is missing did not hold."""
 RECEIVES = 64
 """It is a wait of `ctx.receive`, so the code that opened it can answer."""
+YIELDS = 128
+"""It is a wait or call that lets new branches begin before its outcome. Those that 0.6.0 opened do not."""
 
 
 @dataclass(slots=True)
