@@ -47,6 +47,7 @@ function answer(run: Run, received: Received, verb: Verb, value: unknown): Promi
   return run.operate(StepKind.STEP, answerName(received.signalId), async (op) => {
     // A replay skips a step's function, and so would miss the answer.
     if (op.outer) throw new BadRequest(`call message.${verb} outside steps`);
+    op.isAnswer = true;
     if (op.saved) {
       compare(run, op.saved, received.name, verb);
       await run.sequencer.turn(op.saved.position);

@@ -16,6 +16,8 @@ export class Operation {
   saved: Step | undefined;
   /** See `Signature.isDirect`. */
   isDirect = false;
+  /** It is the step that answers a message. */
+  isAnswer = false;
   /** It waits for the broker or for another run, so this run cannot get any further with it. */
   isBlocked = false;
   /** Resolves when the code has got its outcome. */

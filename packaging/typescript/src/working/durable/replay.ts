@@ -1,6 +1,6 @@
 /** What earlier runs of a task saved, and how far this run has followed it. */
 
-import { StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
+import { NO_PROGRESS, StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
 import type { Step, StepRef } from "../../generated/messages.js";
 import { pack } from "../../values/pack.js";
 import type { Attempt } from "../attempt.js";
@@ -21,6 +21,10 @@ export class Replay {
   lastReplayed: Operation | undefined;
   /** The names of the steps that this run has started and not saved. Saving one in a retry is progress. */
   readonly unsaved = new Set<string>();
+  /** Whether the last attempt failed in a step, and this run has yet to save a step's outcome. */
+  isRetryingStep = false;
+  /** Whether operations have been open side by side, in this run or an earlier one. */
+  hasBranches = false;
   /** Whether the worker's code is not that of the run that got furthest. */
   hasCodeChanged = false;
   /** Whether the task has ever saved a step, even if it has continued as new since. */
@@ -61,6 +65,7 @@ export class Replay {
       for (const step of page.steps) if (step.isAwaited) steps.push(step);
       this.hasCodeChanged = page.hasCodeChanged;
       this.hasBegun = page.hasBegun;
+      this.isRetryingStep = page.failedSteps.length > 0;
       this.#highestDepth = page.depth;
     }
     const allFailed = new Set(steps.filter(isFailure).map(checksumOf));
@@ -178,11 +183,11 @@ export class Replay {
       follows: follows.length ? follows : undefined,
       ...facts,
     };
-    return {
-      ...this.ref(op),
-      depth: this.#unreached.size ? depth : 0,
-      signature: pack(signature, "the signature", Infinity),
-    };
+    const ref = { ...this.ref(op), signature: pack(signature, "the signature", Infinity) };
+    const isMessage = op.isAnswer || (op.kind === StepKind.SIGNAL && !op.outer);
+    // Otherwise each message would give the failing step its retries again.
+    if (isMessage && this.hasBranches && this.isRetryingStep) return { ...ref, depth: NO_PROGRESS };
+    return { ...ref, depth: this.#unreached.size ? depth : 0 };
   }
 
   newPosition(): number {
@@ -208,6 +213,8 @@ export class Replay {
         this.#retriedUntilMs,
         step.state === StepState.WAITING ? Infinity : step.endedMs,
       );
+    // A wait that is alone gets a position only if it is withdrawn.
+    this.hasBranches ||= step.kind === StepKind.SIGNAL && step.position > 0 && !step.isCancelled;
     this.#saved.set(keyOf(step), step);
     this.#highestPosition = Math.max(this.#highestPosition, step.position);
     for (const { index } of step.name.matchAll(/\//g)) {
