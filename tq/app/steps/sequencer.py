@@ -15,6 +15,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any
 
+from tq.app.steps.branch_errors import BranchErrors
 from tq.app.steps.branches import Branches
 from tq.app.steps.keys import Key
 from tq.app.steps.order import LoopOrder
@@ -89,6 +90,7 @@ class Sequencer:
         self.listeners: dict[object, Listener] = {}
         self.catching_up = asyncio.Lock()
         self.order = LoopOrder()
+        self.errors = BranchErrors(REACTION_ITERATIONS)
         self._family = Branches(handler_id, warn)
         self._has_ended = False
         self.standing_by: dict[Key, tuple[asyncio.Task[Any], Sequence[Key]]] = {}
@@ -109,10 +111,15 @@ class Sequencer:
     # Branches
 
     def add_branch(self, task: asyncio.Task[Any]) -> None:
+        self.errors.between_operations.discard(task)
         if task not in self.branches:
             self.has_had_branches = True
             self.branches.add(task)
-            task.add_done_callback(self.branches.discard)
+            task.add_done_callback(self._on_branch_done)
+
+    def _on_branch_done(self, task: asyncio.Task[Any]) -> None:
+        self.branches.discard(task)
+        self.errors.on_branch_done(task)
 
     def owe_cancel(self, task: asyncio.Task[Any]) -> None:
         """Cancel a task again at its next await or step, having let it take an outcome first."""

@@ -35,6 +35,7 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     await run.prepare();
     await run.sequencer.start();
     if (run.attempt.stopped) throw run.attempt.stopped;
+    run.checkNotAfterError(op);
     const beganMs = performance.now();
     run.replay.unsaved.add(op.name);
     const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
@@ -168,7 +169,7 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
       );
     if (op.saved && compensate) run.compensations.addToCall(op, op.saved, child, compensate);
     const submit = async (): Promise<undefined> => {
-      await run.prepare();
+      await run.prepareWait(op);
       const undo = compensate && identityOf(compensate, "the compensation");
       await children.call(
         run.replay.newRef(op, { child: identity, undo }),
@@ -247,7 +248,7 @@ export function continueAsNew(run: Run, input: unknown): Promise<unknown> {
 }
 
 async function open(run: Run, op: Operation, timeoutMs: number, signals?: string[]): Promise<Step> {
-  await run.prepare();
+  await run.prepareWait(op);
   return run.link.ask("AwaitStep", { step: run.replay.newRef(op), kind: op.kind, timeoutMs, signals });
 }
 

@@ -77,7 +77,7 @@ function wait(run: Run, op: Operation, signals: unknown, options: ReceiveOptions
     accepts: [...schemas.keys()],
     signal: options.signal,
     async open() {
-      await run.prepare();
+      await run.prepareWait(op);
       const step = run.replay.newRef(op, { canAnswer: true });
       return run.link.ask("AwaitStep", { step, kind: op.kind, ...terms() });
     },

@@ -16,6 +16,8 @@ export class Operation {
   saved: Step | undefined;
   /** See `Signature.isDirect`. */
   isDirect = false;
+  /** The code that began it had not yielded since the handler started or since it got an outcome. */
+  isFirstReaction = false;
   /** It is the step that answers a message. */
   isAnswer = false;
   /** It waits for the broker or for another run, so this run cannot get any further with it. */
