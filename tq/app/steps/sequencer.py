@@ -83,7 +83,12 @@ class Sequencer:
     numbers: breaks ties between ranks.
     """
 
-    def __init__(self, handler_id: int, warn: Callable[[str, str], None]) -> None:
+    def __init__(
+        self,
+        handler_id: int,
+        warn: Callable[[str, str], None],
+        on_branch_done: Callable[[asyncio.Task[Any]], None],
+    ) -> None:
         """handler_id: that of the asyncio task that runs the task's function."""
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
@@ -92,6 +97,7 @@ class Sequencer:
         self.order = LoopOrder()
         self.errors = BranchErrors(REACTION_ITERATIONS)
         self._family = Branches(handler_id, warn)
+        self._report_branch_done = on_branch_done
         self._has_ended = False
         self.standing_by: dict[Key, tuple[asyncio.Task[Any], Sequence[Key]]] = {}
         self._stall_checked = -STALL_CHECK_SECONDS, False
@@ -120,6 +126,7 @@ class Sequencer:
     def _on_branch_done(self, task: asyncio.Task[Any]) -> None:
         self.branches.discard(task)
         self.errors.on_branch_done(task)
+        self._report_branch_done(task)
 
     def owe_cancel(self, task: asyncio.Task[Any]) -> None:
         """Cancel a task again at its next await or step, having let it take an outcome first."""
