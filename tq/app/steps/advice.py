@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tq.app.steps.verdicts import Code, Difference, Kind
+from tq.limits import PARK_REASON_CHARS_MAX
 
 
 class _Warning(NamedTuple):
@@ -39,6 +40,8 @@ _ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
 _VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
 _WAYS_OUT = "deploy a fix, run `tq-admin retry ID --from-step NAME`, or cancel the task"
 _WAYS_OUT_OF_ERROR = "the task goes on once the error stops; otherwise deploy a fix, or cancel the task"
+_TEXT_CHARS_MIN = 100
+_ELLIPSIS = "..."
 
 
 def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
@@ -53,11 +56,19 @@ def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
 def reason_of(difference: Difference, code: Code, line: str) -> str:
     """Say why the task is parked. A rollback cannot help if nothing was deployed, so then say what can."""
     if code is not Code.SAME or difference.kind in _NOT_ABOUT_CODE:
-        return _joined(difference.text, difference.cause)
+        return _fitted(difference.text, difference.cause)
     unchanged = f"the code is unchanged, at {line}" if line else "the code is unchanged"
     if difference.kind in _ERRORS:
-        return _joined(difference.text, unchanged, _WAYS_OUT_OF_ERROR)
-    return _joined(difference.text, unchanged, difference.cause or _VARYING, _WAYS_OUT)
+        return _fitted(difference.text, unchanged, _WAYS_OUT_OF_ERROR)
+    return _fitted(difference.text, unchanged, difference.cause or _VARYING, _WAYS_OUT)
+
+
+def _fitted(text: str, *advice: str) -> str:
+    """Join the parts of a reason. If it is too long to be stored, shorten the text and keep the advice."""
+    excess = len(_joined(text, *advice)) - PARK_REASON_CHARS_MAX
+    if excess > 0 and len(text) > _TEXT_CHARS_MIN:
+        text = text[: max(len(text) - excess, _TEXT_CHARS_MIN) - len(_ELLIPSIS)] + _ELLIPSIS
+    return _joined(text, *advice)
 
 
 def _joined(*parts: str) -> str:

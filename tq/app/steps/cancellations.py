@@ -36,9 +36,9 @@ class Cancellations:
         if key.kind == CALL:
             self._replay.warn(
                 "call_not_cancelled",
-                f"the code has cancelled its wait for {key}, but the child runs on, and its work is kept if"
-                " this task completes; to stop it, give it an id with .options(task_id=...) and cancel that"
-                " in a step",
+                f"the wait for {key} was cancelled (by cancel(), a timeout, or a TaskGroup in which another"
+                " branch failed), but the child runs on, and its work is kept if this task completes; if it"
+                " must stop, give it an id with .options(task_id=...) and cancel that in a step",
             )
         self.unsaved[key] = opening._replace(position=self._replay.new_position(), is_cancelled=True)
 

@@ -249,6 +249,8 @@ class DifferenceFinder:
             is_new_work |= origin.was_called and not self._context.delivery.max_retries
         if missed is None:
             return None
+        if isinstance(error, BaseExceptionGroup):
+            error = decide(error).error
         message = "" if self._are_errors_secret else safe_text(error).partition("\n")[0]
         raised = f"{type(error).__name__}: {message}".removesuffix(": ")
         text = f"before the saved {missed}, this code raises {raised}"

@@ -74,9 +74,10 @@ class Mistakes:
         if outcomes and self._context.delivery.attempt > 1 and has_only_replayed:
             replay.warn(
                 "retry_without_progress",
-                "this run only replayed saved steps and failed, so a retry will too if they decide it;"
-                f" the last are {listed(outcomes[-LISTED_MAX:])}; to run a step and those after it again,"
-                " use `tq-admin retry ID --from-step NAME`",
+                "this run only replayed saved steps and failed; if a bug is the cause, deploy a fix and, if"
+                " the task has stopped, run `tq-admin retry ID`; if a saved result is the cause, run its step"
+                " and those after it again with `tq-admin retry ID --from-step NAME`; the last saved are"
+                f" {listed(outcomes[-LISTED_MAX:])}",
             )
 
     def warn_of_futile_snooze(self, *, has_called_step: bool) -> None:
