@@ -1,4 +1,4 @@
-"""The model of durable tasks finds the faults of releases 0.3.0 to 0.5.0 without being told of them."""
+"""The model of durable tasks finds the faults of releases 0.3.0 to 0.6.0 without being told of them."""
 
 import os
 import subprocess
@@ -107,3 +107,16 @@ def test_the_search_finds_and_shrinks_a_bug_that_compensates_on_0_5_0(tmp_path):
     findings, errors = run_model(tmp_path, "0.5.0", "--programs", "30", "--faults", "1", "--mutants", "0")
 
     assert any("the bug has compensated" in each and each.count("\n") <= 3 for each in findings), errors
+
+
+def test_the_model_finds_the_faults_of_branches_on_0_6_0(tmp_path):
+    findings, errors = run_python(tmp_path, "0.6.0", "-m", "tests.model.branches", "--programs", "8")
+
+    for text in (
+        "background: the function saw 0 files",
+        "locks: the seats are [0, 0",
+        "locks: the task has not completed after the repair",
+        "questions: the failing step ran",
+        "malformed: the task has not completed after the repair",
+    ):
+        assert any(text in each for each in findings), (text, errors)

@@ -1,0 +1,94 @@
+// Steps and messages beside a failure. tests/model/branches has generated programs of these kinds.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { resultOf, serve } from "./serving.mjs";
+
+/** Notes an effect, and throws the first time. */
+function flaky(effects, name) {
+  const isFirst = !effects.includes(name);
+  effects.push(name);
+  if (isFirst) throw new Error(name);
+}
+
+/** Returns two branches. The first fails once, and releases a lock to the second. */
+function locked(ctx, effects, second = () => ctx.step("b", () => effects.push("b"))) {
+  let release;
+  const released = new Promise((resolve) => (release = resolve));
+  return [ctx.step("a", () => flaky(effects, "a")).finally(release), released.then(second)];
+}
+
+for (const [what, join, expected] of [
+  ["waits for the retry if the handler throws", (each) => Promise.all(each), "aab"],
+  ["runs under allSettled", (each) => Promise.allSettled(each), "ab"],
+  ["runs if the handler returns", (each) => Promise.all(each).catch(() => 0), "ab"],
+]) {
+  test(`the step of a lock's next holder ${what}`, async (t) => {
+    const effects = [];
+    const { book } = serve(t, { book: async (_, ctx) => void (await join(locked(ctx, effects))) });
+    await resultOf(book);
+    assert.equal(effects.join(""), expected);
+  });
+}
+
+test("the child of a lock's next holder waits for the retry", async (t) => {
+  const effects = [];
+  const { book, seat } = serve(t, {
+    seat: ({ tries }) => tries,
+    book: (_, ctx) =>
+      Promise.all(locked(ctx, effects, () => ctx.call("b", seat.s({ tries: effects.length })))),
+  });
+  assert.equal((await resultOf(book))[1], 2);
+});
+
+test("a step that a catch block does not await still runs", async (t) => {
+  const effects = [];
+  const { work } = serve(t, {
+    async work(_, ctx) {
+      try {
+        await ctx.step("work", () => flaky(effects, "work"));
+      } catch (error) {
+        ctx.step("alert", () => effects.push("alert"));
+        throw error;
+      }
+    },
+  });
+  await resultOf(work);
+  assert.deepEqual(effects, ["work", "alert", "work"]);
+});
+
+for (const isSkippedInRetry of [false, true]) {
+  test(`each message can fail once in a step that is ${isSkippedInRetry ? "skipped" : "retried"}`, async (t) => {
+    const effects = [];
+    const { session } = serve(t, {
+      async session(_, ctx) {
+        for (let count = 0; count < 3; count++) {
+          const { value } = await ctx.receive("next", ["add"]);
+          if (!(isSkippedInRetry && effects.includes(value)))
+            await ctx.step("add", () => flaky(effects, value));
+        }
+      },
+    });
+    const handle = await session.send({}, { maxRetries: 1 });
+    for (const item of "abc") await handle.signal("add", item);
+    await handle.result();
+    assert.equal(effects.join(""), isSkippedInRetry ? "abc" : "aabbcc");
+  });
+}
+
+test("a branch's messages count as progress once it has caught the failure", async (t) => {
+  const effects = [];
+  const { session } = serve(t, {
+    async session(_, ctx) {
+      ctx.waitForSignal("stop");
+      for (let count = 0; count < 3; count++) {
+        const { value } = await ctx.receive("next", ["add"]);
+        await ctx.step("add", () => Promise.reject(new Error("down"))).catch(() => flaky(effects, value));
+      }
+    },
+  });
+  const handle = await session.send({}, { maxRetries: 1 });
+  for (const item of "abc") await handle.signal("add", item);
+  await handle.result();
+  assert.equal(effects.at(-1), "c");
+});
