@@ -354,3 +354,18 @@ def test_a_branch_sees_the_exception_that_its_awaiter_is_handling(runner):
         return before, set(map(type, inside))
 
     assert runner.run(main()) == ([], {LookupError})
+
+
+def test_peeking_at_an_exception_leaves_it_unread():
+    async def fail():
+        raise ConnectionError
+
+    async def peek():
+        task = asyncio.create_task(fail())
+        assert asyncio_internals.peek_exception(task) is None
+        await asyncio.wait([task])
+        error = asyncio_internals.peek_exception(task)
+        assert asyncio_internals.has_unread_exception(task)
+        assert error is task.exception()
+
+    asyncio.run(peek())
