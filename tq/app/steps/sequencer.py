@@ -15,6 +15,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any
 
+from tq.app.steps.branch_errors import BranchErrors
 from tq.app.steps.branches import Branches
 from tq.app.steps.keys import Key
 from tq.app.steps.order import LoopOrder
@@ -82,14 +83,21 @@ class Sequencer:
     numbers: breaks ties between ranks.
     """
 
-    def __init__(self, handler_id: int, warn: Callable[[str, str], None]) -> None:
+    def __init__(
+        self,
+        handler_id: int,
+        warn: Callable[[str, str], None],
+        on_branch_done: Callable[[asyncio.Task[Any]], None],
+    ) -> None:
         """handler_id: that of the asyncio task that runs the task's function."""
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
         self.listeners: dict[object, Listener] = {}
         self.catching_up = asyncio.Lock()
         self.order = LoopOrder()
+        self.errors = BranchErrors(REACTION_ITERATIONS)
         self._family = Branches(handler_id, warn)
+        self._report_branch_done = on_branch_done
         self._has_ended = False
         self.standing_by: dict[Key, tuple[asyncio.Task[Any], Sequence[Key]]] = {}
         self._stall_checked = -STALL_CHECK_SECONDS, False
@@ -109,10 +117,16 @@ class Sequencer:
     # Branches
 
     def add_branch(self, task: asyncio.Task[Any]) -> None:
+        self.errors.between_operations.discard(task)
         if task not in self.branches:
             self.has_had_branches = True
             self.branches.add(task)
-            task.add_done_callback(self.branches.discard)
+            task.add_done_callback(self._on_branch_done)
+
+    def _on_branch_done(self, task: asyncio.Task[Any]) -> None:
+        self.branches.discard(task)
+        self.errors.on_branch_done(task)
+        self._report_branch_done(task)
 
     def owe_cancel(self, task: asyncio.Task[Any]) -> None:
         """Cancel a task again at its next await or step, having let it take an outcome first."""
