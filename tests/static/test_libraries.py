@@ -94,7 +94,6 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     ),
     "sqlalchemy": ("tq/integrations/sqlalchemy/",),
     "starlette": ("tq/broker/api/rest/",),
-    "structlog": ("tq/telemetry/logs.py",),
     "typer": ("tq/admin/",),
     "uvicorn": ("tq/broker/api/rest/",),
     "uvloop": ("tq/broker/main.py", "tq/worker/loops.py"),
@@ -109,6 +108,8 @@ LOADED = {
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
+ONLY_INSTALLED = ("structlog",)
+"""Kept for applications that rely on tq to install them."""
 
 
 def foreign_imports() -> list[tuple[str, str]]:
@@ -150,5 +151,7 @@ def test_every_permitted_library_is_a_declared_dependency() -> None:
     declared = [*project["dependencies"], *extras]
     names = {re.split(r"[^a-z0-9_-]", requirement)[0] for requirement in declared}
 
-    assert names == {DISTRIBUTIONS.get(library, library) for library in (*IMPORTERS, *LOADED)}
+    assert names == {
+        DISTRIBUTIONS.get(library, library) for library in (*IMPORTERS, *LOADED, *ONLY_INSTALLED)
+    }
     assert all(library in (ROOT / file).read_text() for library, file in LOADED.items())

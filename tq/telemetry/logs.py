@@ -18,19 +18,18 @@ import math
 import os
 import sys
 from collections import Counter
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from itertools import islice
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Literal, TextIO
+from traceback import format_exception
+from types import TracebackType
+from typing import Any, Literal, TextIO
 from uuid import UUID
 
 from tq import ids
 from tq.clock import Clock, SystemClock
-
-if TYPE_CHECKING:
-    import structlog
 
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 """The level names that `configure` accepts, with their `logging` numbers."""
@@ -144,13 +143,13 @@ def configure(level: str, format: str, stream: TextIO | None = None, *, clock: C
 
 
 class _Sink:
-    """Writes structlog's rendered lines to a stream that may fail or close."""
+    """Writes rendered lines to a stream that may fail or close."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream: TextIO | None = stream
         self._encoding = getattr(stream, "encoding", None) or "utf-8"
 
-    def msg(self, line: str) -> None:
+    def write(self, line: str) -> None:
         if self._stream is None:
             return
         try:
@@ -185,37 +184,29 @@ class _LogOutput:
 
     def __init__(self) -> None:
         self.level = LEVELS["warning"]
-        self._loggers: dict[str, structlog.BoundLoggerBase] = {}
+        self._sink: _Sink | None = None
+        self._clock: Clock = SystemClock()
         self._format = "text"
         self._stderr: TextIO | None = None
         """The stream in use until `configure`. Test runners replace `sys.stderr`, and close the old one."""
 
     def open(self, level: int, format: str, stream: TextIO, clock: Clock) -> None:
-        # Deferred: structlog imports Rich, which would add 100 ms to every CLI start.
-        import structlog
-
-        def stamp(_logger: object, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-            # Nested until here, so that field names cannot clash with structlog's parameters.
-            return {**line["fields"], "event": line["event"], "timestamp": iso_time(clock.now_ms())}
-
-        sink = _Sink(stream)
-        self._loggers = {
-            name: structlog.wrap_logger(
-                sink,
-                processors=[stamp, structlog.processors.ExceptionRenderer(), _normalize, render],
-                wrapper_class=structlog.BoundLoggerBase,
-                context_class=dict,
-            ).bind()
-            for name, render in (("json", _as_json), ("text", _as_text), (_SHORT_TEXT, _as_short_text))
-        }
-        self.level, self._format, self._stderr = level, format, None
+        self._sink = _Sink(stream)
+        self._clock = clock
+        self._format = format
+        self._stderr = None
+        self.level = level
 
     def write(self, event: str, line: dict[str, object], *, as_json: bool = False) -> None:
         stderr = getattr(sys.stderr, "unwrapped", sys.stderr)
-        if not self._loggers or self._stderr not in (None, stderr):
-            self.open(self.level, "text", stderr, SystemClock())
+        if self._sink is None or self._stderr not in (None, stderr):
+            self._sink = _Sink(stderr)
             self._stderr = stderr
-        self._loggers["json" if as_json else self._format]._proxy_to_logger("msg", event, fields=line)
+        line = {**line, "event": event, "timestamp": iso_time(self._clock.now_ms())}
+        if traceback := _format_traceback(line.pop("exc_info", None)):
+            line["exception"] = traceback
+        render = _RENDERERS["json" if as_json else self._format]
+        self._sink.write(render(_normalize(line)))
 
 
 _output = _LogOutput()
@@ -225,7 +216,20 @@ def iso_time(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _normalize(_logger: object, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _format_traceback(exc_info: object) -> str:
+    """Format an exception, a result of `sys.exc_info`, or for any other true value the current exception."""
+    match exc_info:
+        case BaseException():
+            lines = format_exception(exc_info)
+        case (type(), BaseException() as error, TracebackType() | None as traceback):
+            lines = format_exception(type(error), error, traceback)
+        case _:
+            current = sys.exception() if exc_info else None
+            lines = [] if current is None else format_exception(current)
+    return "".join(lines).removesuffix("\n")
+
+
+def _normalize(line: Mapping[str, object]) -> dict[str, object]:
     """Convert values to JSON types, redact fields and put the standard fields first."""
     rest = {key: value for key, value in line.items() if key not in STANDARD_FIELDS}
     return {key: _plain(line[key], key, DEPTH_MAX) for key in STANDARD_FIELDS} | _plain_map(rest, DEPTH_MAX)
@@ -287,11 +291,7 @@ def _truncate(text: str) -> str:
     )
 
 
-def _as_json(_logger: object, _method: str, line: MutableMapping[str, Any]) -> str:
-    return json.dumps(line)
-
-
-def _as_text(_logger: object, _method: str, line: MutableMapping[str, Any]) -> str:
+def _as_text(line: dict[str, object]) -> str:
     """Render as `12:00:00.123Z INFO    broker: broker is ready [ready] addresses={...}`."""
     timestamp, level, message, event, component = (str(line[key]) for key in STANDARD_FIELDS)
     fields = "".join(
@@ -305,10 +305,17 @@ def _as_text(_logger: object, _method: str, line: MutableMapping[str, Any]) -> s
     return "\n    ".join(map(_escape, (text, *traceback)))
 
 
-def _as_short_text(logger: object, method: str, line: MutableMapping[str, Any]) -> str:
+def _as_short_text(line: dict[str, object]) -> str:
     line.pop("worker_id", None)
-    line["timestamp"] = line["timestamp"].partition("T")[2]
-    return _as_text(logger, method, line)
+    line["timestamp"] = str(line["timestamp"]).partition("T")[2]
+    return _as_text(line)
+
+
+_RENDERERS: dict[str, Callable[[dict[str, object]], str]] = {
+    "json": json.dumps,
+    "text": _as_text,
+    _SHORT_TEXT: _as_short_text,
+}
 
 
 def _escape(text: str) -> str:

@@ -307,6 +307,7 @@ def test_a_reader_that_goes_away_does_not_kill_the_process(tmp_path: Path) -> No
     assert (tmp_path / "errors").read_text() == "alive"
 
 
-def test_importing_logs_does_not_import_structlog() -> None:
-    code = "import sys, tq.telemetry.logs; sys.exit('structlog' in sys.modules)"
+def test_logging_does_not_import_rich() -> None:
+    """That would add 100 ms to the start of every process."""
+    code = "import sys, tq.telemetry.logs as logs; logs.configure('info', 'text'); sys.exit('rich' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=90, check=False).returncode == 0
