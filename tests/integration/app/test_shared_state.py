@@ -146,6 +146,20 @@ def test_the_next_holder_of_a_lock_waits_for_the_retry(tq_app, deploys, effects)
     assert effects == ["a", "a", "b"]
 
 
+def test_a_cancelled_holder_of_a_lock_does_not_save_the_failure_as_handled(tq_app, deploys, effects):
+    async def code(ctx):
+        try:
+            async with asyncio.TaskGroup() as group:
+                for each in bookings(ctx, effects):
+                    group.create_task(each)
+        except ExceptionGroup:
+            raise RuntimeError("not booked") from None
+
+    tq_app.finish(deploys.start(code))
+
+    assert effects == ["a", "a", "b"]
+
+
 def test_a_lock_passes_a_failure_on_from_an_inner_branch(tq_app, deploys, effects):
     async def code(ctx):
         lock = asyncio.Lock()
