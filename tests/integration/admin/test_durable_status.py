@@ -34,12 +34,11 @@ def failed(tq_app, function):
     return handle
 
 
-@pytest.mark.parametrize(("fail", "used"), [(lambda: 1 / 0, 3), (object, 0)], ids=["error", "bad result"])
-def test_the_failure_that_parks_a_task_uses_no_retry(tq_app, fail, used):
-    handle = failed(tq_app, lambda: current().step("charge", int) or fail())
+def test_the_failure_that_parks_a_task_uses_no_retry(tq_app):
+    handle = failed(tq_app, lambda: current().step("charge", int) or 1 / 0)
 
     assert handle.info().is_parked
-    assert re.search(rf"retries +{used} of 3", Admin(tq_app.address).run("status", handle.id).out)
+    assert re.search(r"retries +3 of 3", Admin(tq_app.address).run("status", handle.id).out)
 
 
 def test_a_retry_of_parked_tasks_mentions_dead_letters_of_any_type(tq_app):

@@ -141,7 +141,7 @@ def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
             status(task.status),
             str(task.priority),
             age(task.created_ms, now_ms),
-            f"{task.retry_count}/{task.max_retries}",
+            f"{_retries_used(task)}/{task.max_retries}",
             duration((task.ended_ms or now_ms) - task.started_ms) if task.started_ms else "-",
             task.arguments or "-",
             _worker_or_reason(task),
@@ -418,7 +418,7 @@ def _timeline(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
 def _policy(task: TaskView) -> list[tuple[str, Cell]]:
     return [
         ("timeout", duration(task.timeout_ms)),
-        ("retries", f"{task.retry_count} of {task.max_retries}"),
+        ("retries", f"{_retries_used(task)} of {task.max_retries}"),
         *_other_options(task),
         ("depends on", ", ".join(ids.to_text(task_id) for task_id in task.dependencies)),
         ("metadata", ", ".join(f"{key}={value}" for key, value in sorted(task.metadata.items()))),
@@ -496,3 +496,8 @@ def _when(then_ms: int, now_ms: int) -> str:
         return ""
     ago = age(then_ms, now_ms)
     return f"{iso_timestamp(then_ms)} ({ago if ago.startswith('in ') else f'{ago} ago'})"
+
+
+def _retries_used(task: TaskView) -> int:
+    """The count of a task that is parked until a retry includes its last failure, which was not retried."""
+    return min(task.retry_count, task.max_retries)

@@ -12,7 +12,6 @@ from tq.broker.engine.queries.error_text import complete_reason
 from tq.broker.engine.queries.runs import find_run_id, workflow_rows
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.exhaustion import FATAL_PREFIX
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.parking import parking_of
 from tq.broker.machine.progress import read_progress
@@ -119,9 +118,6 @@ def _view(task: LiveTask, reason: str, progress: tuple[int, str] | None) -> Task
 def _with_more(view: TaskView, task: LiveTask, progress: tuple[int, str] | None) -> TaskView:
     """Add the task's extras and lease."""
     lease, extras = task.lease, task.extras
-    if extras is not None and extras.exhaustion is not None:  # as for a dead letter; see `ended_view`
-        is_fatal = extras.exhaustion.reason.startswith(FATAL_PREFIX)
-        view = view._replace(retry_count=min(view.retry_count - is_fatal, view.max_retries))
     if extras is not None:
         options = _stored_options(extras)
         options["schedule_at_ms"] = task.due_ms or extras.schedule_at_ms

@@ -42,7 +42,8 @@ export function facts(task, node) {
     ['Ended', task.ended_at === null ? null : timestamp(task.ended_at)],
     ['Expires', task.expires_at === null ? null : timestamp(task.expires_at)],
     ['Timeout', duration(task.timeout_seconds * 1000)],
-    ['Retries', `${count(task.retry_count)} of ${count(task.max_retries)} used`],
+    // The count of a parked task includes its last failure, which was not retried.
+    ['Retries', `${count(Math.min(task.retry_count, task.max_retries))} of ${count(task.max_retries)} used`],
     ['Backoff', backOff(task)],
     ['Failures', causes(task)],
     ['Payload', bytes(task.payload_bytes ?? 0)],
