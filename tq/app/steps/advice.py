@@ -22,6 +22,7 @@ _WARNINGS = {
     Kind.OTHER_FUNCTION: _Warning("step_function_changed", _OWN_NAME),
     Kind.OTHER_FUNCTION_RENAMED: _Warning("step_function_changed", _OWN_NAME),
     Kind.OTHER_ARGUMENTS: _Warning("step_arguments_changed", _DECLARE),
+    Kind.OTHER_ARGUMENTS_OWN_NAME: _Warning("step_arguments_changed", "in a loop, name each item's step"),
     Kind.OTHER_ARGUMENTS_OF_HANDLER: _Warning("step_arguments_changed"),
     Kind.OTHER_VALUE: _Warning("step_value_changed", "keep the earlier class until its tasks have ended"),
     Kind.UNCERTAIN_VALUE: _Warning("step_value_changed"),

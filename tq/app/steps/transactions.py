@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from types import FunctionType
 from typing import Any, NoReturn
 
 from tq.app.control import InDoubt, ReplayFailed
@@ -17,6 +18,17 @@ from tq.app.values.serialization import pack_step_value, unpack_result
 from tq.errors import BadRequest, TqError
 from tq.limits import STEP_BYTES_MAX, STEPS_MAX
 from tq.messages.workflows import LoadSteps
+
+_MARK = "_tq_is_transaction"
+
+
+def mark_transaction(function: Callable[..., object]) -> None:
+    """Declare that a step's function runs a transaction. A replay must know that without calling it."""
+    setattr(function, _MARK, True)
+
+
+def is_transaction(function: Callable[..., object]) -> bool:
+    return type(function) is FunctionType and hasattr(function, _MARK)
 
 
 class Transactions:

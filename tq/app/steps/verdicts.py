@@ -69,12 +69,14 @@ class Difference(NamedTuple):
     is_ordered: the run is in the task's own function, and so is the saved step that it has not reached. The
     program orders those two, whereas a branch may only be slower than it was before.
     cause: what has led to it and what to do, if the history shows that.
+    is_transaction: the step is a `once.step`.
     """
 
     kind: Kind
     text: str
     is_ordered: bool = True
     cause: str = ""
+    is_transaction: bool = False
 
 
 class Code(Enum):
@@ -146,10 +148,16 @@ _RULES = {
     Kind.ERROR:                      (_Rule(_PARK, _if_known_changed), _Rule(_PARK, _if_certain)),
     Kind.ERROR_AFTER_NEW_WORK:       (_Rule(_CONTINUE),                _Rule(_PARK, _if_certain)),
 }
+# A transaction that takes the result of other work skips its write, and its row is never asked.
+_TRANSACTION_RULES = _RULES | {
+    Kind.OTHER_ARGUMENTS:            (_Rule(_PARK),                    _Rule(_PARK)),
+    Kind.OTHER_ARGUMENTS_OWN_NAME:   (_Rule(_WARN),                    _Rule(_WARN)),
+}
 # fmt: on
 
 
 def judge(difference: Difference, code: Code, *, is_strict: bool) -> Verdict:
-    lenient, strict = _RULES[difference.kind]
+    rules = _TRANSACTION_RULES if difference.is_transaction else _RULES
+    lenient, strict = rules[difference.kind]
     rule = strict if is_strict else lenient
     return rule.verdict if rule.condition(code, difference.is_ordered) else Verdict.CONTINUE

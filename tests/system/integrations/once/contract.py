@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import pytest
 
+from tests.support.logged import logged
 from tests.system.integrations.once.databases import entries, query
 from tq import App, BadRequest, Encryption, Fatal, TaskFailed, current
 
@@ -24,6 +25,17 @@ def write(db, name="paid"):
 
 def fail(*_):
     raise LookupError("no such user")
+
+
+def shrinking_loop(unpaid):
+    async def body(step):
+        for name in list(unpaid):
+            await step("record", write, name)
+            unpaid.remove(name)
+            if name == "a":
+                raise ConnectionError
+
+    return body
 
 
 def assert_refused(tq_app, url, handle, text):
@@ -127,6 +139,18 @@ class Contract(Forms):
         tq_app.advance("1h")
 
         assert (tq_app.finish(handle), entries(url)) == (written[-1], written)
+
+    def test_a_loop_over_a_shrinking_list_is_parked_instead_of_skipping_an_item(self, tq_app, url, send):
+        with pytest.raises(TaskFailed, match=r"parked.*other arguments"):
+            tq_app.finish(send(shrinking_loop(["a", "b", "c"])))
+
+        assert entries(url) == ["a"]
+
+    def test_a_name_that_is_used_once_warns_of_other_arguments(self, tq_app, send):
+        with logged("warning") as log:
+            tq_app.finish(send(shrinking_loop(["a", "b"])))
+
+        assert log.lines("step_arguments_changed")
 
     def test_misuse_writes_nothing(self, tq_app, shop, url, send):
         misuses = [
