@@ -8,7 +8,8 @@ import { App } from "tq-sdk";
 
 /** Run handlers, in a queue of their own, until the test ends. Returns their tasks and the worker's warnings. */
 export function serve(t, handlers, options = {}) {
-  const [app, queue, stop, warnings] = [new App(), randomUUID(), new AbortController(), []];
+  const app = new App({ sendTimeout: "2m" }); // some tests send thousands of tasks at once
+  const [queue, stop, warnings] = [randomUUID(), new AbortController(), []];
   const retry = { strategy: "fixed", base: "1ms" };
   const tasks = Object.entries(handlers).map(([name, handler]) => [
     name,
