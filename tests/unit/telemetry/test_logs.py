@@ -309,5 +309,5 @@ def test_a_reader_that_goes_away_does_not_kill_the_process(tmp_path: Path) -> No
 
 def test_logging_does_not_import_rich() -> None:
     """That would add 100 ms to the start of every process."""
-    code = "import sys, tq.telemetry.logs as logs; logs.configure('info', 'text'); sys.exit('rich' in sys.modules)"
+    code = "import sys, tq.telemetry.logs as x; x.configure('info', 'text'); sys.exit('rich' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=90, check=False).returncode == 0
