@@ -23,6 +23,21 @@ upgrades = pytest.mark.parametrize("release", upgrades_since(FIRST_RELEASE))
 
 PUBLIC_TESTS = ("durable", "sending", "silence", "working")
 """The other module imports private files."""
+WIDENED = {
+    "1:Handler<Input,Result,TaskContext>": "1:Handler<Input,Result>",
+    "2:Handler<Input,Result,TaskContext>": "2:Handler<Input,Result>",
+    "2:Handler<Output,Result,TaskContext>": "2:Handler<Output,Result>",
+    "0:Middleware<TaskContext>": "0:Middleware",
+    "2:MessageOptions": "2:Abortable",
+    "2:DeliveryOptions&MessageOptions": "2:DeliveryOptions",
+    "type:(input:Input,ctx:Ctx)=>Result|PromiseLike<Result>": (
+        "type:(input:Input,ctx:Context)=>Result|PromiseLike<Result>"
+    ),
+    "type:(call:()=>Promise<unknown>,ctx:Ctx)=>unknown": (
+        "type:(call:()=>Promise<unknown>,ctx:Context)=>unknown"
+    ),
+}
+"""Present types, each with the released type that it accepts. `test/types/contexts.mts` proves that."""
 WORKER = """
     import { appendFileSync } from "node:fs";
     const { CALLS: calls, QUEUE: queue } = process.env;
@@ -78,7 +93,8 @@ def built(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def current_surface():
-    return typescript.describe(PACKAGE)
+    described = typescript.describe(PACKAGE)
+    return {name: facts | {WIDENED.get(fact, fact) for fact in facts} for name, facts in described.items()}
 
 
 def released_module(release, module):

@@ -7,7 +7,17 @@ const middleware: Middleware = (call) => call();
 await middleware(async () => handler({ id: 1 }, double), double);
 
 const app = new App();
-app.task("old", handler);
+const old = app.task("old", handler);
+app.task("with options", { queue: "q" }, handler);
+declare const input: import("tq-sdk").Schema<string, { id: number }>;
+app.task("with a schema", { input }, handler);
+
+// The options of a signal need no key.
+declare const abortable: { signal?: AbortSignal };
+declare const delivery: { signal?: AbortSignal; timeout?: number | null };
+await (await old.send({ id: 1 })).signal("go", 1, abortable);
+await old.s({ id: 1 }).signal("go", 1, delivery);
+
 app.use(middleware);
 app.task("new", (_, ctx) => ctx.step("charge", (): string => ctx.idempotencyKey));
 app.use((call, ctx) => ctx.idempotencyKey && call());
