@@ -16,6 +16,7 @@ from tests.integration.broker.backup.running import (
     uploaded,
 )
 from tests.support.admin import Admin
+from tq.broker.backup.ownership import Ownership
 from tq.errors import BadRequest
 
 BOTH = "generation 1 runs from .*; generation 2 runs from .* --generation N"
@@ -34,8 +35,12 @@ async def send(home, store, number=1):
     return task_id
 
 
-async def test_both_clusters_go_on_backing_up_and_a_restore_needs_the_generation(tmp_path, store):
+async def test_both_clusters_go_on_backing_up_and_a_restore_needs_the_generation(
+    tmp_path, store, monkeypatch
+):
     """It is the same for a rehearsal beside an idle cluster, and for an old cluster that returns."""
+    # Even an idle broker writes now and then. `test_continuous` has the restored one that sees it do so.
+    monkeypatch.setattr(Ownership, "_check_quiet", lambda *_: asyncio.sleep(0))
     async with backing_up(tmp_path / "old", store) as old:
         shared = await old.submit()
         await uploaded(old, store)
