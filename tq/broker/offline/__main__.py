@@ -31,43 +31,47 @@ from pathlib import Path
 
 import msgpack
 
-from tq.broker.backup.archive import Archive
-from tq.broker.offline.digests import digest_directory
-from tq.broker.offline.export import export_namespace
-from tq.broker.offline.rebuild import from_archive, from_directory
-from tq.broker.offline.replay import replaying
-from tq.broker.offline.verify import verify_directory
-from tq.broker.replication.journal.records import EntryId
-from tq.broker.replication.journal.rocks import Journal
-from tq.broker.replication.local import TERM
 from tq.broker.storage.data_dir import DataDir
 from tq.clock import SystemClock
+from tq.collector import run_tool
 from tq.errors import StoreDamaged, TqError
 from tq.object_stores import is_url
 
+# Each command imports only what it needs, because a restore starts this program several times.
+
 
 def verify(path: str) -> None:
+    from tq.broker.offline.verify import verify_directory
+
     report = verify_directory(path, lambda place, rows: _emit("progress", place=place, rows=rows))
     _emit("verified", rows=report.rows, damages=report.damage)
 
 
 def digest(path: str) -> None:
+    from tq.broker.offline.digests import digest_directory
+
     found = digest_directory(path)
     _emit("digested", index=found.index, tables=found.tables)
 
 
 def export(path: str, namespace: str, queue: str) -> None:
+    from tq.broker.offline.export import export_namespace
+
     for item in export_namespace(Path(path), namespace, queue, SystemClock().now_ms()):
         _emit("item", row=b64encode(msgpack.packb(item)).decode())
     _emit("exported")
 
 
 def times(url: str) -> None:
+    from tq.broker.backup.archive import Archive
+
     generations = Archive(url).generations()
     _emit("listed", spans=[(each.number, *span) for each in generations for span in each.listing().spans()])
 
 
 def rebuild(source: str, store: Path, until: str = "", generation: str = "", *, ends_leases: bool) -> None:
+    from tq.broker.offline.rebuild import from_archive, from_directory
+
     if is_url(source):
         rebuilt = from_archive(
             source,
@@ -84,12 +88,18 @@ def rebuild(source: str, store: Path, until: str = "", generation: str = "", *, 
 
 
 def end_leases(store: Path) -> None:
+    from tq.broker.offline.replay import replaying
+
     with replaying(store) as replay:
         index = replay.end_leases()
     _emit("ended", store_index=index)
 
 
 def begin_behind(path: str, index: int, *, is_node: bool) -> None:
+    from tq.broker.replication.journal.records import EntryId
+    from tq.broker.replication.journal.rocks import Journal
+    from tq.broker.replication.local import TERM
+
     directory = DataDir.open(path, SystemClock())
     try:
         journal = Journal.open(directory.journal_path, create=True)
@@ -144,4 +154,4 @@ def _emit(event: str, **fields: object) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(run_tool(lambda: main(sys.argv[1:])))
