@@ -19,7 +19,7 @@ from pathlib import Path
 
 PRELOADED = [
     *("lab.forked", "tq.broker.main", "tq.broker.node", "tq.broker.api.rest.server"),
-    "uvloop",
+    *("tq.broker.reload", "tq.config.flags", "uvloop"),
 ]
 """Not gRPC, which reads its settings at import and is not safe to fork."""
 START_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "TZ")

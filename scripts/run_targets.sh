@@ -1,7 +1,8 @@
 #!/bin/sh
 # Runs make targets, even after one has failed. Then lists their first failed tests, outcomes and durations.
-# Usage: run_targets.sh TARGET... [--lanes COUNT TARGET...]
+# Usage: run_targets.sh TARGET... [--lanes COUNT TARGET...]...
 # The targets after --lanes run COUNT at a time, and the output of each appears when it has ended.
+# A further --lanes first waits for all earlier targets.
 set -u
 
 # Prints the idle and the total ticks of all cores, where the system reports them.
@@ -46,11 +47,16 @@ while test $# -gt 0 && test "$1" != --lanes; do
   run "$1" || status=1
   shift
 done
-if test $# -gt 2; then
+while test $# -gt 2; do
   lanes=$2
   shift 2
-  printf '%s\n' "$@" | xargs -n 1 -P "$lanes" sh "$0" --in-lane "$scratch" || status=1
-fi
+  targets=
+  while test $# -gt 0 && test "$1" != --lanes; do
+    targets="$targets $1"
+    shift
+  done
+  echo "$targets" | xargs -n 1 -P "$lanes" sh "$0" --in-lane "$scratch" || status=1
+done
 
 echo
 cat "$scratch/failures" "$scratch/report"

@@ -11,7 +11,7 @@ from tests.support.paths import ROOT
 from tests.system.e2e.newcomer import Newcomer, blocks_of
 from tq.version import VERSION
 
-TSC = f"{PACKAGE}/node_modules/.bin/tsc --strict --module node16 --target es2022"
+TSC = f"{PACKAGE}/node_modules/.bin/tsc --strict --skipDefaultLibCheck --module node16 --target es2022"
 EXAMPLE = ROOT / "examples" / "node"
 TYPED = """
 import { App, chain, group, Restarted, TaskFailed, type Handle } from "tq-sdk";

@@ -58,24 +58,28 @@ def _events(brokers, name):
     return sum(log.read_text().count(f'"{name}"') for log in logs)
 
 
-def lose_and_restore(directory, url, env, outage):
-    """Upgrade from the last release, fail over, and have an outage of the store; then lose every node.
+def lose_and_restore(directory, url, env, outage, *, upgrades):
+    """Upgrade from 0.4.0 if asked to, fail over, and have an outage of the store; then lose every node.
 
     env: the variables that a program needs for the store. outage(brokers): a context manager.
     """
-    sections, acknowledged = {}, {}
+    backup = {"backup": {"directory": url, "log_interval_seconds": 0.5}}
+    sections = {} if upgrades else backup
+    acknowledged = {}
     with ExitStack() as stack:
         brokers = define_cluster(
             directory, stack, election_ms=SHORT_ELECTION_MS, env=lambda _: env, sections=lambda _: sections
         )
         old = extract_release(directory / "release", "0.4.0").command("tq.broker")
         for name in NAMES:
-            brokers.start(name, old)
+            brokers.start(name, old if upgrades else CURRENT)
         brokers.processes["n1"].wait_for_event("cluster_version_raised")
         worker = stack.enter_context(start_worker(directory, brokers.addresses))
-        sections["backup"] = {"directory": url, "log_interval_seconds": 0.5}
         with _load(brokers.addresses, acknowledged):
-            _upgrade_fail_over_and_interrupt(brokers, acknowledged, outage)
+            if upgrades:
+                sections.update(backup)
+                _upgrade(brokers, acknowledged)
+            _fail_over_and_interrupt(brokers, acknowledged, outage)
         worker.stop()
         replica = _kill_when_backed_up(brokers, directory, url, env)
 
@@ -101,31 +105,35 @@ def _comparable(digest):
     return frozenset(each for each in digest.tables.items() if each[0] != Table.META.value)
 
 
-def _upgrade_fail_over_and_interrupt(brokers, acknowledged, outage):
-    def wait_for_writes():
-        target = len(acknowledged) + 30
-        wait_until(lambda: len(acknowledged) >= target, every=0.05)
+def _wait_for_writes(acknowledged):
+    target = len(acknowledged) + 30
+    wait_until(lambda: len(acknowledged) >= target, every=0.05)
 
+
+def _upgrade(brokers, acknowledged):
     for name in NAMES:
         brokers.stop(name)
         brokers.restart(name, (*CURRENT, "--max-cluster-version", "4") if name == "n1" else CURRENT)
-        wait_for_writes()
+        _wait_for_writes(acknowledged)
     wait_until(lambda: _events(brokers, "backed_up"), every=0.1)  # at the old cluster version
     brokers.stop("n1")
     brokers.restart("n1")
     wait_until(lambda: brokers.members("n1")["n1"]["cluster_version"] == SUPPORTED_VERSION, every=0.1)
 
+
+def _fail_over_and_interrupt(brokers, acknowledged, outage):
+    wait_until(lambda: _events(brokers, "backed_up"), every=0.1)
     with outage(brokers):
-        wait_for_writes()
+        _wait_for_writes(acknowledged)
         leader = brokers.wait_for_leader()
         brokers.kill(leader)
-        wait_for_writes()
+        _wait_for_writes(acknowledged)
         brokers.restart(leader)
         for name in NAMES:
             wait_until(
                 lambda name=name: "are in no backup" in str(brokers.ask(name, "GET", "/health")), every=0.2
             )
-    wait_for_writes()
+    _wait_for_writes(acknowledged)
 
 
 def _kill_when_backed_up(brokers, directory, url, env):

@@ -1,5 +1,6 @@
 """A pytest plugin that selects one area's tests, and keeps those with shared servers in one xdist process."""
 
+import fcntl
 import random
 
 import pytest
@@ -49,6 +50,16 @@ def pytest_ignore_collect(collection_path, config):
     if collection_path.is_dir():
         return None if any(each.is_relative_to(path) for each in PATHS if PATHS[each] is area) else True
     return path.match("test_*.py") or None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one xdist process at a time import a module, so that the others find it compiled."""
+    if not isinstance(collector, pytest.Module) or not hasattr(collector.config, "workerinput"):
+        return (yield)
+    with collector.path.open("rb") as module:
+        fcntl.flock(module, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_modifyitems(config, items):

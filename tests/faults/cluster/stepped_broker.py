@@ -3,6 +3,8 @@
 The file named by CHAOS_CLOCK holds two signed 64-bit nanosecond counts. The first is the offset of wall time.
 Monotonic time is unchanged, as in a real clock step, and so are the timestamps in RocksDB's own log. The
 second is added to every sync, also to one that is under way.
+
+With CHAOS_SHORT_LOG, it keeps an eighth of the usual log, so that few writes leave a follower behind it.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from pathlib import Path
 from struct import Struct
 
 VARIABLE = "CHAOS_CLOCK"
+SHORT_LOG_VARIABLE = "CHAOS_SHORT_LOG"
 NANOSECONDS = Struct("<q")
 OFFSET_AT, DELAY_AT = 0, NANOSECONDS.size
 FILE_BYTES = 2 * NANOSECONDS.size
@@ -55,9 +58,18 @@ def delay_syncs(path: Path) -> None:
         setattr(Database, name, delayed(getattr(Database, name)))
 
 
+def shorten_log() -> None:
+    from tq.broker.replication.journal import cache
+
+    cache.TRAILING_BYTES //= 8
+    cache.TRIM_BYTES_MIN //= 8
+
+
 if __name__ == "__main__":
     shift_time(Path(os.environ[VARIABLE]))
     delay_syncs(Path(os.environ[VARIABLE]))
+    if SHORT_LOG_VARIABLE in os.environ:
+        shorten_log()
     from tq.broker.main import main  # import after patching the clock
 
     sys.exit(main())

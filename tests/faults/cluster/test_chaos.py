@@ -14,12 +14,13 @@ from tests.faults.cluster.campaign import Options, Stage, run
 from tests.faults.cluster.clocks import Clocks
 from tests.faults.cluster.faults import FAULTS
 from tests.faults.cluster.restore import continuous_backup
+from tests.faults.cluster.stepped_broker import SHORT_LOG_VARIABLE
 
 SEED = 245
 """There is no time for every fault; this seed runs `follower_deaf` and a leader loss early."""
 STRIKING_SECONDS = 60
-SUBMIT_PAUSE_SECONDS = 0.06
-"""A third of the load of `make chaos`, which has the machine to itself."""
+SUBMIT_PAUSE_SECONDS = 0.1
+"""A fifth of the load of `make chaos`, which has the machine to itself."""
 SECONDS_MAX = 600
 """Allows for start-up, the last faults, verification and the restore on a heavily loaded machine."""
 NODES = ("n1", "n2", "n3")
@@ -28,7 +29,8 @@ FAULTS_LEAST = 10
 
 
 @pytest.mark.timeout(SECONDS_MAX)
-async def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) -> None:
+async def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv(SHORT_LOG_VARIABLE, "1")
     print(f"seed {SEED}")
     with closing(ProxyNetwork(NODES, all_apis=True)) as network:
         clocks = Clocks(tmp_path, NODES)

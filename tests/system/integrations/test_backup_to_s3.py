@@ -19,4 +19,4 @@ def test_a_lost_cluster_is_restored_exactly_from_s3(tmp_path):
             yield
             store.resume()
 
-        lose_and_restore(tmp_path, f"{store.url}/tq", store.client_env, outage)
+        lose_and_restore(tmp_path, f"{store.url}/tq", store.client_env, outage, upgrades=False)

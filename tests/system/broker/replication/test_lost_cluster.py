@@ -24,4 +24,4 @@ def test_a_lost_cluster_is_restored_exactly_from_a_directory(tmp_path):
         away.rename(store)
         brokers.resume(*brokers.names)
 
-    lose_and_restore(tmp_path, store.as_uri(), {}, outage)
+    lose_and_restore(tmp_path, store.as_uri(), {}, outage, upgrades=True)

@@ -44,7 +44,7 @@ def steady_load(brokers: Brokers) -> Iterator[dict[str, bytes]]:
                 payloads = [b"%d.%d" % (batch, number) for number in range(4)]
                 ids = client.submit_tasks([Task("echo", payload) for payload in payloads])
                 acknowledged.update(zip(ids, payloads, strict=True))
-                if stop.wait(0.05):
+                if stop.wait(0.15):
                     return
 
     with ThreadPoolExecutor(1) as pool:
@@ -98,7 +98,7 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
             for name, command in (("n1", CURRENT), ("n2", held), ("n3", CURRENT), ("n2", old)):
                 replace(brokers, name, command)
                 # At least two seconds of writes: time enough for a wrong raise, and for a digest.
-                target = len(acknowledged) + 170
+                target = len(acknowledged) + 60
                 wait_until(lambda target=target: len(acknowledged) >= target)
                 if old_version == 1:
                     with pytest.raises(Unsupported, match="UpdateTask"):

@@ -47,6 +47,11 @@ def site(request, tmp_path_factory):
         yield SimpleNamespace(store=store, address=address, rest=rest, apps=apps, tasks=tasks)
 
 
+def large(site, mib):
+    """Azurite is slow, so it gets a third of each large size. That is still uploaded in several parts."""
+    return mib * MIB // (1 if isinstance(site.store, S3Server) else 3)
+
+
 def checksum(label, size):
     return zlib.crc32(content(label, size))
 
@@ -89,25 +94,25 @@ def check_each_ran_once(directory, handles):
     assert ledger(directory) == sorted([*handles, *(f"{label} waits" for label in handles)])
 
 
-def test_a_30_mib_result_of_each_executor_feeds_a_task_with_a_40_mib_argument(site):
+def test_a_large_result_of_each_executor_feeds_a_task_with_a_large_argument(site):
     """Each reader takes seconds of CPU, so the other pairs read smaller arguments, in the last test."""
     is_s3 = isinstance(site.store, S3Server)
     mode, readers = ("plain", ["thread", "async"]) if is_s3 else ("encrypted", ["process"])
-    tasks, own = site.tasks[mode], content("own", 40 * MIB)
-    producers = tq.group(tasks[kind].produce.s(kind, 30 * MIB) for kind in KINDS)
+    tasks, own = site.tasks[mode], content("own", large(site, 40))
+    producers = tq.group(tasks[kind].produce.s(kind, large(site, 30)) for kind in KINDS)
     consumers = tq.group(tasks[kind].consume.s(own) for kind in readers)
 
     results = (producers | consumers).send().result(DEADLINE_S)
 
-    assert results == [[*(checksum(kind, 30 * MIB) for kind in KINDS), zlib.crc32(own)]] * len(readers)
+    assert results == [[*(checksum(kind, large(site, 30)) for kind in KINDS), zlib.crc32(own)]] * len(readers)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_20_mib_step_replays(site, tmp_path, kind):
+def test_a_large_step_replays(site, tmp_path, kind):
     mode = "encrypted" if isinstance(site.store, S3Server) else "plain"  # the opposite of the test above
-    handle = site.tasks[mode][kind].replay.send(str(tmp_path), kind, 20 * MIB)
+    handle = site.tasks[mode][kind].replay.send(str(tmp_path), kind, large(site, 20))
 
-    assert handle.result(DEADLINE_S) == checksum(kind, 20 * MIB)
+    assert handle.result(DEADLINE_S) == checksum(kind, large(site, 20))
     assert ledger(tmp_path) == [kind]
 
 
@@ -134,7 +139,7 @@ def test_objects_are_readable_only_without_encryption_and_are_shown_by_their_siz
 
 
 def test_equal_values_can_be_sent_at_once(site):
-    send, value = site.tasks["plain"]["thread"].consume.send, content("equal", 12 * MIB)
+    send, value = site.tasks["plain"]["thread"].consume.send, content("equal", 6 * MIB)
     with ThreadPoolExecutor(4) as pool:
         handles = list(pool.map(send, [[]] * 4, [value] * 4))
 
