@@ -110,7 +110,9 @@ _REFERENCE_BYTES_MAX = 64
 
 
 class Readable(NamedTuple):
-    """`value` holds only JSON types.
+    """A payload or result, decoded for display.
+
+    `value` holds only JSON types.
 
     `format` is `call`, `msgpack`, `json`, `text`, `encrypted` or `offloaded`.
     """

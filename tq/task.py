@@ -162,7 +162,10 @@ class RateSpec(NamedTuple):
 
 
 class BreakerSpec(NamedTuple):
-    """After `failures` errors or timeouts in a row, the key's tasks wait, and one probes per cooldown."""
+    """A circuit breaker.
+
+    After `failures` errors or timeouts in a row, the key's tasks wait, and one probes per cooldown.
+    """
 
     failures: Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
     cooldown_ms: RatePeriodMs

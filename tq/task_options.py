@@ -62,7 +62,10 @@ REPORTED_OPTIONS = tuple(option for option in VIEW_OPTIONS if option.kind is not
 
 
 class Rule(NamedTuple):
-    """If `option` is set, `other` must be set too (`needs_other`) or must not be."""
+    """A rule between two task options.
+
+    If `option` is set, `other` must be set too (`needs_other`) or must not be.
+    """
 
     option: TaskOption
     other: TaskOption

@@ -21,7 +21,9 @@ _GENERATIONS = "[0-9]" * 6
 
 
 class BackupSource:
-    """Its methods raise the command's failure.
+    """Gives a command the contents of a backup, wherever it is stored.
+
+    Its methods raise the command's failure.
 
     url: that of a continuous backup, which may have been given as a directory; or empty.
     is_plain: it is to be read as one backup with a manifest.

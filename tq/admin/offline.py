@@ -46,7 +46,7 @@ class Span(NamedTuple):
 
 
 class Rebuilt(NamedTuple):
-    """See `tq.broker.offline.rebuild`."""
+    """The result of rebuilding a store from a backup or a data directory. See `tq.broker.offline.rebuild`."""
 
     last_index: int
     version: int

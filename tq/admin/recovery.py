@@ -36,8 +36,9 @@ _REFUSALS = (BadRequest, PayloadTooLarge)
 
 
 class Recovery:
-    """left_out, restarted: task id -> why it was not recovered, or the progress that it repeats.
+    """Sends the items of a backed-up namespace to a cluster, and records the outcome of each.
 
+    left_out, restarted: task id -> why it was not recovered, or the progress that it repeats.
     failed: task id -> what to do, if it was unfinished in the backup and is now dead-lettered or cancelled.
     known_queues: the backup's queues, if the selected one is not among them.
     """

@@ -15,7 +15,7 @@ RANDOM_KEY_HASH_COST = 6
 
 
 class Role(NamedTuple):
-    """`job` is for the manual."""
+    """The permissions that one kind of program needs. `job` describes that program in the manual."""
 
     job: str
     permissions: tuple[Permission, ...]

@@ -14,7 +14,10 @@ _LOOPBACK_NAMES = ("localhost", "::1")
 
 
 def warn_if_module_name(broker_addr: object) -> None:
-    """`App(__name__)` names a module that is still running. It may be a host too, so it is accepted."""
+    """Warn if the broker's address is the name of a module.
+
+    `App(__name__)` names a module that is still running. It may be a host too, so it is accepted.
+    """
     if not isinstance(broker_addr, str) or (module := sys.modules.get(broker_addr)) is None:
         return
     if broker_addr == "__main__" or getattr(getattr(module, "__spec__", None), "_initializing", False):

@@ -28,7 +28,7 @@ class BatchPolicy(NamedTuple):
 
 
 def batch_policy(size: int, wait: Duration, split: bool | None = None) -> BatchPolicy:
-    """Raises BadRequest."""
+    """Validate the settings of a batch handler, and return its policy. Raises BadRequest."""
     if type(size) is not int or not 1 <= size <= BATCH_SIZE_MAX:
         raise BadRequest(f"size is {size!r:.80}; it must be from 1 to {BATCH_SIZE_MAX:,}, as in:{EXAMPLE}")
     try:

@@ -27,7 +27,10 @@ R = TypeVar("R")
 
 
 def external_definition(definition: Definition) -> Definition:
-    """Raises BadRequest for a parameter that has no name to be sent under."""
+    """Return the definition of a task that a TypeScript worker runs.
+
+    Raises BadRequest for a parameter that has no name to be sent under.
+    """
     for each in definition.signature.parameters.values():
         if each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL):
             raise BadRequest(
@@ -87,7 +90,10 @@ class ExternalFunction(ExternalSender[P, R], TaskFunction[P, R, R], Generic[P, R
 
 
 class _ExternalSignature(Signature[R]):
-    """with_input: the parameter that a previous result stands for, and the call without it."""
+    """A call of an external task, for use in a workflow.
+
+    with_input: the parameter that a previous result stands for, and the call without it.
+    """
 
     with_input: tuple[str, Signature[R]] | None = None
 

@@ -56,7 +56,7 @@ class Progress(_Counts):
 
     @property
     def fraction(self) -> float:
-        """From 0.0 to 1.0: a task's latest `ctx.progress`, or else the share of completed tasks."""
+        """The task's latest `ctx.progress`, or else the share of completed tasks, from 0.0 to 1.0."""
         if self._report is not None:
             return self._report[0]
         return self.done / self.total if self.total else 1.0
@@ -88,7 +88,7 @@ class Handle(Generic[R]):
         types: ValueTypes = STANDARD_TYPES,
         unpack: Unpack = unpack_result,
     ) -> None:
-        """With `is_raw`, the result is returned as bytes."""
+        """Refer to a task by its id. With `is_raw`, the result is returned as bytes."""
         self._app = app
         self._id = task_id
         self._is_raw = is_raw

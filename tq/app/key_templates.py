@@ -29,7 +29,10 @@ class KeyTemplates:
     def __init__(
         self, name: str, signature: inspect.Signature, options: SubmitOptions, encryption: Encryption | None
     ) -> None:
-        """Raises BadRequest if a template is malformed or names something that is not a parameter."""
+        """Parse the templates in a task's options.
+
+        Raises BadRequest if a template is malformed or names something that is not a parameter.
+        """
         self._name = name
         self._signature = signature
         self._encryption = encryption

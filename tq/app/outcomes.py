@@ -43,7 +43,10 @@ class Decision(NamedTuple):
 
 
 def decide(error: BaseException, definition: Definition | None = None) -> Decision:
-    """Without a definition, every ordinary error is retryable."""
+    """Decide what a handler's exception means for its task.
+
+    Without a definition, every ordinary error is retryable.
+    """
     members = list(_members(error, definition))
     meaning, strongest = max(members, key=lambda member: member[0])
     requests = [each for _, each in members if isinstance(each, Snooze | RetryLater)]

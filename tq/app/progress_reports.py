@@ -17,7 +17,10 @@ ROUNDING = 0.001
 
 
 class Report(NamedTuple):
-    """permille: None if there is no usable fraction. problem: names no value, so that it is logged once."""
+    """The progress that one call of `ctx.progress` reports.
+
+    permille: None if there is no usable fraction. problem: names no value, so that it is logged once.
+    """
 
     permille: int | None
     text: str
@@ -38,7 +41,10 @@ def with_doubled_arguments(method: Callable[P, None]) -> Callable[P, None]:
 
 
 def read_progress(fraction: object, text: object, extra: Sequence[object] = ()) -> Report:
-    """Also accept `(done, total)`, with or without a text, and a text in place of the fraction."""
+    """Read a fraction and a text.
+
+    Also accept `(done, total)`, with or without a text, and a text in place of the fraction.
+    """
     report = _read_pair(fraction, text)
     if len(extra) == 1 and isinstance(extra[0], str) and not report.text:
         return report._replace(text=_sendable(extra[0]))

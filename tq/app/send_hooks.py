@@ -21,7 +21,7 @@ class SendHooks(list[SendHook]):
     """An App's hooks, in the order in which they run. Senders skip an empty one."""
 
     def add(self, hook: SendHook) -> None:
-        """Raises BadRequest unless it is a plain function of two arguments."""
+        """Register a hook. Raises BadRequest unless it is a plain function of two arguments."""
         if not callable(hook) or any(map(inspect.iscoroutinefunction, (hook, type(hook).__call__))):
             raise BadRequest(f"before_send needs a plain def of (task_type, metadata), not {hook!r:.80}")
         try:

@@ -40,7 +40,10 @@ class StartOrSignal:
         self._ended_ids: list[str] = []
 
     def run(self, app: ClientProvider, start: Callable[[], H], send: Callable[[H, float | None], T]) -> T:
-        """send: takes the task and the seconds that are left."""
+        """Start the task or find it, and send it the signal, until a task accepts that.
+
+        send: takes the task and the seconds that are left.
+        """
         while True:
             handle = start()
             try:

@@ -56,14 +56,20 @@ class Prepared(Generic[R]):
         return self.draft
 
     def _run_hooks(self, hooks: SendHooks) -> None:
-        """Only the first send runs them, so that a resend, or the submit after a commit, is the same task."""
+        """Apply the `before_send` hooks to the task.
+
+        Only the first send runs them, so that a resend, or the submit after a commit, is the same task.
+        """
         if hooks and not self._has_run_hooks:
             self.draft = Task.from_spec(hooks.apply(self.draft.spec_with(b"")))
             self._has_run_hooks = True
 
 
 def prepared_calls(calls: Iterable[Prepared[R]]) -> list[Prepared[R]]:
-    """Raises BadRequest for anything else, such as a signature."""
+    """Return the calls as a list, if `prepare` has made all of them.
+
+    Raises BadRequest for anything else, such as a signature.
+    """
     prepared = list(calls)
     for call in prepared:
         if not isinstance(call, Prepared):

@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 
 class Table(Enum):
-    """Each table's keys and values. `storage.keys` defines the key encoding."""
+    """The tables of the store, each with its keys and values. `storage.keys` defines the key encoding."""
 
     # Members are hashed for every row written, and Enum's own hash is a slow Python call.
     __hash__ = object.__hash__

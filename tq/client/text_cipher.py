@@ -12,7 +12,10 @@ KEY_PREFIX = "encrypted-key:"
 
 
 class TextCipher:
-    """That of a client without keys, which changes nothing. See `tq.app.values.encrypted_text`."""
+    """Converts the encrypted texts of a client. This base class has no keys, and changes nothing.
+
+    See `tq.app.values.encrypted_text`.
+    """
 
     def decrypt(self, reply: T) -> T:
         return reply

@@ -26,7 +26,7 @@ class Variable(NamedTuple):
 
 
 class _Statement(NamedTuple):
-    """`name` is empty and `value` is None if it is not an assignment."""
+    """One statement of a `.env` file. `name` is empty and `value` is None if it is not an assignment."""
 
     name: str
     value: str | None

@@ -19,7 +19,10 @@ _STR_32 = b"\xdb"
 
 
 class StreamItem(NamedTuple):
-    """number: counts from 1, so that it is the `after` with which to resume."""
+    """One item of a task's stream.
+
+    number: counts from 1, so that it is the `after` with which to resume.
+    """
 
     number: int
     type: str
@@ -27,7 +30,7 @@ class StreamItem(NamedTuple):
 
 
 class StreamItems(NamedTuple):
-    """`next_after` is None once the task has ended and no item follows."""
+    """A page of a task's stream. `next_after` is None once the task has ended and no item follows."""
 
     items: list[StreamItem]
     total: int

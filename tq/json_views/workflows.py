@@ -35,7 +35,7 @@ class PlacedNode(NamedTuple):
 
 
 class DecodableSteps(NamedTuple):
-    """`next_offset` is None on the last page."""
+    """A page of a task's steps, with their values. `next_offset` is None on the last page."""
 
     steps: list[Step]
     total: int

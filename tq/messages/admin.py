@@ -215,7 +215,10 @@ class QueueView(NamedTuple):
 
 
 class Queues(NamedTuple):
-    """omitted_queues: how many queues come after this page."""
+    """A page of queues.
+
+    omitted_queues: how many queues come after this page.
+    """
 
     queues: tuple[QueueView, ...]
     omitted_queues: Annotated[int, Since(2)] = 0

@@ -44,7 +44,10 @@ class ReopenLimit(NamedTuple):
 
 
 class Reopened(NamedTuple):
-    """keys: how many were closed. has_more: the request stopped at its bound, so send it again."""
+    """The result of reopening a limit's keys.
+
+    keys: how many were closed. has_more: the request stopped at its bound, so send it again.
+    """
 
     keys: int
     has_more: bool = False
@@ -91,7 +94,10 @@ class LimitKey(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """`total_keys` includes the keys that are not listed."""
+    """The flow-control keys in use, and the operators' overrides.
+
+    `total_keys` includes the keys that are not listed.
+    """
 
     keys: tuple[LimitKey, ...]
     overrides: tuple[LimitOverride, ...]

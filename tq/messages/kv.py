@@ -29,7 +29,10 @@ class KvPut(NamedTuple):
 
 
 class KvWritten(NamedTuple):
-    """`written` is false if the field was sealed. `field_count` is the key's, after the put."""
+    """The result of writing a field.
+
+    `written` is false if the field was sealed. `field_count` is the key's, after the put.
+    """
 
     written: bool
     field_count: int
@@ -62,7 +65,9 @@ class KvItem(NamedTuple):
 
 
 class KvPage(NamedTuple):
-    """`field_counts` has one number per key that was read to its end.
+    """A page of the fields of some keys.
+
+    `field_counts` has one number per key that was read to its end.
 
     If keys remain, ask for them with `next_field` as `start_field`.
     """
@@ -89,7 +94,7 @@ class KvKey(NamedTuple):
 
 
 class KvKeys(NamedTuple):
-    """`next_start` is the `start` of the next page, or empty after the last."""
+    """A page of keys. `next_start` is the `start` of the next page, or empty after the last."""
 
     keys: tuple[KvKey, ...]
     next_start: str = ""

@@ -74,6 +74,6 @@ class NamespaceView(NamedTuple):
 
 
 class Namespaces(NamedTuple):
-    """In order of name."""
+    """The namespaces, in order of name."""
 
     namespaces: tuple[NamespaceView, ...]

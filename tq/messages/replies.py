@@ -61,7 +61,10 @@ class TaskPage(NamedTuple):
 
 
 class Purged(NamedTuple):
-    """`more` can be true even if nothing was purged, because each request scans a bounded number of tasks."""
+    """The number of tasks that one request has purged.
+
+    `more` can be true even if nothing was purged, because each request scans a bounded number of tasks.
+    """
 
     purged: int
     more: bool
@@ -223,7 +226,9 @@ class Cluster(NamedTuple):
 
 
 class Health(NamedTuple):
-    """`status` is healthy or degraded, `problems` says why, and `takes_tasks` whether submits work.
+    """The health of the node that replies.
+
+    `status` is healthy or degraded, `problems` says why, and `takes_tasks` whether submits work.
 
     is_only_missing_nodes: it is degraded only by problems that stop no write, such as a missing node.
     is_ready: the node should get traffic. A full one still must, for workers and purges.
@@ -281,7 +286,9 @@ class Registered(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """codes: one byte per item, in order: SETTLED_OK, SETTLED_LEASE_LOST or SETTLED_UNKNOWN_LIMIT.
+    """The result of each attempt that a worker has reported.
+
+    codes: one byte per item, in order: SETTLED_OK, SETTLED_LEASE_LOST or SETTLED_UNKNOWN_LIMIT.
 
     The last is a success, but the task has no limit with the name in `pause`, so PAUSE_ALL was applied.
 

@@ -61,7 +61,10 @@ class DeclareSchedules(NamedTuple):
 
 
 class Declared(NamedTuple):
-    """`rejected` has the name of each schedule that the broker does not fire, and the reason."""
+    """The result of declaring a worker's schedules.
+
+    `rejected` has the name of each schedule that the broker does not fire, and the reason.
+    """
 
     rejected: Annotated[tuple[_Rejection, ...], Since(3)] = ()
 
@@ -98,7 +101,7 @@ class ScheduleDeleted(NamedTuple):
 
 
 class ScheduleRun(NamedTuple):
-    """`state` is the task's, or 0 if it has been deleted."""
+    """A task that a schedule has started. `state` is the task's, or 0 if it has been deleted."""
 
     task_id: Uuid
     due_ms: int
@@ -130,7 +133,7 @@ class ScheduleView(NamedTuple):
 
 
 class SchedulePage(NamedTuple):
-    """`next_start` is the `start` of the next page, or empty after the last."""
+    """A page of schedules. `next_start` is the `start` of the next page, or empty after the last."""
 
     schedules: tuple[ScheduleView, ...]
     total: int

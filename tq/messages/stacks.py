@@ -15,7 +15,10 @@ class GetStack(NamedTuple):
 
 
 class TaskStack(NamedTuple):
-    """stack: formatted like a traceback, innermost call last, without the worker's frames or any values."""
+    """The place in its code at which a task is running.
+
+    stack: formatted like a traceback, innermost call last, without the worker's frames or any values.
+    """
 
     task_id: Uuid
     worker_id: str

@@ -45,7 +45,9 @@ class Emit(NamedTuple):
 
 
 class Emitted(NamedTuple):
-    """start: the number of the attempt's first value, once it has one.
+    """The state of a task's stream after an append.
+
+    start: the number of the attempt's first value, once it has one.
     checkpoint, follows: the latest, unless an attempt has appended values since.
     inherited: the items from before the task last continued as new. After a marker, their values come first.
     """

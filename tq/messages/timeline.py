@@ -46,7 +46,10 @@ class TimelineEvent(NamedTuple):
 
 
 class Timeline(NamedTuple):
-    """`omitted_steps` counts the oldest steps, which only `ListSteps` returns."""
+    """The events in the life of a task.
+
+    `omitted_steps` counts the oldest steps, which only `ListSteps` returns.
+    """
 
     events: tuple[TimelineEvent, ...]
     omitted_steps: int = 0

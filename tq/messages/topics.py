@@ -19,7 +19,10 @@ class Publish(NamedTuple):
 
 
 class Published(NamedTuple):
-    """`receivers` counts the connections for which the message was queued."""
+    """The result of publishing a message to a topic.
+
+    `receivers` counts the connections for which the message was queued.
+    """
 
     receivers: int
 

@@ -369,7 +369,10 @@ class NodeView(NamedTuple):
 
 
 class WorkflowTree(NamedTuple):
-    """`nodes` are in depth-first order. `parent_id` is the first one's chain, group or caller, if any."""
+    """A task with the members and children below it.
+
+    `nodes` are in depth-first order. `parent_id` is the first one's chain, group or caller, if any.
+    """
 
     nodes: tuple[NodeView, ...]
     parent_id: Uuid | None = None

@@ -274,7 +274,7 @@ def _wrong_entry(entries: dict[object, object]) -> FieldError:
 
 
 class Nullable:
-    """None, or a value of the inner type."""
+    """Validates a field that holds None or a value of the inner type."""
 
     def __init__(self, inner: Field) -> None:
         self._inner = inner

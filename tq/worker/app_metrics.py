@@ -36,7 +36,10 @@ Series: TypeAlias = tuple[str, tuple[tuple[str, str], ...]]
 
 
 class Family(NamedTuple):
-    """is_summed: it counts events in one process. Any other has a series for each process."""
+    """One of the application's metrics, as gathered from one process.
+
+    is_summed: it counts events in one process. Any other has a series for each process.
+    """
 
     name: str
     documentation: str

@@ -43,7 +43,10 @@ class Node(NamedTuple):
 
 
 class Deployment(NamedTuple):
-    """`written` names the files that this run created or changed."""
+    """The result of creating or updating a deployment directory.
+
+    `written` names the files that this run created or changed.
+    """
 
     nodes: list[Node]
     raft_port: int

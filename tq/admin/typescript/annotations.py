@@ -59,7 +59,10 @@ class Member(NamedTuple):
 
 
 class Translator:
-    """interfaces: the declaration of each record that the types so far refer to, by its name."""
+    """Translates annotations to TypeScript types, and collects the records that they need.
+
+    interfaces: the declaration of each record that the types so far refer to, by its name.
+    """
 
     def __init__(self, registered: abc.Mapping[type, object]) -> None:
         self.interfaces: dict[str, str] = {}

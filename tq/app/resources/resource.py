@@ -295,7 +295,10 @@ class AppResources:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """On exit, close what this loop opened meanwhile, and the sync resources unless they are kept."""
+        """Allow resources on the running event loop for the duration of a block.
+
+        On exit, close what this loop opened meanwhile, and the sync resources unless they are kept.
+        """
         loop = asyncio.get_running_loop()
         earlier = self._values()
         self.loops.append(loop)

@@ -27,7 +27,10 @@ class ResourceSpec:
     def __init__(
         self, function: Callable[[], object], owner: object, open_timeout: Duration | None = None
     ) -> None:
-        """Raises BadRequest for a bad timeout, or unless the function is a generator without parameters."""
+        """Describe the resource that a generator function opens.
+
+        Raises BadRequest for a bad timeout, or unless the function is a generator without parameters.
+        """
         inner = underlying(function)
         self.function = function
         self.owner = owner

@@ -93,7 +93,10 @@ class ResourceTable:
     """
 
     def __init__(self, resource_blocking: Callable[[int | None], ResourceSpec | None]) -> None:
-        """resource_blocking: returns the resource that a thread is opening, closing or waiting for."""
+        """Create an empty table.
+
+        resource_blocking: returns the resource that a thread is opening, closing or waiting for.
+        """
         self.opened: list[Value] = []
         self.unattributed = Holder(None)
         self._resource_blocking = resource_blocking

@@ -52,7 +52,10 @@ class ResourceUser(Attempt):
                 close_if_unused(value)
 
     async def afinish(self) -> None:
-        """Also wait for a reset that `get` cannot wait for: a child's loop runs only during a task."""
+        """End an async attempt's use of resources.
+
+        Also wait for a reset that `get` cannot wait for: a child's loop runs only during a task.
+        """
         for value in self._end():
             with self.paused(value.resource):
                 await aclose_if_unused(value)
@@ -105,7 +108,7 @@ def current_attempt_paused(resource: ResourceSpec) -> Iterator[None]:
 
 
 def leave_attempt() -> None:
-    """For a forked process, which must neither use its parent's values nor extend its lease."""
+    """Detach a forked process, which must neither use its parent's values nor extend its lease."""
     if (task := RUNNING.get(None)) is not None:
         USER.set(user := ResourceUser(task, None))
         user.has_ended = True

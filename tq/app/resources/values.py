@@ -39,7 +39,10 @@ OPENING: ContextVar[Value | None] = ContextVar("tq_opening_resource", default=No
 
 
 class NotOpen(RuntimeError):
-    """`get` cannot wait for an async resource to open. aget: the resource's method that can."""
+    """The error for an async resource that `get` finds closed.
+
+    `get` cannot wait for an async resource to open. aget: the resource's method that can.
+    """
 
     def __init__(self, resource: ResourceSpec, aget: Callable[[], Awaitable[object]], reason: str) -> None:
         super().__init__(
@@ -244,7 +247,7 @@ class AsyncValue(LiveValue):
             self.loop.call_soon_threadsafe(self._replace, context=Context())
 
     def close(self) -> None:
-        """Only ask it to close. Thread-safe."""
+        """Ask the value to close, without waiting for that. Thread-safe."""
         with suppress(RuntimeError):  # as above
             self.loop.call_soon_threadsafe(self._must_close.set)
 
@@ -262,7 +265,10 @@ class AsyncValue(LiveValue):
             self.current(self.resource, self.loop)
 
     async def _open(self) -> AbstractAsyncContextManager[object]:
-        """If the generator `get`s a resource that is not open yet, open that one and start again."""
+        """Open the value by running its generator.
+
+        If the generator `get`s a resource that is not open yet, open that one and start again.
+        """
         for delay_s in self._waits_for_replaced():
             for each in self.replaced:
                 await aclose_if_unused(each)

@@ -14,7 +14,10 @@ from tq.messages.workflows import CALL, CANCELLED_TEXT, FAILED, NO_PROGRESS, SIG
 
 
 class Cancellations:
-    """Those of one run. Like failures, they are saved once the task goes on."""
+    """Collects the steps and waits that one run has cancelled.
+
+    Like failures, they are saved once the task goes on.
+    """
 
     def __init__(self, context: RunningTask, replay: Replay) -> None:
         self.unsaved: dict[Key, SaveStep | AwaitStep] = {}
@@ -32,7 +35,10 @@ class Cancellations:
         self.unsaved[key] = saving._replace(position=replay.new_position(), is_cancelled=True)
 
     def record_wait(self, key: Key, opening: AwaitStep) -> None:
-        """opening: the request that opens the wait, which may not have reached the broker."""
+        """Record that the task's code has cancelled a wait.
+
+        opening: the request that opens the wait, which may not have reached the broker.
+        """
         if key.kind == CALL:
             self._replay.warn(
                 "call_not_cancelled",

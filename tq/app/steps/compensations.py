@@ -226,7 +226,10 @@ class Compensations:
         return (key := self._find_same(wanted)) is not None and self._take(key)
 
     async def _register(self, op: Operation, wanted: _Wanted, *, is_late: bool = False) -> None:
-        """is_late: it does not belong to the task's last step."""
+        """Save one compensation with the broker.
+
+        is_late: it does not belong to the task's last step.
+        """
         replay, call = self._replay, wanted.call
         if call is not None and not wanted.replaces:
             replay.warn(

@@ -51,7 +51,7 @@ class DifferenceFinder:
     # Steps that the run has not reached
 
     def at_new_step(self, op: Operation) -> Difference | None:
-        """`op` was not saved."""
+        """Return the difference, if any, when the code starts an operation that was not saved."""
         ordered = self.required.in_function.first() if op.is_in_function else None
         if (ahead := ordered or self.required.everywhere.first()) is None:
             return None
@@ -66,7 +66,10 @@ class DifferenceFinder:
         return Difference(Kind.NEW_STEP, text, is_ordered=ordered is not None)
 
     def at_retried_step(self, op: Operation) -> Difference | None:
-        """`op` calls a step again. Only the steps that were saved before its failure are required."""
+        """Return the difference, if any, when `op` calls a step again.
+
+        Only the steps that were saved before its failure are required.
+        """
         was_cancelled = self._replay.saved[self._replay.stored(op.key)].is_cancelled
         if op.key.kind != STEP or was_cancelled or not op.is_in_function:
             return None
@@ -87,7 +90,10 @@ class DifferenceFinder:
         return Difference(Kind.UNREACHED_IN_STEP, text, is_ordered=bool(ordered))
 
     def at_end(self, *, has_returned: bool, has_function_waited: bool) -> Difference | None:
-        """has_function_waited: the task's own function has come to an open wait, and not only a branch."""
+        """Return the difference, if any, when the run returns or waits.
+
+        has_function_waited: the task's own function has come to an open wait, and not only a branch.
+        """
         if not (unreached := self.required.everywhere.all()):
             return None
         ordered = self.required.in_function.all() if has_returned or has_function_waited else []
@@ -103,7 +109,10 @@ class DifferenceFinder:
         return Difference(Kind.DROPPED_SIGNAL, text)
 
     def at_other_agent_output(self, later: Set[str], change: str) -> Difference | None:
-        """later: the full names of the steps that were saved after the earlier answer."""
+        """Return the difference, if any, when an agent gives another answer than before.
+
+        later: the full names of the steps that were saved after the earlier answer.
+        """
         used = next((key for key in self.required.everywhere.all() if key.name in later), None)
         if used is None:
             return None
@@ -111,11 +120,17 @@ class DifferenceFinder:
         return Difference(Kind.OTHER_AGENT_OUTPUT, text)
 
     def _to_name(self, unreached: list[Key], ordered: list[Key]) -> list[Key]:
-        """With the same code, only the ordered steps are evidence, so a message leaves out the others."""
+        """Return the unreached steps that a message should name.
+
+        With the same code, only the ordered steps are evidence, so a message leaves out the others.
+        """
         return ordered if ordered and self.code is Code.SAME else unreached
 
     def _describe_missing_patch(self) -> str:
-        """After a rollback, the cause is a patched branch that newer code has taken."""
+        """Describe a patch that the history has and this code lacks.
+
+        After a rollback, the cause is a patched branch that newer code has taken.
+        """
         replay, ahead = self._replay, self.required.everywhere.first()
         patches = () if ahead is None else replay.fingerprint(ahead).confirmed_patches
         for key in replay.saved if patches else ():
@@ -228,7 +243,10 @@ class DifferenceFinder:
         return Difference(Kind.MISCONFIGURED, text)
 
     def _would_compensate(self) -> bool:
-        """With `max_retries=0` it does not count, because parking would repeat a failed call."""
+        """Return whether a failure would run a compensation.
+
+        With `max_retries=0` it does not count, because parking would repeat a failed call.
+        """
         replay = self._replay
         has_own = any(key.kind == COMPENSATION for key in [*replay.saved, *replay.reached])
         has_one_of_call = any(each.compensation for each in list(replay.fingerprints.values()))

@@ -37,7 +37,10 @@ def of_arguments(args: Sequence[object], kwargs: Mapping[str, object], keys: Enc
 
 
 def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int = -1) -> bytes:
-    """alias: which earlier name stands for each task that has so many; by default its present name."""
+    """Return the digest of the calls in a workflow.
+
+    alias: which earlier name stands for each task that has so many; by default its present name.
+    """
     calls = list(calls_of(workflow))
     parts: list[object] = [len(calls)]
     for definition, payload in (

@@ -352,7 +352,10 @@ def _exception_classes() -> Iterator[type[Exception]]:
 
 
 def _in_scope(classes: list[type[Exception]]) -> type[Exception]:
-    """Each run of a function defines its classes anew. Prefer the one that a caller has in a variable."""
+    """Choose among several classes of the same name.
+
+    Each run of a function defines its classes anew. Prefer the one that a caller has in a variable.
+    """
     by_id = {id(cls): cls for cls in classes}
     frame: FrameType | None = sys._getframe()
     while frame is not None:

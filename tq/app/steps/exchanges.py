@@ -109,7 +109,10 @@ class Exchanges:
         *,
         is_save: bool = False,
     ) -> T:
-        """With `cancels`, cancellations are collected there instead of being raised."""
+        """Run an exchange with the async client.
+
+        With `cancels`, cancellations are collected there instead of being raised.
+        """
         try:
             call, tries = next(exchange), 0
             while True:

@@ -22,7 +22,7 @@ IS_OPTIONAL: ContextVar[bool] = ContextVar("tq_optional_steps", default=False)
 
 @contextmanager
 def optional_steps() -> Iterator[None]:
-    """See `TaskContext.optional_steps`."""
+    """Mark the operations in a block as optional. See `TaskContext.optional_steps`."""
     outer = IS_OPTIONAL.get()
     IS_OPTIONAL.set(True)
     try:
@@ -64,7 +64,10 @@ class Fingerprinter:
         replay.fingerprints[stored] = fingerprint
 
     def _note_handler(self, key: Key, handled: BaseException, fingerprint: StepFingerprint) -> None:
-        """Only the exception of an operation is replayed, so a later run may skip any other handler."""
+        """Flag the fingerprint of an operation that runs in an exception handler.
+
+        Only the exception of an operation is replayed, so a later run may skip any other handler.
+        """
         is_replayed = any(map(self._origins.find, contexts(handled)))
         fingerprint.flags |= IN_HANDLER if is_replayed else OPTIONAL
         if key.kind == SIGNAL:

@@ -59,7 +59,10 @@ class Flows:
     async def _node(
         self, op: Operation, workflow: Workflow[Any], bytes_max: int, *, has_input: bool = False
     ) -> Node:
-        """bytes_max: the metadata that its tasks may inherit."""
+        """Build the tree of a workflow, and upload its large values.
+
+        bytes_max: the metadata that its tasks may inherit.
+        """
         key, task_type = op.key, self._context.delivery.task_type
         build = partial(workflow.to_node, sender=self._app, sent_with=task_type, has_input=has_input)
         try:

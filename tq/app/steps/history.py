@@ -94,7 +94,10 @@ class SavedHistory:
         return scopes_of(key.name, self.fingerprints.get(key, NO_FINGERPRINT).slashes)
 
     def names_in(self, scope: str) -> list[str]:
-        """See `TaskContext.asaved_steps`. In `steps`, a retried step keeps the place of its first try."""
+        """Return the names of the saved steps in a scope, in the order that they ended.
+
+        See `TaskContext.asaved_steps`. In `steps`, a retried step keeps the place of its first try.
+        """
         steps = [
             step
             for key, step in self.steps.items()

@@ -27,8 +27,9 @@ UNWIND_SECONDS = 0.2
 
 
 class StepsInProgress:
-    """runners: who runs each step or wait.
+    """Tracks the steps and waits of a run that have begun and not ended.
 
+    runners: who runs each step or wait.
     has_returned: the handler has ended with a result. is_final: the task has failed.
     """
 

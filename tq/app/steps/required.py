@@ -161,7 +161,10 @@ def _is_in_branch(step: Step, fingerprint: StepFingerprint) -> bool:
 
 
 def _is_branch_step_of_0_4_0(step: Step) -> bool:
-    """Only the outcomes of branches have positions. Any such step may have been in a handler."""
+    """Return whether 0.4.0 saved this step in a branch.
+
+    Only the outcomes of branches have positions. Any such step may have been in a handler.
+    """
     return step.signature in _WITHOUT_FACTS and step.position > 0
 
 

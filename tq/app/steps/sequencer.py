@@ -43,7 +43,10 @@ _BUSY_BLOCKS: ContextVar[tuple[object, ...]] = ContextVar("tq_busy_blocks", defa
 
 @dataclass(order=True, slots=True)
 class Turn:
-    """enclosing: the steps whose functions wait for it. is_held: neither it nor a later turn may come yet."""
+    """An asyncio task's place in the order in which a run's outcomes are given out.
+
+    enclosing: the steps whose functions wait for it. is_held: neither it nor a later turn may come yet.
+    """
 
     rank: tuple[int, ...]
     number: int
@@ -71,7 +74,9 @@ class Listener:
 
 
 class Sequencer:
-    """That of one run on one event loop.
+    """Gives a run's asyncio tasks their outcomes in an order that a replay can repeat.
+
+    Each event loop has its own.
 
     working: the steps whose functions are running.
     catching_up: held while the saved steps are loaded, or while what the code has done since is saved.
@@ -89,7 +94,10 @@ class Sequencer:
         warn: Callable[[str, str], None],
         on_branch_done: Callable[[asyncio.Task[Any]], None],
     ) -> None:
-        """handler_id: that of the asyncio task that runs the task's function."""
+        """Begin with no branch but the task's function.
+
+        handler_id: that of the asyncio task that runs the task's function.
+        """
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
         self.listeners: dict[object, Listener] = {}
@@ -183,7 +191,10 @@ class Sequencer:
         *,
         is_next: bool = False,
     ) -> Turn:
-        """is_next: nothing comes before it, so it need not wait."""
+        """Give an asyncio task its turn.
+
+        is_next: nothing comes before it, so it need not wait.
+        """
         turn = Turn(rank, next(self.numbers), runner, enclosing, is_next)
         if is_next:
             self._current = turn

@@ -32,8 +32,9 @@ class TaskCall(NamedTuple):
 
 
 class TaskFacts(NamedTuple):
-    """parameters: checksums of the names that receive the positional arguments.
+    """The parts of a task's declaration that are saved with its first step.
 
+    parameters: checksums of the names that receive the positional arguments.
     options: a checksum of the declared queue and timeout. values: see `value_facts`.
     """
 

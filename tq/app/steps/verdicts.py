@@ -108,7 +108,10 @@ def _if_known_changed(code: Code, is_ordered: bool) -> bool:
 
 
 def _if_certain(code: Code, is_ordered: bool) -> bool:
-    """With the same code, a branch that has not reached its steps is only slow."""
+    """Return whether an unreached step proves a difference.
+
+    With the same code, a branch that has not reached its steps is only slow.
+    """
     return code is not Code.SAME or is_ordered
 
 

@@ -239,7 +239,10 @@ class LateValues:
 
 
 def _other_tasks(branch: BranchRunner) -> Iterable[BranchRunner]:
-    """Those of other attempts are among them, which can only make the run wait in vain."""
+    """Return the event loop's asyncio tasks other than this branch.
+
+    Those of other attempts are among them, which can only make the run wait in vain.
+    """
     return asyncio.all_tasks() - {branch} if isinstance(branch, asyncio.Task) else ()
 
 

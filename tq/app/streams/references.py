@@ -30,7 +30,10 @@ class Reference(NamedTuple):
         return min(self.numbers, default=0)
 
     def pack(self) -> bytes:
-        """Use the first number and a bitmap, since concurrent steps interleave their values."""
+        """Serialize the reference.
+
+        Use the first number and a bitmap, since concurrent steps interleave their values.
+        """
         first = self.first
         bitmap = bytearray((max(self.numbers, default=0) - first) // 8 + 1)
         for number in self.numbers:

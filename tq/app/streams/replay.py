@@ -83,7 +83,10 @@ class StreamReplay:
         return self.references[::-1]
 
     def set_checkpoint(self, checkpoint: Checkpoint, values: list[bytes]) -> None:
-        """values: those that it refers to, as serialized."""
+        """Take over the checkpoint that an earlier run saved.
+
+        values: those that it refers to, as serialized.
+        """
         self._last_waits = frozenset(checkpoint.waits)
         self._earlier_values = values
         if self.has_passed_checkpoint():
@@ -255,7 +258,10 @@ class StreamReplay:
         return self.late.grace is not Grace.OVER and (bool(self._pass.restored) or self._writer.is_continuing)
 
     def begin_grace_if_due(self, op: Operation, *, is_last: bool) -> None:
-        """is_last: the run does something new after `op`."""
+        """Begin to allow for late values once the replay has reached its last operation.
+
+        is_last: the run does something new after `op`.
+        """
         # After the last reference, nothing would restore a value that was taken for a repeat.
         is_last |= not self._writer.is_continuing and self._referenced == self._total
         if is_last and self.late.grace is Grace.NOT_BEGUN:

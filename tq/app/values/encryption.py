@@ -64,7 +64,9 @@ class Encryption:
     def __init__(
         self, keys: Mapping[str, bytes], *, encrypt_errors: bool = True, hash_key: bytes | None = None
     ) -> None:
-        """keys: 32 random bytes for each key id. The first key encrypts, and all of them decrypt.
+        """Say with which keys values are encrypted.
+
+        keys: 32 random bytes for each key id. The first key encrypts, and all of them decrypt.
 
         An id has 1 to 64 printable ASCII characters, and is stored in plain text with each value.
         encrypt_errors: False stores messages, tracebacks and the keys of breakers as plain text.

@@ -31,8 +31,9 @@ class JsonArguments:
         has_input: bool = False,
         ignores_unknown_fields: bool = False,
     ) -> None:
-        """has_input: a workflow supplies the first positional argument, so the JSON has only the others.
+        """Prepare to decode the calls of one function.
 
+        has_input: a workflow supplies the first positional argument, so the JSON has only the others.
         ignores_unknown_fields: drop the keys that a record's constructor does not take, instead of failing.
         """
         signatures = signature_of(function), signature_of(function, follow_wrapped=False)
@@ -49,7 +50,10 @@ class JsonArguments:
             self._from_sdk = values(by_name=not ignores_unknown_fields).convert
 
     def decode(self, payload: bytes) -> Call:
-        """Raises BadRequest, naming the argument where there is one."""
+        """Convert a JSON payload to the function's arguments.
+
+        Raises BadRequest, naming the argument where there is one.
+        """
         try:
             document = json.loads(payload)
         except (ValueError, RecursionError) as error:

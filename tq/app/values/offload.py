@@ -36,7 +36,9 @@ class Offload:
     __slots__ = ("_earlier", "_store", "above")
 
     def __init__(self, store: object, *, above: int | str = "512KiB", read_from: object = None) -> None:
-        """store: an `s3://`, `gs://`, `az://` or `file://` URL, or an obstore store.
+        """Say where large values are stored, and from which size.
+
+        store: an `s3://`, `gs://`, `az://` or `file://` URL, or an obstore store.
 
         tq does not delete objects from the store.
 

@@ -27,7 +27,9 @@ _PROBE = b"\xc0"
 
 
 class Offloader:
-    """Its methods block, and raise OffloadFailed.
+    """Writes and reads the offloaded values of one App.
+
+    Its methods block, and raise OffloadFailed.
 
     unwritten: the ids of the tasks that were parked because a value could not be written, oldest first.
     """

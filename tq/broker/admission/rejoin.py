@@ -42,7 +42,10 @@ DISCARD_INTERVAL_MS = 600_000
 
 
 class Rejoiner:
-    """Use it only from the event loop. `restart` re-executes the process and does not return."""
+    """Makes room on a node that is behind and too full to catch up.
+
+    Use it only from the event loop. `restart` re-executes the process and does not return.
+    """
 
     def __init__(
         self,

@@ -17,7 +17,10 @@ from tq.messages import Submit
 
 
 class ApiStatus(NamedTuple):
-    """http: the status code. word: REST's `code`. grpc: the name of a `grpc.StatusCode`."""
+    """The status with which REST and gRPC report one kind of error.
+
+    http: the status code. word: REST's `code`. grpc: the name of a `grpc.StatusCode`.
+    """
 
     http: int
     word: str

@@ -9,7 +9,10 @@ from tq.errors import TqError
 
 
 class StreamPeer(NullPeer):
-    """It sends no requests, so it is dismissed only when the namespace is deleted."""
+    """Represents a WebSocket or gRPC stream in its namespace's connection quota.
+
+    It sends no requests, so it is dismissed only when the namespace is deleted.
+    """
 
     def __init__(self, on_deleted: Callable[[TqError], None]) -> None:
         self._on_deleted = on_deleted

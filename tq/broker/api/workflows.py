@@ -33,7 +33,7 @@ _TIME_BYTES = 6
 
 
 class PlannedWorkflow(NamedTuple):
-    """Each part is a SubmitWorkflow in msgpack."""
+    """A workflow that is ready to be submitted. Each part is a SubmitWorkflow in msgpack."""
 
     workflow_id: bytes
     parts: list[bytes]

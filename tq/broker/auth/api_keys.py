@@ -167,7 +167,10 @@ class Key(NamedTuple):
 
 
 class KeyAccess:
-    """`auth.enabled: true`. Only the event loop's thread may call it."""
+    """Authenticates callers by their API keys, when `auth.enabled` is true.
+
+    Only the event loop's thread may call it.
+    """
 
     is_open = False
 

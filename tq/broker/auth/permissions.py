@@ -139,7 +139,7 @@ class Access(Protocol):
 
 
 class OpenAccess:
-    """`auth.enabled: false`: every caller is the same anonymous admin."""
+    """Treats every caller as the same anonymous admin, when `auth.enabled` is false."""
 
     is_open = True
 

@@ -164,7 +164,10 @@ def _refuse_password() -> str:
 
 
 class _ServerContext(ssl.SSLContext):
-    """`log_failure` receives the reason for each failed handshake."""
+    """A TLS context that reports failed handshakes.
+
+    `log_failure` receives the reason for each failed handshake.
+    """
 
     log_failure: Callable[[str], None]
 

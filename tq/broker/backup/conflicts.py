@@ -17,7 +17,10 @@ _log = get_logger("broker")
 
 
 class Conflicts:
-    """Those of one generation. Use it only from the event loop."""
+    """Finds the other clusters that write beside one generation of a backup.
+
+    Use it only from the event loop.
+    """
 
     def __init__(self, archive: Archive, number: int, log_time_ms: Callable[[], int]) -> None:
         self._archive = archive

@@ -63,7 +63,10 @@ class Lag:
 
 
 class ContinuousBackup:
-    """Use it only from the event loop. `has_room` says whether the disk can spare space for the journal."""
+    """Runs the continuous backup while this node leads, and reports its lag.
+
+    Use it only from the event loop. `has_room` says whether the disk can spare space for the journal.
+    """
 
     def __init__(
         self, settings: BackupSection, source: BackupSource, clock: Clock, has_room: Callable[[], bool]

@@ -21,7 +21,10 @@ class StoreChanged(BrokerUnavailable):
 
 
 class GenerationWriter:
-    """Its methods raise TqError or OSError, and can be repeated. They upload only what is committed."""
+    """Uploads the log and the base backups of one generation.
+
+    Its methods raise TqError or OSError, and can be repeated. They upload only what is committed.
+    """
 
     def __init__(
         self, generation: Generation, head: Head, source: BackupSource, conflicts: Conflicts

@@ -46,7 +46,10 @@ _Entry: TypeAlias = "tuple[int, int, _Node | Source]"
 
 
 class _Node:
-    """entries: the current entry of each listed child. Any other in the heap is stale."""
+    """A node of the index, which keeps its children in a heap by rank.
+
+    entries: the current entry of each listed child. Any other in the heap is stale.
+    """
 
     __slots__ = ("closed", "entries", "heap", "parent", "target")
 
@@ -111,12 +114,18 @@ class _Node:
 
 
 class Candidates:
-    """sources: each source with the node that lists it."""
+    """Finds the best queue that has a task for one consumer group.
+
+    sources: each source with the node that lists it.
+    """
 
     __slots__ = ("_caps", "_closed", "_nodes", "_tops", "sources")
 
     def __init__(self, caps: Container[Target], closed: Container[Target]) -> None:
-        """caps: the targets that have a cap. closed: those that admit no task. The caller updates both."""
+        """Create an empty index.
+
+        caps: the targets that have a cap. closed: those that admit no task. The caller updates both.
+        """
         self._caps = caps
         self._closed = closed
         self._tops = [_Node(None, None, closed) for _ in (PLAIN, KEYED, FAIR)]

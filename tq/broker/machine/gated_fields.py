@@ -32,7 +32,10 @@ def as_of_version(row: tuple[Any, ...], version: int) -> tuple[Any, ...]:
 
 @cache
 def _gates(cls: Any, version: int) -> tuple[_Gate, ...]:
-    """Fields are only appended, so these are the last ones of the class."""
+    """Return the fields of a class that this cluster version does not have yet.
+
+    Fields are only appended, so these are the last ones of the class.
+    """
     hints = get_type_hints(cls, include_extras=True) if hasattr(cls, "_fields") else {}
     gates = []
     for position, (name, hint) in enumerate(hints.items()):

@@ -85,7 +85,10 @@ def _ready_sources(state: MachineState, queue_type: ReadyQueue) -> list[tuple[So
 
 
 def _queue_types_of(state: MachineState, group: ConsumerGroup) -> Iterator[ReadyQueue]:
-    """Each queue costs its task types or the group's, whichever are fewer. They may change between steps."""
+    """Yield the queue types that a consumer group serves.
+
+    Each queue costs its task types or the group's, whichever are fewer. They may change between steps.
+    """
     queues, task_types = group.key
     for queue in queues:
         queue_types = state.queue_types_by_queue.get(queue, ())

@@ -160,7 +160,10 @@ def _check_isolation(state: MachineState) -> None:
 
 
 def _check_abandoned(state: MachineState) -> None:
-    """`check_flow` checks that the keys count them as running."""
+    """Check the keys and timers of abandoned attempts.
+
+    `check_flow` checks that the keys count them as running.
+    """
     timers = []
     counts: Counter[KeyId] = Counter()
     for session in state.sessions.values():

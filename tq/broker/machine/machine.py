@@ -65,7 +65,10 @@ MACHINE_KEY = "machine"
 
 
 class Machine:
-    """Only the applier mutates the machine. Others may read its state between entries, on the same thread."""
+    """The deterministic state machine of one namespace.
+
+    Only the applier mutates the machine. Others may read its state between entries, on the same thread.
+    """
 
     def __init__(self, stored: Archive) -> None:
         self.state = MachineState(stored)

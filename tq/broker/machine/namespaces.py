@@ -20,7 +20,10 @@ DEFAULT_NUMBER = 0
 
 
 class Namespace(NamedTuple):
-    """`number` identifies it in the log and the store. Numbers are never reused."""
+    """One entry in the directory of namespaces.
+
+    `number` identifies it in the log and the store. Numbers are never reused.
+    """
 
     number: int
     name: str
@@ -29,7 +32,10 @@ class Namespace(NamedTuple):
 
 
 class NamespaceTable:
-    """`by_name` is replaced on every change, never mutated, so that a change can be noticed by identity."""
+    """The directory of namespaces, with the commands that change it.
+
+    `by_name` is replaced on every change, never mutated, so that a change can be noticed by identity.
+    """
 
     def __init__(self) -> None:
         default = Namespace(DEFAULT_NUMBER, DEFAULT_NAMESPACE, 0, NamespaceSettings(max_waiting=0))

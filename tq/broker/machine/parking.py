@@ -44,7 +44,10 @@ def parking_of(task: LiveTask) -> Parking | None:
 
 
 def is_parked(task: LiveTask) -> bool:
-    """It stays parked while it is tried again, until other code gets it or a run ends without parking it."""
+    """Return whether a task is parked.
+
+    It stays parked while it is tried again, until other code gets it or a run ends without parking it.
+    """
     return (parking := parking_of(task)) is not None and not parking.is_resumed
 
 

@@ -45,7 +45,10 @@ def delete_progress(state: MachineState, seq: int) -> None:
 
 
 def read_progress(rows: WorkflowRows, task: LiveTask | EndedRecord) -> Report | None:
-    """Only a task that has a stored report costs a read."""
+    """Return a task's last stored progress report, if any.
+
+    Only a task that has a stored report costs a read.
+    """
     row = rows.read(_key(task.seq)) if task.has_progress else None
     return None if row is None else unpack(row)
 

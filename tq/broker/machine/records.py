@@ -123,7 +123,7 @@ def _decode_parking(row: Sequence[Any]) -> Parking:
 
 
 class TaskExtras:
-    """Fields that most tasks do not use.
+    """The fields of a live task that most tasks do not use.
 
     missing: the number of incomplete dependencies, plus one if it is held; recomputed on restore.
     has_metadata: whether delivery must read a metadata row from the store.
@@ -389,7 +389,7 @@ class EndedRecord(NamedTuple):
 
     @property
     def cause_id(self) -> bytes:
-        """For a chain, group or caller that only passed on a failure, the dead letter that caused it."""
+        """Return the dead letter whose failure a chain, group or caller has only passed on."""
         return self.extras[_CAUSE_ID] if self.extras is not None and len(self.extras) > _CAUSE_ID else b""
 
     @property

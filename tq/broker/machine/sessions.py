@@ -57,7 +57,10 @@ class ConsumerGroup:
         woken: list[ConsumerGroup],
         candidates: Candidates,
     ) -> None:
-        """woken: the scheduler's work list, which the group joins when it may be able to lease."""
+        """Create a group without members.
+
+        woken: the scheduler's work list, which the group joins when it may be able to lease.
+        """
         self.queues = frozenset(queues)
         self.task_types = frozenset(task_types)
         self.key = (tuple(sorted(queues)), tuple(sorted(task_types)))

@@ -28,8 +28,9 @@ _STEP_WIDTH = StepRecord._fields.index("position")
 
 
 class TimelineRecord(NamedTuple):
-    """started_ms, ended_ms: for RETRY and RESTART, from the task's end to its revival.
+    """One stored event of a task's timeline.
 
+    started_ms, ended_ms: for RETRY and RESTART, from the task's end to its revival.
     details: (attempt, worker id, token) of a run, (state, schedule_at_ms) of a task that had ended, or the
     fields of a StepRecord. The state is BLOCKED if the task was parked instead of ending.
     """

@@ -23,7 +23,10 @@ SLICE_NAMESPACES = 10
 
 
 class Exporter:
-    """Use it only from the event loop, which owns the state that it reads."""
+    """Collects the broker's metrics at each scrape.
+
+    Use it only from the event loop, which owns the state that it reads.
+    """
 
     def __init__(
         self,

@@ -16,7 +16,9 @@ _log = get_logger("broker")
 
 
 class RequestCounters:
-    """Use it only from the event loop.
+    """Counts the requests and connections of all APIs.
+
+    Use it only from the event loop.
 
     `requests` is keyed by request type, `rejections` by error code and `connections_closed` by reason.
     `connections_open` counts accepted TCP protocol connections.

@@ -28,7 +28,10 @@ DISK_BOUNDS_NS = tuple(
 
 
 class Histogram:
-    """`counts` has one non-cumulative bucket per upper bound, and one for larger values."""
+    """Counts observations in buckets with fixed bounds.
+
+    `counts` has one non-cumulative bucket per upper bound, and one for larger values.
+    """
 
     __slots__ = ("bounds", "counts", "total")
 

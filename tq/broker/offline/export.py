@@ -69,7 +69,10 @@ class Item(NamedTuple):
 
 
 class _Task(NamedTuple):
-    """spec: without payload, metadata and start time. due_ms: when it may start."""
+    """A task as read from a backup, before its large fields are added.
+
+    spec: without payload, metadata and start time. due_ms: when it may start.
+    """
 
     spec: TaskSpec
     seq: int

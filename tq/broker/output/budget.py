@@ -60,7 +60,7 @@ class _Waiter(NamedTuple):
 
 
 class OutputBudget:
-    """Use it only from the event loop."""
+    """Limits the output that is buffered for all clients together. Use it only from the event loop."""
 
     def __init__(self, bytes_max: int, *, wait_s_max: float = WAIT_S_MAX) -> None:
         self.bytes_max = bytes_max

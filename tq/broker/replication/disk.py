@@ -12,7 +12,7 @@ Result = TypeVar("Result")
 
 
 class Disk(Protocol):
-    """See `storage.disk.DiskThread`."""
+    """The methods of the disk thread that a log needs. See `storage.disk.DiskThread`."""
 
     @property
     def is_idle(self) -> bool: ...

@@ -27,7 +27,10 @@ class DiskCondition(IntEnum):
 
 
 class DiskWatch:
-    """Use it only from the event loop. Times are monotonic seconds."""
+    """Judges a disk by the durations of its syncs.
+
+    Use it only from the event loop. Times are monotonic seconds.
+    """
 
     def __init__(
         self, clock: Callable[[], float], *, slow_s: float = SLOW_S, stalled_s: float = STALLED_S

@@ -16,7 +16,10 @@ KeyRange: TypeAlias = tuple[str, bytes, bytes]
 
 
 class Compactor:
-    """Its thread starts with the first range. A failure disables the database's writes, which reports it."""
+    """Compacts deleted key ranges on a background thread.
+
+    Its thread starts with the first range. A failure disables the database's writes, which reports it.
+    """
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -43,7 +43,10 @@ class Routes(NamedTuple):
 
 
 class ClusterRouting(NamedTuple):
-    """timeout_s: how long a forwarded request waits for a leader. now_ms: the wall clock."""
+    """What a node needs to forward requests to its leader.
+
+    timeout_s: how long a forwarded request waits for a leader. now_ms: the wall clock.
+    """
 
     cluster: ClusterView
     timeout_s: float
@@ -54,8 +57,9 @@ FindCallback: TypeAlias = Callable[[Routes | TqError], None]
 
 
 class NamespaceRouter:
-    """on_deleted: functions to call with the name of a namespace that has been deleted.
+    """Finds the backend of a namespace by its name.
 
+    on_deleted: functions to call with the name of a namespace that has been deleted.
     peers: on a cluster node, the tunnels of `default`, which requests about the cluster use too.
     """
 

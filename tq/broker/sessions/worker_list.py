@@ -11,7 +11,10 @@ from tq.messages import Workers, WorkerView
 
 
 class SessionRow(NamedTuple):
-    """process: equal for the sessions of one process. view: a batch handler's capacity is in items."""
+    """One session's part of a row in the list of workers.
+
+    process: equal for the sessions of one process. view: a batch handler's capacity is in items.
+    """
 
     process: Hashable
     view: WorkerView

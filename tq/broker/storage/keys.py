@@ -21,7 +21,6 @@ from collections.abc import Callable
 from struct import Struct
 
 SEQ_BYTES = 8
-QUEUE_TYPE_BYTES = 4
 NAMESPACE_BYTES = 4
 
 _SEQ = Struct(">Q")

@@ -48,7 +48,7 @@ _Stream: TypeAlias = AsyncStream[Any]
 
 
 class _Update(NamedTuple):
-    """`confirmed` is None for a removal."""
+    """A change of watches or subscriptions that has yet to be sent. `confirmed` is None for a removal."""
 
     stream: _Stream
     names: list[str]

@@ -17,7 +17,10 @@ _PRIORITY_ORDERS = ("low-first", "high-first")
 
 
 class Endpoint(NamedTuple):
-    """`priority_order` is the URL's option; if it is empty, each queue's arguments decide."""
+    """The settings and the shared client for one `tq://` URL.
+
+    `priority_order` is the URL's option; if it is empty, each queue's arguments decide.
+    """
 
     settings: ConnectionSettings
     client: Client

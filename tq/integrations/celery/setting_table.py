@@ -16,8 +16,9 @@ class Treatment(StrEnum):
 
 
 class Row(NamedTuple):
-    """names: separated by spaces. One that ends in `*` stands for a namespace that no worker code reads.
+    """Says what `tq-worker` does with some of Celery's settings.
 
+    names: separated by spaces. One that ends in `*` stands for a namespace that no worker code reads.
     note: for a warning, its reason or remedy.
     harmless: values besides the default that ask for what happens anyway, and so get no warning.
     """

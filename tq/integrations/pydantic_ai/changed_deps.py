@@ -21,7 +21,10 @@ _COLLECTIONS = (dict, list, tuple, set, deque)
 
 @dataclass
 class DepsCheckingToolset(WrapperToolset[Any]):
-    """warned: the names of the tools that this agent run has reported. ended: how many calls have ended."""
+    """Wraps an agent's tools, and warns when one changes `ctx.deps`.
+
+    warned: the names of the tools that this agent run has reported. ended: how many calls have ended.
+    """
 
     warned: set[str] = field(default_factory=set)
     ended: int = 0

@@ -53,7 +53,10 @@ async def save_output(
 
 @dataclass
 class _OutputCall:
-    """outcome: the value of the step, if this run has called the function. rejection: what it raised then."""
+    """One call of an agent's output function, which is saved as a step.
+
+    outcome: the value of the step, if this run has called the function. rejection: what it raised then.
+    """
 
     ctx: RunContext[Any]
     name: str

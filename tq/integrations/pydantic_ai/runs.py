@@ -22,7 +22,10 @@ _SUFFIX: ContextVar[str] = ContextVar("tq_agent_step_suffix", default="")
 
 @dataclass
 class _Attempt:
-    """numbers: of the runs that have no `run_id` from the caller. running: the names that are in use."""
+    """The agent runs of one attempt of a task.
+
+    numbers: of the runs that have no `run_id` from the caller. running: the names that are in use.
+    """
 
     uses: Counter[str] = field(default_factory=Counter)
     numbers: dict[str, int] = field(default_factory=dict)

@@ -36,7 +36,10 @@ class OutcomeKind(Enum):
 
 
 class Outcome(NamedTuple):
-    """`error` includes rustq's prefix, as stored in `last_error`. `result` is from `encode_result`."""
+    """The way in which one attempt of a job has ended.
+
+    `error` includes rustq's prefix, as stored in `last_error`. `result` is from `encode_result`.
+    """
 
     kind: OutcomeKind
     error: str = ""

@@ -24,7 +24,7 @@ SECONDS_MAX = 2**63 - 1
 
 
 class JobStatus(StrEnum):
-    """rustq's status names."""
+    """The status of a job, by rustq's names."""
 
     PENDING = "Pending"
     PROCESSING = "Processing"

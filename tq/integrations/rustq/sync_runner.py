@@ -19,7 +19,10 @@ CANCEL_SECONDS = 30.0
 
 
 class Runner:
-    """Thread-safe. The background thread starts with the first call."""
+    """Runs an engine's coroutines for blocking callers on any thread.
+
+    The background thread starts with the first call.
+    """
 
     def __init__(self, open_engine: Callable[[], object]) -> None:
         """Calls `open_engine` immediately, and again in a forked child, which needs its own connections."""

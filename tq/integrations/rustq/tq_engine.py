@@ -56,7 +56,7 @@ ERROR_KINDS = tuple(
 
 
 class BrokerEngine:
-    """See `tq.integrations.rustq.engine.Engine`."""
+    """The `Engine` that runs rustq jobs as the tasks of a tq broker."""
 
     def __init__(self, options: EngineOptions) -> None:
         """Does not connect. Raises BadRequest for an invalid URL or queue name."""

@@ -28,7 +28,9 @@ _DONE = AttemptResult(DONE)
 
 
 class BatchCall:
-    """values: the handler's argument. An item that cannot be decoded fails alone, and is left out.
+    """Decodes the items for one call of a batch handler, and gives each its result.
+
+    values: the handler's argument. An item that cannot be decoded fails alone, and is left out.
 
     The constructor and `returned` block while they transfer offloaded values.
     """

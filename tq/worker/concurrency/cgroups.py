@@ -23,7 +23,10 @@ class Memory(NamedTuple):
 
 
 class CpuQuota(NamedTuple):
-    """used_s: the CPU time that the group has used."""
+    """The number of cores that a control group may use.
+
+    used_s: the CPU time that the group has used.
+    """
 
     cores: float
     used_s: float

@@ -32,7 +32,10 @@ class _Stream:
 
 
 class RelayLink:
-    """Thread-safe. The constructor raises OSError, RuntimeError or SubprocessError if it cannot start."""
+    """The worker's connection to the process that relays the output of subprocesses.
+
+    Thread-safe. The constructor raises OSError, RuntimeError or SubprocessError if it cannot start.
+    """
 
     def __init__(self, descriptors_max: int) -> None:
         self.is_connected = True

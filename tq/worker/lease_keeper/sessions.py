@@ -21,7 +21,10 @@ RETRY_S = 0.2
 
 
 class KeptSession:
-    """leases: its tasks, without payloads. The broker redelivers them, as the registration lists none."""
+    """A worker's session that the lease keeper holds for it.
+
+    leases: its tasks, without payloads. The broker redelivers them, as the registration lists none.
+    """
 
     def __init__(self, identity: dict[str, Any], addresses: tuple[Address, ...]) -> None:
         self.rotation = NodeSelector(addresses, time.monotonic)

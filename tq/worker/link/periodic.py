@@ -40,7 +40,10 @@ RETRY_S = 5.0
 
 
 class PeriodicTask:
-    """`submitted_until_ms` is the due time of the last submitted run, or 0 if unknown."""
+    """A task that this worker declares to run at intervals.
+
+    `submitted_until_ms` is the due time of the last submitted run, or 0 if unknown.
+    """
 
     def __init__(self, definition: Definition, cron: Cron | Interval) -> None:
         self.definition = definition

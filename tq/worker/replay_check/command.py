@@ -22,7 +22,10 @@ REPLAY_SECONDS_MAX = 60.0
 
 
 class CheckOptions(NamedTuple):
-    """source: a file or directory of histories, or None for the broker. save: where to save the broker's."""
+    """The options of `--check-replay`.
+
+    source: a file or directory of histories, or None for the broker. save: where to save the broker's.
+    """
 
     source: Path | None = None
     save: Path | None = None

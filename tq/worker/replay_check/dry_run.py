@@ -160,7 +160,10 @@ class _AsyncClient:
 
 
 class _NoStream:
-    """`StreamEvents` that discards the values. They cannot make a run differ from its saved steps."""
+    """An implementation of `StreamEvents` that discards the values.
+
+    They cannot make a run differ from its saved steps.
+    """
 
     outside_count = 0
     is_live = True

@@ -10,7 +10,9 @@ from tq.worker.concurrency.controller import Usage
 
 
 class SlotPool:
-    """Only the scheduler changes it. With a fixed concurrency it has no limit of its own.
+    """One executor's share of the worker's slots.
+
+    Only the scheduler changes it. With a fixed concurrency it has no limit of its own.
 
     waiting: ordinary tasks that have no slot. The broker knows only the total of all pools.
     reduced_ms: when the limit was last lowered. Attempts that began earlier do not count as failed.

@@ -50,7 +50,10 @@ class SlotConsumer(Suspendable, Protocol):
 
 
 class SlotScheduler:
-    """`pools` is for reading. Executors use `buffer` to pass slots on."""
+    """Decides when each delivered task or batch gets a slot.
+
+    `pools` is for reading. Executors use `buffer` to pass slots on.
+    """
 
     def __init__(
         self, slots: int, clock: Clock, start: Callable[[RunningAttempt], None], tasks: Suspendable

@@ -12,7 +12,10 @@ from tq.broker.api.grpc.runtime.call import EOF, Handler
 
 
 class Reflection:
-    """`services` are the full names of the other services."""
+    """Describes the gRPC services to tools such as grpcurl.
+
+    `services` are the full names of the other services.
+    """
 
     name = reflection.SERVICE_NAME
 

@@ -62,7 +62,9 @@ PINGS_MS_MIN = 10_000
 
 
 class PingPolicy(NamedTuple):
-    """timeout_ms: how long the peer's process has to answer a ping. strikes_max: the number of too frequent
+    """The server's rules for HTTP/2 pings.
+
+    timeout_ms: how long the peer's process has to answer a ping. strikes_max: the number of too frequent
     pings that a client may send; 0 is unlimited.
     """
 

@@ -33,7 +33,10 @@ OnExcess: TypeAlias = Callable[[float], None]
 
 
 class HistoryLimit:
-    """undeletable: the numbers of the namespaces that exceed their part without any completed task."""
+    """Finds the namespaces whose history exceeds their part of `max_history_bytes`.
+
+    undeletable: the numbers of the namespaces that exceed their part without any completed task.
+    """
 
     def __init__(self, bytes_max: int, applier: Applier, reads: Reads, now_ms: Callable[[], int]) -> None:
         self.bytes_max = bytes_max

@@ -23,7 +23,10 @@ _Declaration: TypeAlias = tuple[tuple[str, Parameters], ...]
 
 
 class ParameterDeclarations(Component):
-    """Only the leader knows what each session declared. Every worker registers with a new leader."""
+    """Logs the parameter names that workers declare, when those change.
+
+    Only the leader knows what each session declared. Every worker registers with a new leader.
+    """
 
     def __init__(self, state: MachineState, proposer: Proposer, register: Handler) -> None:
         """register: the handler of Register, which this component wraps."""

@@ -40,7 +40,10 @@ RETRY_MS = 100
 
 
 class _Publication:
-    """peers: those not yet offered the message, from its turn on. holders: the backlogs that contain it."""
+    """One message on its way to a topic's subscribers.
+
+    peers: those not yet offered the message, from its turn on. holders: the backlogs that contain it.
+    """
 
     __slots__ = ("holders", "message", "on_reply", "peers", "receivers", "size")
 
@@ -53,7 +56,10 @@ class _Publication:
 
 
 class _Backlog:
-    """reading_s: when the subscriber was last seen reading while the output budget held it up."""
+    """The messages that wait for one slow subscriber.
+
+    reading_s: when the subscriber was last seen reading while the output budget held it up.
+    """
 
     def __init__(self) -> None:
         self.publications: deque[_Publication] = deque()
@@ -71,7 +77,10 @@ class _Backlog:
 
 
 class Topics(Component):
-    """`delivered` and `dropped` count one per message and subscriber."""
+    """Keeps the subscriptions to topics, and pushes each message to its subscribers.
+
+    `delivered` and `dropped` count one per message and subscriber.
+    """
 
     cluster_version = TOPICS_VERSION
 

@@ -25,7 +25,10 @@ _log = get_logger("broker")
 
 
 class Step(NamedTuple):
-    """first_ms: the earliest due time found, or None. is_full: more may be due."""
+    """One bounded round of removals from the key-value store.
+
+    first_ms: the earliest due time found, or None. is_full: more may be due.
+    """
 
     commands: list[ExpireFields | ReclaimFields]
     first_ms: int | None

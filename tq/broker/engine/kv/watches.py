@@ -29,7 +29,10 @@ POLL_SECONDS = 0.01
 
 
 class KeyWatches:
-    """`skipped` counts the changes that were replaced by a stale notice."""
+    """Pushes the changes of keys to the connections that watch them.
+
+    `skipped` counts the changes that were replaced by a stale notice.
+    """
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self.keys = Subscriptions("watched keys", peer_max=CONNECTION_KEYS_MAX, total_max=BROKER_KEYS_MAX)

@@ -39,7 +39,10 @@ Bucket: TypeAlias = tuple[int, int]
 
 
 class IndexPage(NamedTuple):
-    """rows: (seq, task id). next_cursor: 0 on the last page. total: the number of matching tasks."""
+    """One page of the task index.
+
+    rows: (seq, task id). next_cursor: 0 on the last page. total: the number of matching tasks.
+    """
 
     rows: list[tuple[int, bytes]]
     next_cursor: int

@@ -62,7 +62,10 @@ class _Match(NamedTuple):
 
 
 class _Facts(NamedTuple):
-    """last_error: the last attempt that may have an error. reason: why it ended, unless it completed."""
+    """The fields of a task that a search compares.
+
+    last_error: the last attempt that may have an error. reason: why it ended, unless it completed.
+    """
 
     task_type: str
     created_ms: int

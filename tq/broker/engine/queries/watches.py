@@ -107,7 +107,9 @@ POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.5
 
 
 class _FirstChunk(NamedTuple):
-    """views: the first chunk, with None for ids not in the store.
+    """The result of the first read for a watch of finished tasks.
+
+    views: the first chunk, with None for ids not in the store.
     later, missing: the remaining ids that are, and are not, in the store.
     """
 

@@ -53,7 +53,10 @@ class _TypeCounters:
 
 
 class _QueueTypeCounters:
-    """ended: tasks finished since start. live_before: live tasks at start."""
+    """The counters of one task type in one queue.
+
+    ended: tasks finished since start. live_before: live tasks at start.
+    """
 
     __slots__ = ("ended", "live_before", "of_type", "queue_type")
 
@@ -68,7 +71,10 @@ class _QueueTypeCounters:
 
 
 class _Survey(NamedTuple):
-    """submitted, parked, exhausted: by task type label. pending, oldest_ms, startable_ms: by queue label."""
+    """The counts that one scrape gathers from the live tasks.
+
+    submitted, parked, exhausted: by task type label. pending, oldest_ms, startable_ms: by queue label.
+    """
 
     submitted: Counter[str]
     pending: Counter[str]

@@ -55,7 +55,10 @@ def _named(task: LiveTask, name: str) -> list[Key]:
 
 
 def _close(state: MachineState, key: Key, closure: Closure, delay_ms: int, *, leases: int) -> None:
-    """leases: those of other tasks, which may not have started."""
+    """Close a key for at least `delay_ms`.
+
+    leases: those of other tasks, which may not have started.
+    """
     if leases and not closure.until_ms:
         state.effects.append(RecallTasks(key.id))
     state.flow.set_closure(key, closure._replace(until_ms=max(closure.until_ms, state.clock_ms + delay_ms)))

@@ -50,7 +50,9 @@ _task_count = attrgetter("tasks")
 
 
 class FlowControl:
-    """keys: those in use, caps included.
+    """Keeps the flow-control keys and the keyed queues in step with the tasks.
+
+    keys: those in use, caps included.
     key_ids: their ids in order.
     caps: by (scope, name). closed: the queues and task types that a pause or a closed cap holds.
     closed_ids: (name, key, role) of the paused and the tripped keys. closed_counts: by their label.

@@ -28,7 +28,9 @@ def not_before(rank: int, turn: int) -> int:
 
 
 class Node:
-    """best: the child with the lowest rank. No two ranks are equal, since each ends with a task's order.
+    """A node of a keyed queue, which knows the best task below it.
+
+    best: the child with the lowest rank. No two ranks are equal, since each ends with a task's order.
     others: the other children that have a rank. It is created on demand, because a task with several keys
     leaves a chain of nodes with one child each.
     """
@@ -67,7 +69,10 @@ class Root(Node):
     __slots__ = ("category", "queue_type", "ready")
 
     def __init__(self, queue_type: ReadyQueue, is_fair: bool, ready: dict[Root, None]) -> None:
-        """ready: the roots that have an eligible task. Each root maintains its own membership."""
+        """Create the root for one task type in one queue.
+
+        ready: the roots that have an eligible task. Each root maintains its own membership.
+        """
         super().__init__()
         self.queue_type = queue_type
         self.category = FAIR if is_fair else KEYED

@@ -19,7 +19,10 @@ STAGED_PREFIX = "staged/"
 
 
 class _Part(NamedTuple):
-    """next_name: the part that follows, if any. aliases: those of the earlier parts; see `add_batch`."""
+    """A stored part of an accepted batch, whose tasks a later command creates.
+
+    next_name: the part that follows, if any. aliases: those of the earlier parts; see `add_batch`.
+    """
 
     tasks: tuple[TaskSpec, ...]
     next_name: str

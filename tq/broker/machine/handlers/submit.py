@@ -81,7 +81,10 @@ def check_batch(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest 
 
 
 def add_batch(state: MachineState, tasks: tuple[TaskSpec, ...], aliases: dict[bytes, bytes]) -> Submitted:
-    """aliases: the id of each deduplicated task -> the existing one. It is updated."""
+    """Create the tasks of a batch, apart from duplicates.
+
+    aliases: the id of each deduplicated task -> the existing one. It is updated.
+    """
     states = bytearray()
     existing: list[Existing] = []
     live, ended_now = state.live_tasks, state.ended_records

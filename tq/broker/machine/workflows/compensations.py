@@ -25,7 +25,10 @@ _decode_node = row_decoder(WorkflowNode)
 
 
 def save_compensation(state: MachineState, command: SaveCompensation) -> TaskRef | TqError:
-    """Only the nodes are stored, so a compensation that is never needed creates no task."""
+    """Register a compensation of a running task.
+
+    Only the nodes are stored, so a compensation that is never needed creates no task.
+    """
     ref, nodes = command[:2]
     owner = find_saver(state, ref)
     if isinstance(owner, TqError):

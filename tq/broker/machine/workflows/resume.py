@@ -37,7 +37,10 @@ from tq.task import COMPLETED, DEAD_LETTER
 
 
 class _Ancestor(NamedTuple):
-    """record: None if it is live or deleted. step: for a Durable, the one that sent the task below it."""
+    """A workflow or calling task above the task that is retried.
+
+    record: None if it is live or deleted. step: for a Durable, the one that sent the task below it.
+    """
 
     owner: Owner
     record: EndedRecord | None

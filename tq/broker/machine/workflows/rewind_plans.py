@@ -37,7 +37,10 @@ def plan_rewind(
     steps: Steps,
     name: str,
 ) -> RewindPlan | TqError:
-    """steps: all the owner's, by number. The plan has no revision."""
+    """Decide which steps a retry from the named step discards, or refuse it.
+
+    steps: all the owner's, by number. The plan has no revision.
+    """
     task = f"task {to_text(owner.task_id)}"
     void = frozenset(owner.void_steps)
     named = {n: step for n, step in steps.items() if step.is_awaited and step.call is None and n not in void}
@@ -113,7 +116,10 @@ def _find_target(named: Steps, name: str) -> int | None:
 
 
 def _is_place_unknown(owner: Durable, named: Steps, number: int) -> bool:
-    """Before version 5, a signal that came before its wait kept only the place of its arrival."""
+    """Return whether the history lacks the place at which a signal was received.
+
+    Before version 5, a signal that came before its wait kept only the place of its arrival.
+    """
     step = named[number]
     was_unread = bool(step.signal_id) and step.created_ms == step.ended_ms
     return was_unread and step.taken_at is None and not owner.has_queues and number < max(named)

@@ -26,7 +26,10 @@ from tq.task import NO_COUNTERS
 def retry_from_step(
     state: MachineState, task: LiveTask | EndedRecord, command: RetryTask
 ) -> TaskRef | TqError:
-    """task: it is parked, or has ended without completing."""
+    """Discard a step and those that depend on it, and retry the task.
+
+    task: it is parked, or has ended without completing.
+    """
     if command.restart:
         return BadRequest("restart discards all steps, so it cannot be combined with from_step")
     table = state.workflows

@@ -266,7 +266,10 @@ def _start(state: MachineState, root: LiveTask, caller: Parent | None) -> None:
 def _add_call(
     state: MachineState, owner: Durable, ref: StepRef, timeout_ms: int, compensation: bytes, child: Child
 ) -> None:
-    """compensation: the packed one to register when the child completes, if any."""
+    """Add the step with which a task waits for its child.
+
+    compensation: the packed one to register when the child completes, if any.
+    """
     step = StepRecord(
         CALL,
         ref.name,

@@ -30,7 +30,10 @@ def open_wait(state: MachineState, owner: Durable, token: int, number: int) -> N
 
 
 def _add_to_full_list(state: MachineState, owner: Durable, number: int) -> None:
-    """From now on any outcome wakes the task. Sleeps and signals stay listed, for operators to find."""
+    """Add a wait to a task whose list of waits is full.
+
+    From now on any outcome wakes the task. Sleeps and signals stay listed, for operators to find.
+    """
     table = state.workflows
     unlisted = table.step(owner.seq, number)
     for other in reversed(owner.waits[-DISPLACED_MAX:]) if unlisted.kind != CALL else ():

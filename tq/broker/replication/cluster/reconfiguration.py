@@ -33,7 +33,7 @@ CATCHING_UP_MS = 500
 
 
 class Reconfigurator:
-    """Its methods raise NotLeader on a follower."""
+    """Changes the cluster's members and its leader. Its methods raise NotLeader on a follower."""
 
     def __init__(
         self,

@@ -57,7 +57,10 @@ class EntryCache:
 
 
 class TrimMark(NamedTuple):
-    """bytes_total: a running total of entry sizes, including this entry."""
+    """An entry at which the journal can be trimmed.
+
+    bytes_total: a running total of entry sizes, including this entry.
+    """
 
     entry_id: EntryId
     bytes_total: int

@@ -82,7 +82,7 @@ _Change: TypeAlias = _Put | _Delete | _Members | HardState
 
 
 class Journal:
-    """Use `open`."""
+    """Stores the Raft log, term and vote of one node. Create it with `open`."""
 
     def __init__(self, database: Database, elapsed_ns: Callable[[], int] = no_time) -> None:
         self._database = database

@@ -29,8 +29,9 @@ SILENT_ELECTIONS = 2
 
 
 class Elections:
-    """voters: returns all voters' ids. may_lead: whether this node is eligible to campaign.
+    """Decides when this node campaigns, and whether it supports another.
 
+    voters: returns all voters' ids. may_lead: whether this node is eligible to campaign.
     unfit: the nodes that should not lead. They campaign only if the others have had their turn.
     """
 

@@ -186,7 +186,10 @@ class RaftTimeouts:
 
 
 class RaftStatus(NamedTuple):
-    """For status and metrics. match: each peer's match index; empty on a follower."""
+    """The state of one Raft node, for status pages and metrics.
+
+    match: each peer's match index; empty on a follower.
+    """
 
     role: str
     leader: str

@@ -50,7 +50,10 @@ class Append(NamedTuple):
 
 
 class LeaderHeartbeat(NamedTuple):
-    """commit: capped at the follower's match index."""
+    """Tells a follower that its leader is alive, and what is committed.
+
+    commit: capped at the follower's match index.
+    """
 
     term: int
     seq: int
@@ -73,7 +76,10 @@ class Ack(NamedTuple):
 
 
 class VoteRequest(NamedTuple):
-    """is_transfer: the leader asked the sender to campaign."""
+    """Asks a node for its vote in an election.
+
+    is_transfer: the leader asked the sender to campaign.
+    """
 
     term: int
     last_index: int
@@ -151,7 +157,9 @@ class StateDigest(NamedTuple):
 
 
 class NodeReport(NamedTuple):
-    """`term` is always 0. Unknown to releases before cluster version 5.
+    """Tells the other nodes about the sender's disk and the backup.
+
+    `term` is always 0. Unknown to releases before cluster version 5.
 
     disk_condition: a `DiskCondition`.
     backed_up_index: the last entry that the sender knows to be in the continuous backup.

@@ -16,7 +16,10 @@ READS_MAX = 10_000
 
 
 class _Read(NamedTuple):
-    """seq: a quorum must acknowledge a message with a higher number."""
+    """A read that waits until the leader has confirmed its leadership.
+
+    seq: a quorum must acknowledge a message with a higher number.
+    """
 
     commit_index: int
     seq: int

@@ -17,7 +17,10 @@ from tq.errors import StoreDamaged, Unsupported
 
 
 class Replica:
-    """applied: the last entry given to the listener. durable_index: the last that survives a crash."""
+    """This node's copy of the log, with the membership that it defines.
+
+    applied: the last entry given to the listener. durable_index: the last that survives a crash.
+    """
 
     def __init__(
         self,

@@ -15,8 +15,9 @@ _PEM_BODY = re.compile(rb"-----BEGIN [^-]+-----([^-]+)-----END")
 
 @dataclass(frozen=True)
 class PeerSecurity:
-    """secret: the HMAC key, or empty. second_secret: another that peers may use, or empty.
+    """The secrets and certificates with which nodes authenticate each other.
 
+    secret: the HMAC key, or empty. second_secret: another that peers may use, or empty.
     server, client: contexts for mutual TLS. authorities: the certificates that they trust.
     """
 

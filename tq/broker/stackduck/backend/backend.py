@@ -113,7 +113,10 @@ _UNSUPPORTED_HINTS: dict[type[Request], str] = {
 
 
 class Settings(NamedTuple):
-    """`grace_ms` is how long a disconnected worker keeps its leases."""
+    """The settings of a broker that runs on StackDuck's stores.
+
+    `grace_ms` is how long a disconnected worker keeps its leases.
+    """
 
     redis_url: str | None
     database_url: str

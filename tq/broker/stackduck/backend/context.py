@@ -66,7 +66,10 @@ class JobCounters:
 
 @dataclass(slots=True)
 class BackendContext:
-    """`wake` triggers a dispatch round; `after_round` callbacks run once the next one has finished."""
+    """The state that the components of the StackDuck backend share.
+
+    `wake` triggers a dispatch round; `after_round` callbacks run once the next one has finished.
+    """
 
     clock: Clock
     queue: RedisQueue | PostgresQueue

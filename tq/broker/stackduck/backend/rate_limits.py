@@ -34,7 +34,10 @@ GROUP BY 1
 
 
 class RateLimits:
-    """`known` is the newest revision that this broker has seen. Async methods raise TqError."""
+    """Keeps the rate limits of job types in step between this broker and the stores.
+
+    `known` is the newest revision that this broker has seen. Async methods raise TqError.
+    """
 
     def __init__(
         self, redis: RedisQueue | None, rows: PostgresRows, tables: OptionalTables, clock: Clock

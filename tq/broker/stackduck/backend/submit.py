@@ -27,7 +27,10 @@ DOUBTFUL_MAX = 20_000
 
 
 class _Push(NamedTuple):
-    """`notify` runs once the jobs are sent to Redis or queued in memory; the reply waits for no more."""
+    """The jobs of one submit that wait to be enqueued.
+
+    `notify` runs once the jobs are sent to Redis or queued in memory; the reply waits for no more.
+    """
 
     jobs: Sequence[StoredJob]
     notify: Callable[[], None]

@@ -31,7 +31,10 @@ WORKER_NAME = "stackduck-dequeue"
 
 
 class _PooledSession:
-    """`users` counts the calls using or awaiting the session. `lock` allows one claim at a time."""
+    """A worker session that several `DequeueJob` calls share.
+
+    `users` counts the calls using or awaiting the session. `lock` allows one claim at a time.
+    """
 
     def __init__(self, session: ClaimSession, session_id: bytes) -> None:
         self.session = session

@@ -20,7 +20,10 @@ _LOOKUP = frozenset({GetTask})
 
 
 class JobView(NamedTuple):
-    """`was_tried` is true if an earlier attempt ended other than by release."""
+    """A job as a StackDuck client receives it.
+
+    `was_tried` is true if an earlier attempt ended other than by release.
+    """
 
     job: Job
     was_tried: bool

@@ -24,7 +24,7 @@ _PLAIN_MIN, _PLAIN_MAX = 1e-4, 1e16
 
 
 class InvalidJson(ValueError):
-    """serde_json would reject the text."""
+    """The error for a text that serde_json would reject."""
 
 
 class NormalisedJson(bytes):

@@ -14,7 +14,7 @@ _RATE = re.compile(r"(\d{1,10}) (\d{1,10}) (\d{1,10})", re.ASCII)
 
 
 class Rate(NamedTuple):
-    """`starts` per `period_ms`, of which `burst` may come together after a pause."""
+    """A limit of `starts` per `period_ms`, of which `burst` may come together after a pause."""
 
     starts: int
     period_ms: int
@@ -27,7 +27,10 @@ class Rate(NamedTuple):
 
 
 class Rates(NamedTuple):
-    """`revision` is about the Unix microsecond of the last change, or 0 if there has been none."""
+    """All rate limits of a deployment.
+
+    `revision` is about the Unix microsecond of the last change, or 0 if there has been none.
+    """
 
     revision: int = 0
     by_job_type: Mapping[str, Rate] = MappingProxyType({})

@@ -21,7 +21,10 @@ _UP, _DOWN = "ORDER BY created_at, id", "ORDER BY created_at DESC, id DESC"
 
 
 class RowCursor:
-    """`order` is the ORDER BY clause to use. Async methods raise StoreUnavailable."""
+    """Pages through jobs by their creation time and id.
+
+    `order` is the ORDER BY clause to use. Async methods raise StoreUnavailable.
+    """
 
     def __init__(self, rows: PostgresRows, *, oldest_first: bool = False) -> None:
         self._rows = rows

@@ -27,7 +27,7 @@ _UNUSABLE_ERRORS = (asyncpg.InsufficientPrivilegeError, asyncpg.UndefinedTableEr
 
 
 class OptionalTable(NamedTuple):
-    """`loss` says what does not work without it."""
+    """A table without which a broker can still run. `loss` says what does not work without it."""
 
     name: str
     columns: str

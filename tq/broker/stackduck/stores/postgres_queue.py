@@ -113,7 +113,10 @@ UPDATE jobs SET status = '{QUEUED}', started_at = NULL WHERE id = ANY(ARRAY(
 
 
 class PostgresQueue:
-    """`RedisQueue` documents the methods that both have."""
+    """Leases jobs from PostgreSQL, in a deployment without Redis.
+
+    `RedisQueue` documents the methods that both have.
+    """
 
     def __init__(self, url: str, rows: PostgresRows, *, broker: str, alive_ms: int) -> None:
         self.store = rows.store

@@ -20,7 +20,9 @@ class LeaseOwner(Protocol):
 
 
 class Lease:
-    """It is settled once it is acknowledged or rejected and nothing holds it.
+    """The lease of one message that Celery has received.
+
+    It is settled once it is acknowledged or rejected and nothing holds it.
 
     Celery may acknowledge before the task runs, so a running request holds the lease until its outcome is
     known. A request that is run in any other way holds nothing, and its acknowledgement settles it.

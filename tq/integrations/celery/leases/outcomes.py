@@ -15,7 +15,10 @@ from tq.worker.framework import truncate_error
 
 
 class Outcome(NamedTuple):
-    """`text` becomes the task's result if the cause is DONE, and its error otherwise."""
+    """The way in which a Celery task's attempt is settled.
+
+    `text` becomes the task's result if the cause is DONE, and its error otherwise.
+    """
 
     cause: int
     text: str = ""

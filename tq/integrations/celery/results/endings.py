@@ -44,7 +44,10 @@ def was_lost(task: TaskInfo) -> bool:
 
 
 class Endings:
-    """`store` is the result backend's client. The lifetimes of its results are in seconds, or None."""
+    """Finds the Celery tasks that tq has ended without a result.
+
+    `store` is the result backend's client. The lifetimes of its results are in seconds, or None.
+    """
 
     def __init__(self, app: Any, store: Client, result_s: float | None, failure_s: float | None) -> None:
         url = app.conf.broker_write_url or app.conf.broker_url

@@ -19,7 +19,7 @@ from tq.worker.framework import HeldTask, RunningWorker
 
 
 class HeldRequests:
-    """For the main process."""
+    """Shows the tasks of all processes to Celery's commands, which run in the main process."""
 
     def __init__(self, node: Node, shared: SharedState, runner: Runner) -> None:
         self._runner = runner

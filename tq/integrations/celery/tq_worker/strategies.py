@@ -24,7 +24,10 @@ log = logging.getLogger("tq.celery")
 
 
 class Strategy:
-    """Raises ImproperlyConfigured if `tq-worker` cannot run the task's strategy."""
+    """Passes messages through a Celery task's own strategy.
+
+    Raises ImproperlyConfigured if `tq-worker` cannot run the task's strategy.
+    """
 
     def __init__(self, node: Node, task: Any) -> None:
         self._task = task

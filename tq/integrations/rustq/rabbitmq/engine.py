@@ -41,7 +41,10 @@ LATE_SECONDS = 1.0
 
 
 class _Outgoing(NamedTuple):
-    """`is_known` means that the job was already stored, and may already be published."""
+    """A job's message that is about to be published.
+
+    `is_known` means that the job was already stored, and may already be published.
+    """
 
     entry: Entry
     message: Message
@@ -49,7 +52,7 @@ class _Outgoing(NamedTuple):
 
 
 class DeploymentEngine:
-    """See `Engine`."""
+    """The `Engine` that keeps messages in RabbitMQ and documents in a job store."""
 
     def __init__(self, options: EngineOptions) -> None:
         """Does not connect. Raises BadRequest for an invalid URL or queue name."""

@@ -94,7 +94,10 @@ class _Unfinished(NamedTuple):
 
 @dataclass(slots=True)
 class _Suspect:
-    """Times are monotonic. `missing_ms` is set while consecutive checks find no message."""
+    """A job whose message RabbitMQ may have lost.
+
+    Times are monotonic. `missing_ms` is set while consecutive checks find no message.
+    """
 
     job: _Unfinished
     since_ms: int

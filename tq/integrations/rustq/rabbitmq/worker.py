@@ -42,7 +42,7 @@ SETTLE_SECONDS = 10.0
 
 
 class RabbitWorker:
-    """See `WorkerEngine`. Runs once."""
+    """The `WorkerEngine` that takes its jobs from RabbitMQ. Runs once."""
 
     def __init__(
         self,

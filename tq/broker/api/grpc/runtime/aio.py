@@ -15,7 +15,7 @@ from tq.broker.api.grpc.runtime.interfaces import Metadata, Options, Status, Str
 
 
 class AioRuntime:
-    """grpc.aio does its own polling, so the hints have no effect."""
+    """Serves gRPC through grpcio's public API. grpc.aio does its own polling, so the hints have no effect."""
 
     async def listen(
         self,

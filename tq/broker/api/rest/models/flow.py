@@ -39,7 +39,10 @@ class _Body(BaseModel):
 
 
 class ConcurrencyBody(_Body):
-    """At most `limit` tasks per key run at once. `ordered` (with limit 1) keeps the key between attempts."""
+    """A concurrency limit.
+
+    At most `limit` tasks per key run at once. `ordered` (with limit 1) keeps the key between attempts.
+    """
 
     model_config = ConfigDict(
         json_schema_extra={
@@ -90,7 +93,10 @@ RateBodies: TypeAlias = Annotated[list[RateBody], _SEVERAL, AfterValidator(_chec
 
 
 class BreakerBody(_Body):
-    """After `failures` errors or timeouts in a row, the key's tasks wait, and one probes per cooldown."""
+    """A circuit breaker.
+
+    After `failures` errors or timeouts in a row, the key's tasks wait, and one probes per cooldown.
+    """
 
     failures: LimitSize
     cooldown_seconds: Timeout

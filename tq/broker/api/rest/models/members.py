@@ -18,7 +18,10 @@ _KEY_BYTES_MAX = 256
 
 
 class Member(NamedTuple):
-    """key: that of its list. position: in that list. depth: 1 for the members of the root."""
+    """The place of one member of a batch or workflow in a JSON text.
+
+    key: that of its list. position: in that list. depth: 1 for the members of the root.
+    """
 
     key: bytes
     position: int

@@ -78,8 +78,9 @@ class Outcomes:
 
 
 class Activity:
-    """total: the sum of `types`.
+    """The task counts and durations of one interval of the history.
 
+    total: the sum of `types`.
     first_depths, last_depths, peak_depths: at its start, at its end, and the highest that were sampled.
     """
 

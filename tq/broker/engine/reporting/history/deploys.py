@@ -25,8 +25,9 @@ RESTART_MS = 5 * 60_000
 
 @dataclass(slots=True)
 class Release:
-    """changed_ms: when it last gained its first worker or lost its last.
+    """What is known about one release of the workers' code.
 
+    changed_ms: when it last gained its first worker or lost its last.
     is_replaced: since the last deploy, it has had no worker while the current release had one.
     """
 
@@ -37,7 +38,10 @@ class Release:
 
 
 class DeployLog:
-    """releases: by label, in the order that they were first seen. deploys: oldest first."""
+    """Records the releases that workers have run, and the deploys between them.
+
+    releases: by label, in the order that they were first seen. deploys: oldest first.
+    """
 
     def __init__(self, row: bytes | None = None) -> None:
         releases, deploys = ({}, ()) if row is None else msgpack.unpackb(row)[:2]

@@ -28,7 +28,10 @@ _FLOORS_MS = tuple(_floors_ms())
 
 
 class Durations:
-    """Only the buckets from that of `min_ms` to that of `max_ms` are kept."""
+    """A histogram of durations that can be merged with another.
+
+    Only the buckets from that of `min_ms` to that of `max_ms` are kept.
+    """
 
     __slots__ = ("_counts", "max_ms", "min_ms", "total_ms")
 

@@ -29,7 +29,10 @@ _DEPLOYS_ROW, _SINCE_ROW = "deploys", "since"
 
 
 class HistoryRecorder(Component):
-    """since_ms: when the history begins."""
+    """Counts applied entries into the history, which the leader saves.
+
+    since_ms: when the history begins.
+    """
 
     def __init__(
         self,
