@@ -69,11 +69,13 @@ class Assembly:
         *,
         on_received: Callable[[], None],
         on_drain: Callable[[], None],
-        on_exhausted: Callable[[], None],
+        on_too_many_abandoned: Callable[[], None],
     ) -> None:
         self._app, self._options = app, options
         self._loop, self._clock = asyncio.get_running_loop(), clock
-        self._on_received, self._on_drain, self._on_exhausted = on_received, on_drain, on_exhausted
+        self._on_received = on_received
+        self._on_drain = on_drain
+        self._on_too_many_abandoned = on_too_many_abandoned
         self.idle, self.settled, self.registered = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self.delivered = 0
         self.registry = app.registry(options.kind)
@@ -221,8 +223,8 @@ class Assembly:
     def on_idle(self) -> None:
         self.idle.set()
 
-    def on_exhausted(self) -> None:
-        self._on_exhausted()
+    def on_too_many_abandoned(self) -> None:
+        self._on_too_many_abandoned()
 
     # Internals
 

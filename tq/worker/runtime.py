@@ -86,7 +86,7 @@ class Worker:
             self._rng,
             on_received=self._on_received,
             on_drain=self.drain,
-            on_exhausted=self._on_exhausted,
+            on_too_many_abandoned=self._on_too_many_abandoned,
         )
         self._identity, self._consumer, self._sessions = parts.identity, parts.consumer, parts.sessions
         self._app_metrics = parts.app_metrics
@@ -332,7 +332,7 @@ class Worker:
         log.info("burst_done", "the queues are empty", delivered=self._parts.delivered)
         self.drain()
 
-    def _on_exhausted(self) -> None:
+    def _on_too_many_abandoned(self) -> None:
         if not self._drain_requested.is_set():
             log.critical("exhausted", f"{ABANDONED_MAX} handlers were abandoned; exiting for a restart")
             self._exit_code = EXIT_RESTART

@@ -72,7 +72,7 @@ class ConsumerListener(Protocol):
 
     def on_idle(self) -> None: ...
 
-    def on_exhausted(self) -> None:
+    def on_too_many_abandoned(self) -> None:
         """ABANDONED_MAX has been reached."""
         ...
 
@@ -436,4 +436,4 @@ class Consumer:
             result = AttemptResult(attempt.stop_cause, error=attempt.stop_reason, delay_ms=0)
             self._end(attempt, attempt.final_result(result))
         if self.abandoned >= ABANDONED_MAX:
-            self._listener.on_exhausted()
+            self._listener.on_too_many_abandoned()
