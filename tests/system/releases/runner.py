@@ -77,7 +77,14 @@ def changed_part(suite, released, tree):
 
 
 def differs(released_file, tree_file):
-    return not tree_file.exists() or tree_file.read_bytes() != released_file.read_bytes()
+    return not tree_file.exists() or _without_private_imports(tree_file) != _without_private_imports(
+        released_file
+    )
+
+
+def _without_private_imports(file):
+    """A test that only follows a module of `steps` to its new place still checks what the release's did."""
+    return re.sub(rb"(?m)^from tq\.app\.steps\b.*\n", b"", file.read_bytes())
 
 
 def _sources_of(module):
