@@ -27,6 +27,7 @@ class SearchTasks(NamedTuple):
     metadata: an exact `key` or `key=value`.
     since_ms, until_ms: created at or after the first, and before the second.
     cursor: `next_cursor` of the previous page.
+    published: the exact `name` or `name=value` of a published value.
     """
 
     text: _SearchText = ""
@@ -39,6 +40,7 @@ class SearchTasks(NamedTuple):
     until_ms: EpochMs = 0
     limit: Annotated[int, Bounds(1, SEARCH_TASKS_MAX)] = 50
     cursor: int = 0
+    published: Annotated[_SearchText, Since(7)] = ""
 
 
 class GetTimings(NamedTuple):

@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 from tq import limits
 from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.answers import Answer, NewAnswer
+from tq.messages.published import PublishedEntry
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
 from tq.messages.streams import StreamNote
 from tq.retry import DELAY_MS_MAX, DelayMs
@@ -298,6 +299,7 @@ class StepPage(NamedTuple):
     furthest, or one of them is unknown. False below cluster version 5.
     has_begun: in reply to `LoadSteps`, it has saved a step, even if it has continued as new since.
     restarts: in reply to `ListSteps` with `for_replay`; see `Delivery`.
+    published: in the first page of `LoadSteps`, what the task has published.
     """
 
     steps: tuple[Step, ...]
@@ -307,6 +309,7 @@ class StepPage(NamedTuple):
     has_code_changed: Annotated[bool, Since(5)] = False
     has_begun: Annotated[bool, Since(5)] = False
     restarts: Annotated[int, Since(5)] = 0
+    published: Annotated[tuple[PublishedEntry, ...], Since(7)] = ()
 
 
 class Signal(NamedTuple):

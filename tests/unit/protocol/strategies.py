@@ -98,6 +98,7 @@ from tq.messages import (
     Watch,
     WorkerView,
     WorkflowNode,
+    published,
 )
 from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
@@ -487,6 +488,8 @@ different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)
 small = st.integers(0, 2)
+published_entries = st.builds(published.PublishedEntry, st.just("stage"), ids, names, numbers, numbers)
+new_values = st.builds(published.NewValue, published_entries, blobs)
 step_refs = st.builds(StepRef, ids, tokens, names, st.integers(1, 10_000), st.integers(-1, 10_000), blobs)
 error_handlers = st.none() | st.builds(ErrorHandler, plain_tasks, small)
 workflow_nodes = st.lists(
@@ -565,6 +568,8 @@ requests = st.one_of(
     st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
     st.builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs, follows=follows),
     st.builds(ReadStream, ids, numbers, small),
+    st.builds(published.PublishValues, ids, tokens, st.integers(1, 99), st.tuples(new_values), flags),
+    st.builds(published.ReadPublished, ids, st.sampled_from(("", "stage")), small, small),
     st.builds(GetTimeline, ids, small),
     st.builds(Signal, ids, names, ids, blobs, is_asked=flags),
     st.builds(ReadAnswer, ids, ids, small, small),

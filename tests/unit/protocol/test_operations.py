@@ -103,6 +103,7 @@ def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
         messages.AwaitStep,
         messages.LoadSteps,
         messages.Emit,
+        messages.PublishValues,
     }
 
 

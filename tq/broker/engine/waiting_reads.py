@@ -11,9 +11,9 @@ from typing import Generic, TypeVar
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable, TqError
-from tq.messages import ReadAnswer, ReadStream, Reply
+from tq.messages import ReadAnswer, ReadPublished, ReadStream, Reply
 
-R = TypeVar("R", ReadStream, ReadAnswer)
+R = TypeVar("R", ReadStream, ReadAnswer, ReadPublished)
 
 
 @dataclass(eq=False)

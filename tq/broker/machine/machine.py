@@ -33,7 +33,7 @@ from tq.broker.machine.scheduler import assign_tasks, has_unfilled_slots
 from tq.broker.machine.schedules import SCHEDULE_PREFIX, ScheduleTable
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
 from tq.broker.machine.wait_reason import wait_reason
-from tq.broker.machine.workflows import answers, compensations, outcomes, signals, steps, streams
+from tq.broker.machine.workflows import answers, compensations, outcomes, published, signals, steps, streams
 from tq.broker.machine.workflows import submit as workflow_submit
 from tq.broker.machine.workflows.passes import run_agenda
 from tq.broker.tables import Table
@@ -49,6 +49,7 @@ _HANDLERS = (
     | outcomes.HANDLERS
     | signals.HANDLERS
     | prefetch.HANDLERS
+    | published.HANDLERS
     | sessions.HANDLERS
     | settle.HANDLERS
     | parameters.HANDLERS

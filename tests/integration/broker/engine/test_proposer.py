@@ -217,6 +217,7 @@ def test_command_codes_are_never_reused() -> None:
         "DeclareParameters": 90,
         "ReplayTask": 95,
         "RecordAnswer": 100,
+        "SetPublished": 105,
         "AppendValues": 75,
         "SaveHistory": 85,
     }

@@ -31,7 +31,9 @@ from tq.messages import (
     ListWorkers,
     LoadSteps,
     PauseQueue,
+    PublishValues,
     ReadAnswer,
+    ReadPublished,
     ReadStream,
     ReopenLimit,
     Retry,
@@ -314,7 +316,7 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
         with pytest.raises(Unsupported, match="pause"):
             await broker.ask(Settle((SettleItem(spec.task_id, 0, Cause.SNOOZED, pause="*"),)))
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
-        workflows += (Emit, ReadStream, ReadAnswer, GetTimeline)
+        workflows += (Emit, ReadStream, ReadAnswer, GetTimeline, PublishValues, ReadPublished)
         for request in (
             SAMPLES[kind].request
             for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, GetStack, *workflows)

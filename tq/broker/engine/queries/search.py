@@ -11,8 +11,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
+
+import msgpack
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
@@ -25,9 +28,10 @@ from tq.broker.engine.queries.throttle import ReadThrottle
 from tq.broker.engine.queries.views import PageViews, ViewReader
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import LiveTask
+from tq.broker.machine.workflows.rows import published_key
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
-from tq.broker.tables import Table
+from tq.broker.tables import KV_TABLE, Table
 from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.limits import TEXT_CHARS_MAX
@@ -67,6 +71,7 @@ class _Facts(NamedTuple):
     task_type: str
     created_ms: int
     last_error: int
+    is_owner: bool
     reason: str = ""
 
 
@@ -236,7 +241,9 @@ class _Scan:
         """Return None if the task was deleted."""
         task = live.get(task_id) or self._state.live_tasks.get(task_id)
         if task is not None:
-            return _Facts(task.policy.queue_type.task_type, task.created_ms, task.attempts)
+            extras = task.extras
+            is_owner = extras is not None and extras.is_owner
+            return _Facts(task.policy.queue_type.task_type, task.created_ms, task.attempts, is_owner)
         value = self._store.get(Table.ENDED, task_id)
         if value is None:
             return None
@@ -245,8 +252,10 @@ class _Scan:
         if queue_type is None:
             return None
         if record.state == COMPLETED:
-            return _Facts(queue_type.task_type, record.created_ms, record.attempts - 1)
-        return _Facts(queue_type.task_type, record.created_ms, record.attempts, record.reason)
+            return _Facts(queue_type.task_type, record.created_ms, record.attempts - 1, record.is_owner)
+        return _Facts(
+            queue_type.task_type, record.created_ms, record.attempts, record.is_owner, record.reason
+        )
 
     def _read_call(self, seq: int, task_id: bytes, facts: _Facts) -> _Call:
         parameters = self._declared.of_stored(task_id, facts.task_type, facts.created_ms)
@@ -254,6 +263,8 @@ class _Scan:
 
     def _match(self, seq: int, facts: _Facts, read_call: Callable[[], _Call]) -> SearchMatch | None:
         """Return where the text is, if the task passes every filter. Read only what they need."""
+        if self._request.published and not (facts.is_owner and self._has_published(seq)):
+            return None
         wanted = self._request.metadata
         if wanted and not any(
             wanted in (key, f"{key}={value}") for key, value in self._metadata(seq).items()
@@ -280,8 +291,23 @@ class _Scan:
                 yield "error", unpack_attempt(row).error, number
         yield "error", facts.reason, 0
 
+    def _has_published(self, seq: int) -> bool:
+        name, equals, text = self._request.published.partition("=")
+        value = self._store.get(KV_TABLE, published_key(seq, name))
+        return value is not None and (not equals or _is_written_as(value, text))
+
     def _metadata(self, seq: int) -> dict[str, str]:
         return unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
+
+
+def _is_written_as(packed: bytes, text: str) -> bool:
+    """Whether a value is the string, integer or boolean that `text` spells."""
+    with suppress(ValueError, OverflowError):
+        value = msgpack.unpackb(packed, max_array_len=0, max_map_len=0, max_str_len=len(text.encode()))
+        if isinstance(value, bool):
+            return str(value).lower() == text.lower()
+        return isinstance(value, str | int) and str(value) == text
+    return False
 
 
 async def _result_of(start: Callable[[Callable[[Result | Exception], None]], None]) -> Result:
