@@ -29,6 +29,7 @@ from tq.broker.engine.queries.batcher import ReadBatcher, ReadTurns
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
+from tq.broker.engine.workflows.published import PublishedHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.engine.workflows.stopping import StoppingDeadlines
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
@@ -140,6 +141,7 @@ class Broker:
             StoppingDeadlines(state, proposer, self._stamp),
             KvHandlers(self._loop, store, reads, self.machine, proposer, self._stamp),
             Streams(self._loop, state, proposer, self._waiters, self._registry),
+            PublishedHandlers(self._loop, state, proposer, self._waiters, lambda job: job()),
             Topics(self._loop),
         ]
         self.components = Components(components, proposer)

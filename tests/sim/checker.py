@@ -15,6 +15,7 @@
 - I25-I27: see `namespaces`.
 - I37-I39: see `health`.
 - I40: see `exhaustion`.
+- I42, I43: see `publishing`.
 """
 
 from __future__ import annotations

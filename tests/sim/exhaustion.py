@@ -32,9 +32,12 @@ class ExhaustingClients(ContinuingClients):
         self._retry_parked()
 
     def _new_worker(self, name, code):
-        worker = ExhaustingWorker(name, self, self._history, code)
+        worker = self._worker_class()(name, self, self._history, code)
         worker.parking_types = (TASK_TYPE,) if self._version() >= 6 else ()
         return worker
+
+    def _worker_class(self):
+        return ExhaustingWorker
 
     def _submit(self):
         super()._submit()

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from random import Random
 
 from tests.sim.clients import Clients
-from tests.sim.exhaustion import ExhaustingClients
 from tests.sim.history import History
 from tests.sim.invariants import Invariants
 from tests.sim.kv import KvClients
 from tests.sim.namespaces import NamespaceClients
 from tests.sim.node import SimNode
+from tests.sim.publishing import PublishingClients
 from tests.sim.readers import Readers
 from tests.sim.schedule import Options
 from tests.sim.workers import Worker
@@ -33,7 +33,7 @@ class Workload:
             KvClients(world, nodes, self.history, invariants, options.kv_rate) if options.kv_rate else None
         )
         self.workflows = (
-            ExhaustingClients(world, nodes, self.history, invariants, options.workflow_rate)
+            PublishingClients(world, nodes, self.history, invariants, options.workflow_rate)
             if options.workflow_rate
             else None
         )

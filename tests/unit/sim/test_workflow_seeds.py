@@ -10,6 +10,8 @@ from tq.broker.engine import dispatcher
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.machine import exhaustion
 from tq.broker.machine.handlers import settle
+from tq.broker.machine.workflows import published
+from tq.broker.machine.workflows.rows import PublishedIndex
 from tq.messages import StepPage
 
 
@@ -53,7 +55,7 @@ def test_bad_deploys_and_replays_violate_no_invariant():
     assert (
         report.counts["continuations"] and report.counts["retries from a step"] and report.counts["answers"]
     )
-    assert report.counts["exhausted tasks"]
+    assert report.counts["exhausted tasks"] and report.counts["published values"]
 
 
 def test_checker_notices_a_deploy_that_fails_tasks(monkeypatch):
@@ -61,4 +63,11 @@ def test_checker_notices_a_deploy_that_fails_tasks(monkeypatch):
     monkeypatch.setattr(exhaustion, "EXHAUSTION_VERSION", 99)
 
     expected = {"I32 a deploy ended a task", "I32 a deploy used a retry", "I40 a bug ended a task"}
+    assert expected <= set(run(DEPLOYS, HARDENED, until=expected).kinds)
+
+
+def test_checker_notices_a_late_publish_that_is_applied(monkeypatch):
+    monkeypatch.setattr(published, "PublishedIndex", lambda _, entries: PublishedIndex(entries=entries))
+
+    expected = {"I42 a published value went back", "I43 a published value was lost"}
     assert expected <= set(run(DEPLOYS, HARDENED, until=expected).kinds)

@@ -15,8 +15,6 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-import msgpack
-
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.engine.component import Component
@@ -28,7 +26,7 @@ from tq.broker.engine.queries.throttle import ReadThrottle
 from tq.broker.engine.queries.views import PageViews, ViewReader
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import LiveTask
-from tq.broker.machine.workflows.rows import published_key
+from tq.broker.machine.workflows.rows import pack, published_key
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import KV_TABLE, Table
@@ -294,20 +292,21 @@ class _Scan:
     def _has_published(self, seq: int) -> bool:
         name, equals, text = self._request.published.partition("=")
         value = self._store.get(KV_TABLE, published_key(seq, name))
-        return value is not None and (not equals or _is_written_as(value, text))
+        return value is not None and (not equals or value in _values_spelled(text))
 
     def _metadata(self, seq: int) -> dict[str, str]:
         return unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
 
 
-def _is_written_as(packed: bytes, text: str) -> bool:
-    """Whether a value is the string, integer or boolean that `text` spells."""
+def _values_spelled(text: str) -> set[bytes]:
+    """Return the msgpack of the string, and of any integer or boolean, that a text spells."""
+    values = {pack(text)}
+    if text.lower() in ("true", "false"):
+        values.add(pack(text.lower() == "true"))
     with suppress(ValueError, OverflowError):
-        value = msgpack.unpackb(packed, max_array_len=0, max_map_len=0, max_str_len=len(text.encode()))
-        if isinstance(value, bool):
-            return str(value).lower() == text.lower()
-        return isinstance(value, str | int) and str(value) == text
-    return False
+        if str(int(text)) == text:
+            values.add(pack(int(text)))
+    return values
 
 
 async def _result_of(start: Callable[[Callable[[Result | Exception], None]], None]) -> Result:

@@ -131,7 +131,10 @@ class WorkflowReader(Component):
             on_reply(task)
             return
         code = running_code(self._state, task)
-        on_reply(self._replay_page(task, request.offset, code, replays_failures=request.replays_failures))
+        page = self._replay_page(task, request.offset, code, replays_failures=request.replays_failures)
+        if not request.offset and (entries := self._rows.published(task.seq).entries):
+            page = page._replace(published=tuple(entry for entry, _ in entries))
+        on_reply(page)
 
     def _replay_page(
         self, task: LiveTask | EndedRecord, offset: int, code: str = "", *, replays_failures: bool
