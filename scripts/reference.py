@@ -39,6 +39,7 @@ SECTIONS = {
     "Inside a task": """tq.current tq.in_task TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal
         tq.if_uncaught tq.Suspended""",
     "Asking a running task": "tq.Message tq.Rejected tq.NoReply Answers",
+    "Published values": "PublishedReader",
     "Streams": "tq.Restarted Streams",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Breaker tq.Debounce",
@@ -124,8 +125,8 @@ POWERS = {
         signal any task. Trigger any schedule, and replace or in effect disable one that was set at run time.
         Replace the arguments of a waiting debounced task. Take an id or a unique key first. Resize a limit
         that has no override.""",
-    Permission.READ_TASKS: """Read every task, with its arguments, result, error, steps and stream, and all
-        queues, schedules, limits and workers. See the cluster's members.""",
+    Permission.READ_TASKS: """Read every task, with its arguments, result, error, steps, stream and
+        published values, and all queues, schedules, limits and workers. See the cluster's members.""",
     Permission.CANCEL_TASKS: "Cancel any task. Pause, resume or delete any schedule that allows it.",
     Permission.WORK_TASKS: """Take tasks from any queue, read their arguments and steps, and complete or fail
         them, which can pause their limits or trip their breakers. Take over a session whose id it knows. With

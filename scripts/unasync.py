@@ -23,6 +23,7 @@ SOURCES = {
     "tq/client/transport/sync_pool.py": "tq/client/transport/aio_pool.py",
     "tq/client/sync_answers.py": "tq/client/aio_answers.py",
     "tq/client/sync_kv.py": "tq/client/aio_kv.py",
+    "tq/client/sync_published.py": "tq/client/aio_published.py",
     "tq/client/sync_topics.py": "tq/client/aio_topics.py",
     "tq/client/sync_streams.py": "tq/client/aio_streams.py",
     "tq/client/sync_schedules.py": "tq/client/aio_schedules.py",
@@ -43,11 +44,15 @@ RULES = [
     (r"\b__aexit__\b", "__exit__"),
     (r"\bAsyncClient\b", "Client"),
     (r"\b__aiter__\b", "__iter__"),
-    (r"\bAsync(Answers|Iterator|KeyValue|Schedules|Streams?|Subscription|Topics|Watch)\b", r"\1"),
+    (
+        r"\bAsync(Answers|Iterator|KeyValue|PublishedReader|Schedules|Streams?|Subscription|Topics|Watch)\b",
+        r"\1",
+    ),
     (r"\bAsyncQueue\b", "Queue"),
     (r"\bAsyncWorker\b", "Worker"),
     (
-        r"\baio_(answers|connection|kv|listener|pool|runner|schedules|streams?|topics|transport|waits|writer)\b",
+        r"\baio_(answers|connection|kv|listener|pool|published"
+        r"|runner|schedules|streams?|topics|transport|waits|writer)\b",
         r"sync_\1",
     ),
     (r"number of coroutines at once", "number of threads at once, and after a fork"),
@@ -65,6 +70,7 @@ TITLES = {
     "tq/client/sync.py": "client",
     "tq/client/transport/sync_pool.py": "connection pool",
     "tq/client/sync_kv.py": "key-value store client",
+    "tq/client/sync_published.py": "reader of published values",
     "tq/client/sync_topics.py": "topics client",
     "tq/client/sync_streams.py": "streams client",
     "tq/client/sync_schedules.py": "schedules client",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, c
 from tq.app.asking import Question, SignalValue, check_not_own, key_keyword
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.namespace_checks import Origin, check_reference
+from tq.app.reading import NO_DEFAULT, Reading
 from tq.app.running import RUNNING
 from tq.app.values.classes import ValueTypes
 from tq.app.values.object_store import in_thread
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 T = TypeVar("T")
+D = TypeVar("D")
 
 
 class ClientProvider(Origin, Protocol):
@@ -306,6 +308,47 @@ class Handle(Generic[R]):
         return await question.aread(
             await self._app.async_client.answers.ask(self._id, name, stored, timeout, key=key)
         )
+
+    @overload
+    def read(self, name: str, timeout: Duration | None = ..., *, type: type[T]) -> T: ...
+    @overload
+    def read(self, name: str, timeout: Duration | None = ..., *, default: D, type: type[T]) -> T | D: ...
+    @overload
+    def read(
+        self, name: str, timeout: Duration | None = ..., *, default: object = ..., type: object = ...
+    ) -> Any: ...
+    def read(
+        self, name: str, timeout: Duration | None = 0, *, default: object = NO_DEFAULT, type: object = Any
+    ) -> Any:
+        """Return the value that the task has set with `ctx.publish`, in any status and without running it.
+
+        timeout: how long to wait for a first value, or None for no limit.
+        default: what to return if there is no value. Without it, this raises TimeoutError, or NoReply as soon
+        as the task has ended.
+        type: convert the value to this type, or raise BadRequest.
+        Raises TaskNotFound for an unknown task, even with a default.
+        """
+        reading = Reading(self._id, name, default, type)
+        reply = self._app.client.published.read(self._id, name, timeout)
+        return reading.value_of(reply, self._app.encryption, self._types)
+
+    @overload
+    async def aread(self, name: str, timeout: Duration | None = ..., *, type: type[T]) -> T: ...
+    @overload
+    async def aread(
+        self, name: str, timeout: Duration | None = ..., *, default: D, type: type[T]
+    ) -> T | D: ...
+    @overload
+    async def aread(
+        self, name: str, timeout: Duration | None = ..., *, default: object = ..., type: object = ...
+    ) -> Any: ...
+    async def aread(
+        self, name: str, timeout: Duration | None = 0, *, default: object = NO_DEFAULT, type: object = Any
+    ) -> Any:
+        """`read` for async code."""
+        reading = Reading(self._id, name, default, type)
+        reply = await self._app.async_client.published.read(self._id, name, timeout)
+        return reading.value_of(reply, self._app.encryption, self._types)
 
     def _emitted(self, item: bytes | Restarted) -> object:
         if not isinstance(item, bytes):

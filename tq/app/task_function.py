@@ -20,6 +20,7 @@ from typing import (
     cast,
     overload,
 )
+from uuid import UUID
 
 from tq import ids
 from tq.app.context import DIRECT_CALL
@@ -27,6 +28,7 @@ from tq.app.definition import TRIAL_ID, Definition
 from tq.app.handle import Handle, blocking_handle_class, check_handle
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
+from tq.app.named_ids import named_id
 from tq.app.options import OptionChanges, SubmitOptions
 from tq.app.submitter import Prepared as Prepared
 from tq.app.submitter import Submitter
@@ -101,6 +103,23 @@ class Sender(Generic[P, R]):
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
         return Sender(self._app, self._definition, self._options.merged(changes))
+
+    def named(self, key: str | int | UUID) -> Sender[P, R]:
+        """Return a sender whose `task_id` follows from the task's name and a key, such as an order number.
+
+        While that task is retained, another send returns it, and `handle` finds it. The keys 7 and "7" are
+        equal. Raises BadRequest for an empty key or one of another type, and with a unique key or debounce.
+        """
+        return self.options(task_id=named_id(self._definition.name, key))
+
+    def handle(self) -> Handle[R]:
+        """Return the handle for this sender's `task_id`, without a request. Raises BadRequest without one."""
+        if not self._options.task_id:
+            raise BadRequest(
+                f"{self._definition.name} has no task id to make a handle from; call .named(key) or"
+                " .options(task_id=...) first"
+            )
+        return self._handle(ids.to_text(ids.from_text(self._options.task_id)))
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit the call and return once the broker has stored it.

@@ -10,7 +10,7 @@ from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.fingerprints import NO_FINGERPRINT, PATCH_ANSWER, StepFingerprint
 from tq.app.steps.keys import Key, new_key
 from tq.app.steps.names import scopes_of
-from tq.messages import Delivery
+from tq.messages import Delivery, PublishedEntry
 from tq.messages.workflows import COMPENSATION, STEP, WAITING, LoadSteps, Step
 
 
@@ -42,6 +42,8 @@ class SavedHistory:
         self.has_code_changed = self.has_begun = False
         self.highest_depth = 0
         self.failed_steps: tuple[str, ...] = ()
+        self.published: tuple[PublishedEntry, ...] | None = None
+        """What the task had published when the first page was read."""
         self._delivery = delivery
 
     def read(self) -> Exchange[list[Step]]:
@@ -50,6 +52,8 @@ class SavedHistory:
         rows: list[Step] = []
         while True:
             page = yield request(LoadSteps(task_id, token, len(rows), replays_failures=True))
+            if self.published is None:
+                self.published = page.published
             rows += page.steps
             if len(rows) >= page.total or not page.steps:
                 self.highest_depth = page.depth

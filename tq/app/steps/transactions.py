@@ -53,6 +53,13 @@ class Transactions:
             problem = f"a transaction cannot contain steps or waits; move {name!r:.80} out of it"
             raise refusal(outer, BadRequest(problem))
 
+    def check_publish(self, outer: Key) -> None:
+        """Refuse a publish inside a transaction. A rollback would leave it, and a repeat would skip it."""
+        if outer in self._keys:
+            raise refusal(
+                outer, BadRequest("a transaction cannot publish a value; move ctx.publish after it")
+            )
+
     def on_save_refused(self, key: Key, error: TqError) -> None:
         """Park the task if the step has committed. The task would take the error for a rollback."""
         if key in self._keys:

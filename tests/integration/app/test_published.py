@@ -1,0 +1,253 @@
+"""`ctx.publish` through replays, failures and deploys, and its limits. `tests/model` has the combinations."""
+
+from contextlib import suppress
+from enum import IntEnum
+from uuid import UUID
+
+import pytest
+
+from tq import App, BadRequest, DecryptionFailed, Encryption, Offload, PayloadTooLarge, TaskFailed, current
+from tq.app.steps import publish_thread
+from tq.app.steps.run_values import RunValues
+from tq.limits import PUBLISHED_BYTES_MAX
+
+
+@pytest.fixture
+def writes(monkeypatch):
+    """Lists the values of each request. Only the handlers write, so the list does not depend on time."""
+    found, acknowledge = [], RunValues.acknowledge
+
+    def note(self, request, **options):
+        found.append({entry.name: value for entry, value in request.values})
+        acknowledge(self, request, **options)
+
+    monkeypatch.setattr(publish_thread, "watch", lambda *_: None)
+    monkeypatch.setattr(RunValues, "acknowledge", note)
+    return found
+
+
+def test_a_loop_writes_its_last_value_as_it_was_when_published(tq_app, app, writes):
+    @app.task
+    def count():
+        for number in range(1_000):
+            current().publish("done", items := [number])
+        items.append("later")
+
+    assert count.send().read("done") == [999]
+    assert len(writes) == 1
+
+
+def test_unchanged_values_are_not_written_by_replays_steps_or_rounds(tq_app, app, writes):
+    @app.task
+    def steady(rounds):
+        ctx = current()
+        ctx.publish("a", 1)
+        ctx.sleep("pause", 1)
+        ctx.publish("a", 1)
+        if rounds:
+            ctx.continue_as_new(rounds - 1)
+        ctx.step("same", ctx.publish, "a", 1)
+
+    tq_app.finish(steady.send(2))
+    assert writes == [{"a": b"\x01"}, {"a": b""}]
+
+
+def test_a_successful_retry_replaces_the_value_of_an_except_block(tq_app, app, effects):
+    @app.task
+    def sync():
+        ctx = current()
+        ctx.publish("health", "fine")
+        ctx.step("open", int)
+        try:
+            ctx.step("sync", effects.failing, "sync")
+        except ConnectionError:
+            ctx.publish("health", "broken")
+            raise
+
+    handle = sync.send()
+    assert handle.read("health") == "broken"
+    tq_app.finish(handle)
+    assert handle.read("health") == "fine"
+
+
+def two_stages(ctx):
+    ctx.publish("stage", "new")
+    ctx.step("check", lambda: ctx.step("inner", ctx.publish, "stage", "checked"))
+    ctx.wait_for_signal("go")
+
+
+def test_a_renamed_step_keeps_its_value_and_an_added_publish_appears(deploys):
+    def renamed(ctx):
+        ctx.renamed("check", to="verify")
+        ctx.publish("stage", "new")
+        ctx.publish("added", 1)
+        ctx.step("verify", lambda: None)
+        ctx.wait_for_signal("go")
+
+    handle = deploys.start(two_stages)
+    deploys.serve(renamed)
+    deploys.wake()
+    assert (handle.status(), handle.read("stage"), handle.read("added")) == ("completed", "checked", 1)
+
+
+@pytest.mark.parametrize("rest", [lambda ctx: ctx.step("other", int), lambda ctx: 1 / 0, lambda ctx: None])
+def test_a_run_that_is_parked_stores_nothing(deploys, rest):
+    handle = deploys.start(two_stages)
+    deploys.serve(lambda ctx: ctx.publish("stage", "wrong") or rest(ctx))
+    deploys.wake()
+    assert deploys.cause and handle.read("stage") == "checked"
+
+
+@pytest.mark.parametrize(("is_optional", "seen"), [(False, "other"), (True, "checked")])
+def test_a_new_step_among_saved_ones_catches_up_unless_it_is_optional(deploys, effects, is_optional, seen):
+    def changed(ctx):
+        ctx.publish("stage", "other")
+        with ctx.optional_steps() if is_optional else suppress():
+            ctx.step("look", lambda: ctx.publish("own", 1) or effects(handle.read("stage")))
+        effects(handle.read("own"))
+
+    deploys.options = {"replay": "lenient"}
+    handle = deploys.start(two_stages)
+    deploys.serve(changed)
+    deploys.wake()
+    assert effects == [seen, 1]
+    assert handle.read("stage") == "other", "a run that returns stores its values"
+
+
+def test_a_step_of_an_earlier_round_does_not_hide_an_added_publish(deploys):
+    def code(ctx, is_first, added=None):
+        if added:
+            ctx.publish("stage", added)
+        ctx.step("work", lambda: is_first and ctx.publish("stage", "first round"))
+        if is_first:
+            ctx.continue_as_new(False)
+        ctx.wait_for_signal("go")
+
+    handle = deploys.start(code, True)
+    deploys.serve(lambda ctx, is_first: code(ctx, is_first, "added"))
+    deploys.wake()
+    assert handle.read("stage") == "added"
+
+
+def test_a_publish_does_not_park_a_plain_task_and_only_a_restart_removes_it(tq_app, app, effects):
+    @app.task(max_retries=0, on_exhausted="park")
+    def plain():
+        current().publish(f"run {len(effects)}", effects(1))
+        raise ValueError
+
+    handle = plain.send()
+    assert (handle.read("run 0"), handle.status()) == (1, "dead_letter")
+    handle.retry()
+    assert handle.read("run 0") == handle.read("run 1") == 1
+    handle.retry(restart=True)
+    assert [each.name for each in app.client.published.read_all(handle.id).values] == ["run 2"]
+
+
+def test_a_cancelled_step_stores_only_what_it_published_before_it_was_stopped(tq_app, app):
+    def work(ctx):
+        ctx.publish("stage", "working")
+        handle.cancel(force=True)
+        ctx.publish("stage", f"stopped: {ctx.cancelled}")
+
+    handle = app.task(name="work")(lambda: current().step("work", work, current())).send()
+    assert handle.read("stage") == "working"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "error"),
+    [
+        *((name, 1, BadRequest) for name in ("", "n" * 201, 7, "a\nb", "\ud800")),
+        ("n0", object(), BadRequest),
+        pytest.param("n0", bytes(PUBLISHED_BYTES_MAX - 50), PayloadTooLarge, id="total size"),
+        ("one too many", 1, PayloadTooLarge),
+    ],
+    ids=lambda each: ascii(each)[:14],
+)
+def test_bad_input_raises_and_loses_nothing(tq_app, app, name, value, error):
+    @app.task
+    def full():
+        for number in range(100):
+            current().publish(f"n{number}", number)
+        with pytest.raises(error, match=r"ctx\.publish"):
+            current().publish(name, value)
+
+    handle = full.send()
+    tq_app.finish(handle)
+    assert handle.read("n0") == 0
+
+
+def test_names_beyond_those_of_earlier_rounds_warn_once(tq_app, app, warnings):
+    @app.task
+    def grow(turn):
+        current().publish("turn", turn)
+        for number in range(60):
+            current().publish(f"{turn}.{number}", 1)
+        if turn < 3:
+            current().continue_as_new(turn + 1)
+
+    handle = grow.send(0)
+    tq_app.finish(handle)
+    assert handle.read("turn") == 3
+    assert len(warnings("publish_refused")) == 1
+
+
+def test_values_are_encrypted_and_not_offloaded_and_a_new_key_rewrites_them(tq_app, tmp_path, writes):
+    def serve(**keys):
+        encryption = Encryption(keys=keys, current=max(keys))
+        app = App("nowhere.invalid:1", encryption=encryption, offload=Offload(tmp_path.as_uri()))
+
+        @app.task(name="secret")
+        def secret():
+            current().publish("card", "4242" * 250_000)
+            while True:
+                current().wait_for_signal("go")
+
+        tq_app.serve(app)
+        return secret.named(1)
+
+    old = serve(k1=bytes(range(32))).send()
+    tq_app.drain()
+    old.signal("go")
+    assert old.read("card") == "4242" * 250_000
+    assert len(writes) == 1 and len(writes[0]["card"]) > 1_000_000 and b"42424242" not in writes[0]["card"]
+
+    new = serve(k1=bytes(range(32)), k2=bytes(range(1, 33))).handle()
+    new.signal("go")
+    assert new.read("card") == "4242" * 250_000
+    with pytest.raises(DecryptionFailed):
+        old.read("card")
+
+
+def test_a_direct_call_publishes_nothing_and_a_batch_cannot(tq_app, app):
+    @app.batch
+    def many(items: list[int]):
+        current().publish("size", len(items))
+
+    assert app.task(name="direct")(lambda: current().publish("a", object()))() is None
+    with pytest.raises(TaskFailed, match="batch handler"):
+        tq_app.finish(many.send(1))
+
+
+def test_the_id_of_a_name_never_changes(app):
+    order = app.task(name="order")(lambda: None)
+
+    found = {order.named(key).handle().id for key in (7, "7", IntEnum("Number", {"SEVEN": 7}).SEVEN)}
+    assert found == {"6cd7bd6a-2974-5dbe-b722-d99b1e251b22"}
+    assert order.named(UUID(int=7)).handle() == order.named(str(UUID(int=7))).options(priority=1).handle()
+    for key in ("", True, None, 7.0, b"7", (7,), "\ud800", 10**5000):
+        with pytest.raises(BadRequest, match="non-empty string"):
+            order.named(key)
+    with pytest.raises(BadRequest, match="no task id"):
+        order.handle()
+
+
+@pytest.mark.parametrize("options", [{"unique": "all"}, {"unique_key": "k"}, {"debounce": "1s"}])
+def test_a_name_excludes_unique_keys_and_debounce_but_a_plain_id_does_not(app, options):
+    order = app.task(name="order")(lambda: None)
+
+    with pytest.raises(BadRequest, match="named cannot be combined"):
+        order.options(**options).named(7)
+    with pytest.raises(BadRequest, match="named cannot be combined"):
+        order.named(7).options(**options)
+    handle = order.named(7).handle()
+    assert order.options(task_id=handle.id, **options).handle() == handle

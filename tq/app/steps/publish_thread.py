@@ -1,0 +1,66 @@
+"""Stores published values in the background, for the runs that begin no step or wait soon after a publish."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Protocol
+
+from tq.app.handle import ClientProvider
+from tq.app.steps.exchanges import REQUEST_SECONDS
+from tq.errors import TqError
+from tq.messages import Reply, Request
+
+ROUND_SECONDS = 0.15
+"""The pause before each round. A value needs at most four rounds, and must be stored within a second."""
+PIPELINED_REQUESTS_MAX = 100
+
+
+class PublishingRun(Protocol):
+    @property
+    def has_work(self) -> bool: ...
+
+    def next_request(self) -> Request | None:
+        """Return what to send in this round, if anything."""
+
+    def on_reply(self, sent: Request, reply: Reply | TqError) -> None: ...
+
+
+_lock = threading.Lock()
+_runs: dict[ClientProvider, dict[PublishingRun, None]] = {}
+"""The runs that have work, for each App that has a thread."""
+_threads: dict[ClientProvider, threading.Thread] = {}
+
+
+def watch(app: ClientProvider, run: PublishingRun) -> None:
+    """Serve a run in each round until it has no work."""
+    with _lock:
+        if app not in _threads or not _threads[app].is_alive():
+            _threads[app] = threading.Thread(target=_serve, args=(app,), name="tq-publish", daemon=True)
+            _threads[app].start()
+        _runs.setdefault(app, {})[run] = None
+
+
+def _serve(app: ClientProvider) -> None:
+    while runs := _next_round(app):
+        due = [(run, request) for run in runs if (request := run.next_request()) is not None]
+        for start in range(0, len(due), PIPELINED_REQUESTS_MAX):
+            _send(app, dict(due[start : start + PIPELINED_REQUESTS_MAX]))
+
+
+def _next_round(app: ClientProvider) -> list[PublishingRun]:
+    """Pause, and return the runs that have work. If there are none, the thread must end."""
+    threading.Event().wait(ROUND_SECONDS)  # an application's test may have replaced `time.sleep`
+    with _lock:
+        if runs := [run for run in _runs.pop(app, ()) if run.has_work]:
+            _runs[app] = dict.fromkeys(runs)
+        else:
+            _threads.pop(app, None)
+    return runs
+
+
+def _send(app: ClientProvider, requests: dict[PublishingRun, Request]) -> None:
+    with suppress(TqError):  # the App's client was closed meanwhile
+        replies = app.client.published._try_send(list(requests.values()), REQUEST_SECONDS)
+        for (run, request), reply in zip(requests.items(), replies, strict=True):
+            run.on_reply(request, reply)
