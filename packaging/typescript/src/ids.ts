@@ -1,11 +1,12 @@
 /** Task ids: UUIDs, which are text in the API and 16 bytes in the protocol. */
 
-import { randomFillSync } from "node:crypto";
+import { createHash, randomFillSync } from "node:crypto";
 
 import { BadRequest } from "./errors.js";
 import { show } from "./text.js";
 
 const UUID = /^[\da-f]{8}(-?[\da-f]{4}){3}-?[\da-f]{12}$/i;
+const NAMESPACE_URL = "6ba7b811-9dad-11d1-80b4-00c04fd430c8";
 
 export const ID_BYTES = 16;
 let entropy = Buffer.alloc(0);
@@ -19,6 +20,25 @@ export function newId(): Uint8Array {
   id.writeUInt8(0x70 | (id.readUInt8(6) & 0x0f), 6);
   id.writeUInt8(0x80 | (id.readUInt8(8) & 0x3f), 8);
   return id;
+}
+
+/** Return the UUIDv5 of a task type and a business key, as Python does. No release may change the formula. */
+export function namedId(taskType: string, key: unknown): string {
+  const isValid =
+    typeof key === "string"
+      ? key && key.isWellFormed()
+      : typeof key === "bigint" || Number.isSafeInteger(key);
+  if (!isValid)
+    throw new BadRequest(
+      `${taskType}.named: the key must be a non-empty string or an integer, not ${show(key)}`,
+    );
+  const hash = createHash("sha1")
+    .update(idFromText(NAMESPACE_URL))
+    .update(`tq:${taskType}\n${String(key)}`);
+  const id = hash.digest().subarray(0, ID_BYTES);
+  id.writeUInt8(0x50 | (id.readUInt8(6) & 0x0f), 6);
+  id.writeUInt8(0x80 | (id.readUInt8(8) & 0x3f), 8);
+  return idToText(id);
 }
 
 export function idFromText(text: unknown, name = "the task id"): Uint8Array {

@@ -34,6 +34,7 @@ export type { ChainMismatch } from "./sending/chain-types.js";
 export type { Breaker, Concurrency, Debounce, Rate } from "./sending/flow.js";
 export { Handle, type Progress, Restarted, type TaskStatus, type WaitOptions } from "./sending/handle.js";
 export type { CallOptions, Retry, TaskOptions } from "./sending/options.js";
+export type { ReadOptions } from "./sending/reading.js";
 export type { ScheduleOptions } from "./sending/schedules.js";
 export { type SendOptions, Task } from "./sending/task.js";
 export { chain, group, Workflow, type WorkflowOptions } from "./sending/workflows.js";

@@ -2,7 +2,7 @@
 
 import { inspect } from "node:util";
 
-import { NAME_CHARS_MAX } from "./generated/constants.js";
+import { NAME_CHARS_MAX, PUBLISHED_NAME_CHARS_MAX } from "./generated/constants.js";
 import { BadRequest } from "./generated/errors.js";
 
 const UNPRINTABLE = /[\p{C}\p{Z}](?<! )/u;
@@ -26,6 +26,14 @@ export function shorten(text: string, length: number): string {
 /** Whether the text is printable, as Python defines that, and short enough for a name or key. */
 export function fitsName(text: string): boolean {
   return isShortName(text) && !UNPRINTABLE.test(text);
+}
+
+export function checkPublishedName(name: unknown): string {
+  const isText = typeof name === "string" && name && fitsName(name) && name.isWellFormed();
+  if (isText && Array.from(name).length <= PUBLISHED_NAME_CHARS_MAX) return name;
+  throw new BadRequest(
+    `a published value's name is ${show(name)}; it must have 1 to ${PUBLISHED_NAME_CHARS_MAX} printable characters`,
+  );
 }
 
 export function checkSignalName(name: unknown): string {

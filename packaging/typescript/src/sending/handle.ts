@@ -15,6 +15,7 @@ import { unpack } from "../values/unpack.js";
 import { pause, within } from "../waiting.js";
 import { type AskOptions, messageId, Question, type MessageOptions } from "./asking.js";
 import type { Abortable } from "./options.js";
+import { type ReadOptions, readPublished } from "./reading.js";
 import type { Sender } from "./sender.js";
 
 /** `failed` means that the task is waiting for a retry. */
@@ -138,6 +139,21 @@ export class Handle<Result = unknown> {
     await question.store();
     await question.sendTo(this.id);
     return question.replyFrom(this.id);
+  }
+
+  /**
+   * Get the value that the task has set with `ctx.publish`, in any status and without running the task.
+   *
+   * Without a value, it resolves with `default` if that is given. Otherwise it rejects with TimeoutError, or with
+   * NoReply as soon as the task has ended. An unknown task always rejects with TaskNotFound.
+   */
+  read<Value = unknown, Default = Value>(
+    name: string,
+    options: ReadOptions<Value> & { default: Default },
+  ): Promise<Value | Default>;
+  read<Value = unknown>(name: string, options?: ReadOptions<Value>): Promise<Value>;
+  read(name: string, options: ReadOptions = {}): Promise<unknown> {
+    return readPublished(this.#sender, this.id, name, options);
   }
 
   async progress(options: Abortable = {}): Promise<Progress> {

@@ -5,6 +5,7 @@ import { shareClasses } from "../classes.js";
 import { BadRequest, PayloadTooLarge } from "../errors.js";
 import { INPUT_NAME, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX } from "../generated/constants.js";
 import type { TaskSpec } from "../generated/messages.js";
+import { namedId } from "../ids.js";
 import { fitsName, show } from "../text.js";
 import { packCall, unpackCall } from "../values/calls.js";
 import { checkInput, checkSchema, type Schema } from "../values/schemas.js";
@@ -51,6 +52,9 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
   readonly #options: CallOptions;
   readonly #declaration: Declaration;
   readonly #schema: Schema | undefined;
+  readonly #moreOptions: string[];
+  /** The `taskId` that `named` has set. Unlike any other, it excludes unique keys and debounce. */
+  #namedId: string | undefined;
   /** The task type. */
   readonly name: string;
 
@@ -74,6 +78,41 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
     this.#sender = sender;
     this.#options = options;
     this.#declaration = declaration;
+    this.#moreOptions = moreOptions;
+  }
+
+  /**
+   * Return a sender whose `taskId` follows from the task's name and a key, such as an order number. While that task is
+   * retained, another send returns it. Throws BadRequest for a bad key, and with a unique key or debounce.
+   */
+  named(key: string | number | bigint): Task<Input, Result, First> {
+    const options = { ...this.#options, taskId: namedId(this.name, key) };
+    const task = new Task<Input, Result, First>(
+      this.#sender,
+      this.name,
+      options,
+      this.#declaration,
+      this.#moreOptions,
+    );
+    task.#namedId = options.taskId;
+    task.#checkNamed(options);
+    return task;
+  }
+
+  /** Return the handle for this sender's `taskId`, without a request. Throws BadRequest if it has none. */
+  handle(): Handle<Result> {
+    const { taskId } = this.#options;
+    if (taskId === undefined)
+      throw new BadRequest(`${this.name} has no task id to make a handle from; call named(key) first`);
+    return new Handle(this.#sender, taskId, this.#declaration.isRaw);
+  }
+
+  #checkNamed({ taskId, unique, uniqueKey, debounce }: CallOptions): void {
+    if (taskId && taskId === this.#namedId && (unique || uniqueKey || debounce != null)) {
+      throw new BadRequest(
+        "named cannot be combined with a unique key or debounce, because the send could return a task with another id",
+      );
+    }
   }
 
   /**
@@ -92,7 +131,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
     checkOptions(options, SEND_OPTIONS, "send");
     const merged = mergeOptions(this.#options, options);
     const specs = Array.from(inputs, (input) => this.#spec(input, this.#payload(input), merged));
-    if (specs.length > 1 && (options.taskId || options.uniqueKey)) {
+    if (specs.length > 1 && (options.taskId || options.uniqueKey || this.#namedId)) {
       throw new BadRequest(
         "the calls of sendMany cannot share a taskId or uniqueKey; use a `unique` template",
       );
@@ -168,6 +207,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
   }
 
   #spec(input: unknown, payload: Uint8Array, options: CallOptions): TaskSpec {
+    this.#checkNamed(options);
     return taskSpec(options, payload, new Keys(this.name, input, this.#declaration));
   }
 

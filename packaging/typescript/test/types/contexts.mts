@@ -1,7 +1,7 @@
 // A worker's context has the idempotency key, and a test's own `Context` object needs none.
 import { App, type Context, type Handler, type Middleware, type TaskContext } from "tq-sdk";
 
-declare const double: Omit<TaskContext, "idempotencyKey">;
+declare const double: Omit<TaskContext, "idempotencyKey" | "publish">;
 const handler: Handler<{ id: number }, string> = (_, ctx: Context) => ctx.taskId;
 const middleware: Middleware = (call) => call();
 await middleware(async () => handler({ id: 1 }, double), double);
@@ -21,3 +21,13 @@ await old.s({ id: 1 }).signal("go", 1, delivery);
 app.use(middleware);
 app.task("new", (_, ctx) => ctx.step("charge", (): string => ctx.idempotencyKey));
 app.use((call, ctx) => ctx.idempotencyKey && call());
+
+// A named task keeps its result's type, and a read has that of its schema or default.
+app.task("publishes", (_, ctx) => ctx.publish("stage", "paid"));
+const named = old.named(7).handle();
+(await named.result()) satisfies string;
+(await named.read<string>("stage", { default: "queued" })) satisfies string;
+// @ts-expect-error the default is null
+(await named.read("order", { schema: input, default: null })) satisfies { id: number };
+// @ts-expect-error a boolean is no key
+old.named(true);

@@ -56,6 +56,7 @@ async function replayStep(run: Run, op: Operation, saved: Step): Promise<unknown
   if (saved.emitted.length) run.emitter.replay(saved.emitted, op.outer);
   const value = await run.sequencer.turnAfter(saved.position, run.link.restore(saved));
   run.onOutcome();
+  run.publisher?.onStepSkipped(op);
   if (saved.state === StepState.FAILED) throw new ForHandler(run.failures.restore(op, saved));
   return stepValue(op, value);
 }
@@ -95,6 +96,7 @@ async function saveStep(
     return undefined; // a cancelled attempt can save, but not emit
   });
   const durationMs = Math.round(performance.now() - beganMs);
+  if (run.publisher) await run.publisher.store([op]);
   const saved = await link.save("SaveStep", {
     step: run.replay.newRef(op),
     value,

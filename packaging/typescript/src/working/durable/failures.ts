@@ -101,12 +101,12 @@ export class Failures {
   }
 
   /** Resolves once every failure so far is saved, and `first` has been done before that. */
-  save(first: () => Promise<void> | undefined): Promise<unknown> {
+  save(first: (steps: Operation[]) => Promise<unknown> | undefined): Promise<unknown> {
     const failures = [...this.#unsaved];
     if (!failures.length) return this.#saving;
     this.#unsaved.clear();
     return (this.#saving = this.#saving
-      .then(first)
+      .then(() => first(failures.map(([op]) => op)))
       .then(() => Promise.all(failures.map((each) => this.#save(...each)))));
   }
 

@@ -1,7 +1,7 @@
 /** What earlier runs of a task saved, and how far this run has followed it. */
 
 import { NO_PROGRESS, StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
-import type { Step, StepRef } from "../../generated/messages.js";
+import type { PublishedEntry, Step, StepRef } from "../../generated/messages.js";
 import { pack } from "../../values/pack.js";
 import type { Attempt } from "../attempt.js";
 import type { Link } from "./link.js";
@@ -29,6 +29,8 @@ export class Replay {
   hasCodeChanged = false;
   /** Whether the task has ever saved a step, even if it has continued as new since. */
   hasBegun = false;
+  /** What earlier runs have published, once the saved steps are loaded. */
+  published: PublishedEntry[] | undefined;
   /** How many saved errors with losses this run has got, and the most with which a run has saved a step. */
   incompleteFailures = 0;
   harmlessFailures = 0;
@@ -65,6 +67,7 @@ export class Replay {
       for (const step of page.steps) if (step.isAwaited) steps.push(step);
       this.hasCodeChanged = page.hasCodeChanged;
       this.hasBegun = page.hasBegun;
+      this.published ??= page.published;
       this.isRetryingStep = page.failedSteps.length > 0;
       this.#highestDepth = page.depth;
     }
