@@ -1,6 +1,7 @@
 """`ctx.publish` through replays, failures and deploys, and its limits. `tests/model` has the combinations."""
 
-from contextlib import suppress
+import asyncio
+from contextlib import nullcontext
 from enum import IntEnum
 from uuid import UUID
 
@@ -70,6 +71,24 @@ def test_a_successful_retry_replaces_the_value_of_an_except_block(tq_app, app, e
     assert handle.read("health") == "fine"
 
 
+def test_branches_that_have_reached_their_steps_but_lack_the_outcomes_have_not_caught_up(tq_app, app, writes):
+    @app.task
+    async def count():
+        ctx, done = current(), []
+
+        async def work(name):
+            done.append(await ctx.astep(name, int))
+            ctx.publish("done", len(done))
+            if ctx.attempt > 1:
+                await ctx.astep(f"new {name}", int)
+
+        await asyncio.gather(*map(work, "abcd"))
+        assert ctx.attempt > 1
+
+    tq_app.finish(count.send())
+    assert (counts := [each["done"] for each in writes]) == sorted(counts) and counts[-1] == b"\x04"
+
+
 def two_stages(ctx):
     ctx.publish("stage", "new")
     ctx.step("check", lambda: ctx.step("inner", ctx.publish, "stage", "checked"))
@@ -102,7 +121,7 @@ def test_a_run_that_is_parked_stores_nothing(deploys, rest):
 def test_a_new_step_among_saved_ones_catches_up_unless_it_is_optional(deploys, effects, is_optional, seen):
     def changed(ctx):
         ctx.publish("stage", "other")
-        with ctx.optional_steps() if is_optional else suppress():
+        with ctx.optional_steps() if is_optional else nullcontext():
             ctx.step("look", lambda: ctx.publish("own", 1) or effects(handle.read("stage")))
         effects(handle.read("own"))
 
@@ -193,7 +212,7 @@ def test_names_beyond_those_of_earlier_rounds_warn_once(tq_app, app, warnings):
 
 def test_values_are_encrypted_and_not_offloaded_and_a_new_key_rewrites_them(tq_app, tmp_path, writes):
     def serve(**keys):
-        encryption = Encryption(keys=keys, current=max(keys))
+        encryption = Encryption(keys, hash_key=bytes(32))
         app = App("nowhere.invalid:1", encryption=encryption, offload=Offload(tmp_path.as_uri()))
 
         @app.task(name="secret")
@@ -211,7 +230,7 @@ def test_values_are_encrypted_and_not_offloaded_and_a_new_key_rewrites_them(tq_a
     assert old.read("card") == "4242" * 250_000
     assert len(writes) == 1 and len(writes[0]["card"]) > 1_000_000 and b"42424242" not in writes[0]["card"]
 
-    new = serve(k1=bytes(range(32)), k2=bytes(range(1, 33))).handle()
+    new = serve(k2=bytes(range(1, 33)), k1=bytes(range(32))).handle()
     new.signal("go")
     assert new.read("card") == "4242" * 250_000
     with pytest.raises(DecryptionFailed):
@@ -219,7 +238,7 @@ def test_values_are_encrypted_and_not_offloaded_and_a_new_key_rewrites_them(tq_a
 
 
 def test_a_direct_call_publishes_nothing_and_a_batch_cannot(tq_app, app):
-    @app.batch
+    @app.batch(size=1, wait="1s")
     def many(items: list[int]):
         current().publish("size", len(items))
 

@@ -117,6 +117,18 @@ class SavedHistory:
         return {key.scope for key, step in self.steps.items() if key.kind == STEP and step.state != WAITING}
 
     @cached_property
+    def cancelled_after(self) -> dict[int, list[Key]]:
+        """The steps that the code cancelled, by the position of the last outcome before that."""
+        found: dict[int, list[Key]] = {}
+        last_position = 0
+        for key, step in sorted(self.steps.items(), key=lambda item: item[1].position):
+            if not step.is_cancelled:
+                last_position = step.position
+            elif key.kind == STEP and last_position:
+                found.setdefault(last_position, []).append(key)
+        return found
+
+    @cached_property
     def added_by_broker(self) -> int:
         """How many of the steps the broker has saved, for the `compensate=` of calls."""
         return sum(key.kind == COMPENSATION and key.name.endswith("/compensation") for key in self.steps)

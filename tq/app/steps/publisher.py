@@ -68,11 +68,14 @@ class Publisher:
 
     # Catching up
 
-    def on_step_skipped(self, key: Key) -> None:
-        """Call when the code gets the saved outcome or cancellation of a step."""
-        if self._replay.history.published:
-            self._values.set_index(self._replay.history.published)
-            self._values.pass_step(self._replay.skipped_with(key))
+    def on_step_skipped(self, op: Operation) -> None:
+        """Call when the code gets a step's saved outcome, or cancels a step that this run has not called."""
+        history = self._replay.history
+        if history.published:
+            self._values.set_index(history.published)
+            # A replay can cancel the losers of a race before their branches have begun.
+            for key in (op.key, *history.cancelled_after.get(op.saved_position, ())):
+                self._values.pass_step(self._replay.skipped_with(key))
 
     def note_new_work(self, op: Operation) -> None:
         """Call when an operation without a saved outcome has passed the replay checks."""
