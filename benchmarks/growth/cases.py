@@ -6,6 +6,7 @@ the state about as large as it found it.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
@@ -363,6 +364,10 @@ simple(m.ReadStream, lambda b: Trial(m.ReadStream(b.durable.task_id)))
 simple(m.ListSteps, lambda b: Trial(m.ListSteps(b.durable.task_id, b.sizes.steps - 10)))
 simple(m.GetTimeline, lambda b: Trial(m.GetTimeline(b.group_id)))  # a task's steps count up to a limit
 simple(m.ReadAnswer, lambda b: Trial(m.ReadAnswer(b.durable.task_id, b.new_id())))
+STAGE = m.NewValue(m.PublishedEntry("stage", b"digest"), b"value")
+PUBLISHES = itertools.count(1)
+simple(m.PublishValues, lambda b: Trial(m.PublishValues(*b.durable[:2], next(PUBLISHES), (STAGE,))))
+simple(m.ReadPublished, lambda b: Trial(m.ReadPublished(b.durable.task_id, "stage")))
 simple(m.Signal, lambda b: Trial(m.Signal(b.durable.task_id, b.new_name(), b.new_id())))
 
 # ---------------------------------------------------------------- workers

@@ -103,6 +103,12 @@ def work(request_id: int, **fields: Any) -> Rpc:
     return Rpc("Work", pb.WorkRequest(request_id=request_id, **fields))
 
 
+def publish(
+    task_id: bytes, token: int, value: bytes, name: str = "stage", number: int = 1
+) -> m.PublishValues:
+    return m.PublishValues(task_id, token, number, (m.NewValue(m.PublishedEntry(name, value[:16]), value),))
+
+
 def registration(**fields: Any) -> pb.Register:
     """Takes over a tenant's session on a Work stream."""
     return pb.Register(
@@ -294,6 +300,17 @@ ROWS = (
         in_engine=lambda s: m.ReadStream(s.waiting), large=lambda s: m.ReadStream(s.lease[0]),
         evidence=SHOWS,
         in_tenant=lambda t: Forms(m.ReadStream(RUNNING), Http("GET", f"/tasks/{to_text(RUNNING)}/emitted"))),
+    Sample(publish(TASK_ID, 1, b"\x01"), (112, "PUBLISH_VALUES"), "work_tasks",
+        in_engine=lambda s: publish(*s.lease, b"value"),
+        evidence=CHANGES, in_tenant=lambda t: Forms(publish(RUNNING, t.token, b"\x01", "new", number=2))),
+    Sample(m.ReadPublished(TASK_ID), (113, "READ_PUBLISHED"), "read_tasks",
+        rest=Http("GET", f"/tasks/{TASK}/published"),
+        grpc=Rpc("ListPublished", workflows_pb2.ListPublishedRequest(task_id=TASK)),
+        reply=m.PublishedValues(COMPLETED),
+        in_engine=lambda s: m.ReadPublished(s.waiting), large=lambda s: m.ReadPublished(s.lease[0]),
+        evidence=SHOWS, in_tenant=lambda t: Forms(
+            m.ReadPublished(RUNNING), Http("GET", f"/tasks/{to_text(RUNNING)}/published/stage"),
+            Rpc("ListPublished", workflows_pb2.ListPublishedRequest(task_id=to_text(RUNNING))))),
     Sample(m.ListSteps(TASK_ID), (95, "LIST_STEPS"), "read_tasks",
         rest=Http("GET", f"/tasks/{TASK}/steps"),
         grpc=Rpc("ListSteps", workflows_pb2.ListStepsRequest(task_id=TASK)), reply=m.StepPage((), 0),

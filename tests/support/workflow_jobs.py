@@ -82,3 +82,12 @@ def cart():
         else:
             items.append(message.value)
             message.reply({"items": items})
+
+
+@app.task(name="reviewed", queue="flows")
+def reviewed():
+    ctx = tq.current()
+    ctx.publish("long", "é" * 100_000)
+    ctx.publish("a/b", {"note": "\x1b[2J"})
+    ctx.publish("stage", "review")
+    ctx.publish("verdict", ctx.wait_for_signal("verdict"))

@@ -225,3 +225,49 @@ class Answer(_message.Message):
     value_json: str
     reason: str
     def __init__(self, status: _Optional[str] = ..., value: _Optional[bytes] = ..., value_json: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class PublishedValue(_message.Message):
+    __slots__ = ("name", "value", "value_json")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    VALUE_JSON_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    value: bytes
+    value_json: str
+    def __init__(self, name: _Optional[str] = ..., value: _Optional[bytes] = ..., value_json: _Optional[str] = ...) -> None: ...
+
+class ListPublishedRequest(_message.Message):
+    __slots__ = ("task_id", "consistency")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    consistency: _taskqueue_pb2.Consistency
+    def __init__(self, task_id: _Optional[str] = ..., consistency: _Optional[_Union[_taskqueue_pb2.Consistency, str]] = ...) -> None: ...
+
+class ListPublishedResponse(_message.Message):
+    __slots__ = ("status", "values")
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    status: _taskqueue_pb2.TaskStatus
+    values: _containers.RepeatedCompositeFieldContainer[PublishedValue]
+    def __init__(self, status: _Optional[_Union[_taskqueue_pb2.TaskStatus, str]] = ..., values: _Optional[_Iterable[_Union[PublishedValue, _Mapping]]] = ...) -> None: ...
+
+class ReadPublishedRequest(_message.Message):
+    __slots__ = ("task_id", "name", "wait_seconds", "consistency")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    name: str
+    wait_seconds: float
+    consistency: _taskqueue_pb2.Consistency
+    def __init__(self, task_id: _Optional[str] = ..., name: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., consistency: _Optional[_Union[_taskqueue_pb2.Consistency, str]] = ...) -> None: ...
+
+class ReadPublishedResponse(_message.Message):
+    __slots__ = ("status", "value")
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    status: _taskqueue_pb2.TaskStatus
+    value: PublishedValue
+    def __init__(self, status: _Optional[_Union[_taskqueue_pb2.TaskStatus, str]] = ..., value: _Optional[_Union[PublishedValue, _Mapping]] = ...) -> None: ...

@@ -51,6 +51,16 @@ class WorkflowsStub:
                 request_serializer=tq_dot_proto_dot_workflows__pb2.AskRequest.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_workflows__pb2.Answer.FromString,
                 _registered_method=True)
+        self.ListPublished = channel.unary_unary(
+                '/taskqueue.v1.Workflows/ListPublished',
+                request_serializer=tq_dot_proto_dot_workflows__pb2.ListPublishedRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_workflows__pb2.ListPublishedResponse.FromString,
+                _registered_method=True)
+        self.ReadPublished = channel.unary_unary(
+                '/taskqueue.v1.Workflows/ReadPublished',
+                request_serializer=tq_dot_proto_dot_workflows__pb2.ReadPublishedRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_workflows__pb2.ReadPublishedResponse.FromString,
+                _registered_method=True)
 
 
 class WorkflowsServicer:
@@ -92,6 +102,20 @@ class WorkflowsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListPublished(self, request, context):
+        """The values that a task has published, sorted by name.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadPublished(self, request, context):
+        """One published value. The task does not run for this.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_WorkflowsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -119,6 +143,16 @@ def add_WorkflowsServicer_to_server(servicer, server):
                     servicer.Ask,
                     request_deserializer=tq_dot_proto_dot_workflows__pb2.AskRequest.FromString,
                     response_serializer=tq_dot_proto_dot_workflows__pb2.Answer.SerializeToString,
+            ),
+            'ListPublished': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPublished,
+                    request_deserializer=tq_dot_proto_dot_workflows__pb2.ListPublishedRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_workflows__pb2.ListPublishedResponse.SerializeToString,
+            ),
+            'ReadPublished': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadPublished,
+                    request_deserializer=tq_dot_proto_dot_workflows__pb2.ReadPublishedRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_workflows__pb2.ReadPublishedResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -256,6 +290,60 @@ class Workflows:
             '/taskqueue.v1.Workflows/Ask',
             tq_dot_proto_dot_workflows__pb2.AskRequest.SerializeToString,
             tq_dot_proto_dot_workflows__pb2.Answer.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPublished(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.Workflows/ListPublished',
+            tq_dot_proto_dot_workflows__pb2.ListPublishedRequest.SerializeToString,
+            tq_dot_proto_dot_workflows__pb2.ListPublishedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadPublished(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.Workflows/ReadPublished',
+            tq_dot_proto_dot_workflows__pb2.ReadPublishedRequest.SerializeToString,
+            tq_dot_proto_dot_workflows__pb2.ReadPublishedResponse.FromString,
             options,
             channel_credentials,
             insecure,

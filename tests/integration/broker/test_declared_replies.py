@@ -5,7 +5,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, spec
 from tests.integration.broker.operations import Broker, every_operation
-from tests.support.samples import ASKED, SAMPLES
+from tests.support.samples import ASKED, SAMPLES, publish
 from tq import messages as m
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.output.budget import SMALL_BYTES
@@ -41,6 +41,7 @@ async def grow(broker):
         await call(m.SaveStep(m.StepRef(*state.lease, name)))
     await call(m.KvPut("key", "", VALUE))
     await call(m.Emit(*state.lease, 0, (VALUE,)))
+    await call(publish(*state.lease, VALUE))
     await call(m.SaveStep(m.StepRef(*state.lease, "step"), VALUE))
     await call(m.Signal(state.lease[0], "signal", new_id(), VALUE))
     await call(m.Signal(state.lease[0], "asked", ASKED, is_asked=True))

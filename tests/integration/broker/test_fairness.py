@@ -233,6 +233,7 @@ def http_waits(task):
     return {
         m.GetTask: (f"GET /tasks/{task}?wait=300", ""),
         m.ReadStream: (f"GET /tasks/{task}/stream", ""),
+        m.ReadPublished: (f"GET /tasks/{task}/published/stage?wait=300", ""),
         m.ReadAnswer: (f"POST /tasks/{task}/ask", f"{json_body}Content-Length: {len(ask)}\r\n", ask),
         m.Watch: ("GET /events", f"{upgrade}Sec-WebSocket-Key: {'A' * 22}==\r\n"),
         m.Submit: ("POST /tasks", "Content-Type: application/json\r\nContent-Length: 99\r\n"),

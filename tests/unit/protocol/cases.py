@@ -163,6 +163,7 @@ from tq.messages import (
     WorkerView,
     WorkflowNode,
     WorkflowTree,
+    published,
 )
 from tq.messages.workflows import Compensation
 from tq.protocol.events import HelloReceived, Welcomed
@@ -231,6 +232,8 @@ WORKER = WorkerView("w1", SESSION, "host", 7, "1.0", "active", 4, ("mail",), ("e
 MEMBER = Member(
     "n1", "10.0.0.1:7379", "leader", 3, 100, 99, 0, True, True, "10.0.0.1:6379", 7, 101, 5_000, "1.0"
 )
+ENTRY = published.PublishedEntry("n", b"d", "s", 2, 3)
+PUBLISH = published.PublishValues(A, 7, 2, (published.NewValue(ENTRY, b"v"),), True)
 ERROR = NotLeader("ask n2", retry_after_ms=250, leader="10.0.0.2:6379")
 
 Value: TypeAlias = Request | Reply | TqError | Push | HelloReceived | Welcomed | None
@@ -594,6 +597,21 @@ CASES = [
     Case(Signal(A, "s", B, b"v"),
          "0000002c 60 9501c410000102030405060708090a0b0c0d0e0fa173c410101112131415161718191a1b1c1d"
          "1e1fc40176"),
+    Case(PUBLISH,
+         "00000027 70 9601c410000102030405060708090a0b0c0d0e0f0702919295a16ec40164a1730203c40176c3"),
+    Case(published.ValuesStored(2),
+         "00000004 05 920102",
+         asked=PUBLISH),
+    Case(published.ReadPublished(A, "n", 3, 2),
+         "00000019 71 9501c410000102030405060708090a0b0c0d0e0fa16e0302"),
+    Case(published.PublishedValues(4, (published.PublishedValue("n", b"v"),)),
+         "0000000b 05 9301049192a16ec40176",
+         asked=published.ReadPublished(A)),
+    Case(StepPage((), 3, 2, (), True, True, 4, (ENTRY,)),
+         "00000015 05 990190030290c3c3049195a16ec40164a1730203",
+         asked=LoadSteps(A, 7)),
+    Case(SearchTasks("a", "b", "c", "k=v", 7, "mail", 5, 9, 20, 12, "n=v"),
+         "0000001b 53 9c01a161a162a163a36b3d7607a46d61696c0509140ca36e3d76"),
     Case(ReadStream(A, 2, 3),
          "00000017 6f 9401c410000102030405060708090a0b0c0d0e0f0203"),
     Case(StreamPage(5, 4, 2, (b"v",), (500, "p")),

@@ -35,6 +35,8 @@ SHORTENED = (
     "Series-to-GetSeries",
     "ListFailures",
     "SearchPage-to-SearchTasks",
+    "SearchTasks",
+    "StepPage-to-ListSteps",
     "ListQueues",
     "Queues-to-ListQueues",
     "Retry",

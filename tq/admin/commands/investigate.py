@@ -60,6 +60,7 @@ def search(
     ] = "",
     argument: Annotated[str, typer.Option(metavar="TEXT", help="Part of the arguments.")] = "",
     metadata: Annotated[str, typer.Option(metavar="KEY[=VALUE]", help="An exact metadata entry.")] = "",
+    published: Annotated[str, typer.Option(metavar="NAME[=VALUE]", help="An exact published value.")] = "",
     status: Annotated[
         int | None, typer.Option(metavar="STATUS", parser=values.status, help="Filter by status.")
     ] = None,
@@ -86,7 +87,16 @@ def search(
     Text is literal and ignores case. A task must match every filter.
     """
     request = messages.SearchTasks(
-        text, task_type, argument, metadata, status or 0, queue, since or 0, until or 0, cursor=cursor
+        text,
+        task_type,
+        argument,
+        metadata,
+        status or 0,
+        queue,
+        since or 0,
+        until or 0,
+        cursor=cursor,
+        published=published,
     )
     with values.usage_errors():
         check_request(request)

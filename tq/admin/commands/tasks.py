@@ -14,6 +14,7 @@ from tq import ids, messages
 from tq.admin import values
 from tq.admin.bulk_retries import retry_parked
 from tq.admin.commands import Command
+from tq.admin.commands.published import with_published
 from tq.admin.commands.timeline import with_timeline
 from tq.admin.commands.workflows import with_workflow
 from tq.admin.json_lookalikes import check_payload
@@ -80,7 +81,8 @@ def status(context: typer.Context, task_id: TaskId) -> None:
     def query(client: Client) -> Result:
         task = call(client, messages.GetTask(task_id, with_payload=True), TaskView)
         now_ms = SystemClock().now_ms()
-        return with_timeline(with_workflow(_task(task), client, task_id, now_ms), client, task_id, now_ms)
+        shown = with_published(with_workflow(_task(task), client, task_id, now_ms), client, task_id)
+        return with_timeline(shown, client, task_id, now_ms)
 
     run_query(options_of(context), query)
 

@@ -160,6 +160,7 @@ class Contract(Forms):
             (lambda db: db.execute("ROLLBACK"), "must not commit"),
             (lambda db: current().sleep("nap", 1), "cannot contain steps"),
             (lambda db: shop.step("inner", write), "cannot contain steps"),
+            (lambda db: current().publish("stage", "paid"), "cannot publish"),
             (lambda db: object(), "cannot serialize"),
         ]
 

@@ -13,11 +13,12 @@ from tq.broker.api.errors import renamed
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse_checked, unary_handler
 from tq.broker.api.grpc.precheck import check_workflow_size
+from tq.broker.api.grpc.published import published_handlers
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.grpc.task_service import seconds_to_wait
+from tq.broker.api.grpc.waiting_peer import WaitingPeer
 from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
-from tq.broker.backend import NullPeer
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.json_views.workflows import ANSWER_STATUSES, STEP_KINDS, STEP_STATUSES, decodable_steps, with_parents
 from tq.limits import GET_WAIT_MS_MAX, SCHEDULE_NODES_MAX
@@ -69,6 +70,7 @@ class Workflows:
             "ListSteps": unary_handler(calls, pb.ListStepsRequest, _list_of, _steps, needs=ListSteps),
             "SendSignal": unary_handler(calls, pb.SendSignalRequest, self._signal_of, _sent, needs=Signal),
             "Ask": calls.unary(self._ask),
+            **published_handlers(calls),
         }
 
     def stop(self) -> None:
@@ -113,7 +115,7 @@ class Workflows:
             ask, timeout_ms = Ask(task_id, message.name, _value_of(message), key), _timeout_ms_of(message)
         except TqError as error:
             raise self._calls.charged(caller, error) from None
-        peer = _AskingPeer()
+        peer = WaitingPeer()
 
         async def call(request: Request) -> Reply:
             return await service.call(
@@ -130,17 +132,6 @@ class Workflows:
         if not asking.done():
             raise ask.unknown(peer.ended.result().text)
         return _answer(Answer(REPLIED, asking.result()))
-
-
-class _AskingPeer(NullPeer):
-    """ended: gets the reason if the broker stops, the key is revoked or the namespace is deleted."""
-
-    def __init__(self) -> None:
-        self.ended: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
-
-    def end(self, error: TqError) -> None:
-        if not self.ended.done():
-            self.ended.set_result(error)
 
 
 def _value_of(message: pb.SendSignalRequest | pb.AskRequest) -> bytes:

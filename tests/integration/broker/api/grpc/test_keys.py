@@ -146,6 +146,8 @@ async def test_malformed_request_is_authorized_and_rate_limited_before_validatio
         ("ListSteps", READ),
         ("SendSignal", SUBMIT),
         ("Ask", SUBMIT),
+        ("ListPublished", READ),
+        ("ReadPublished", READ),
     ],
 )
 async def test_malformed_workflow_request_is_authorized_and_rate_limited(method, permission):

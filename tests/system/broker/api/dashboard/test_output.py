@@ -1,4 +1,4 @@
-"""Emitted values and progress on the task's page."""
+"""Emitted values, published values and progress on the task's page."""
 
 from contextlib import contextmanager
 from itertools import count
@@ -6,6 +6,7 @@ from itertools import count
 import msgpack
 from playwright.sync_api import expect
 
+from tests.support.samples import publish
 from tq import Cause, Client, ids
 from tq import messages as m
 
@@ -57,3 +58,15 @@ def test_a_long_stream_shows_its_end(tab, site):
 
         expect(tab.find("output").locator("[data-item]").last).to_have_text("5000", timeout=30_000)
         expect(tab.page.locator(".output p")).to_contain_text("Earlier items (3,000)")
+
+
+def test_published_values_are_shown_as_text_and_follow_changes(tab, site):
+    with running_task(site, "published") as (worker, task):
+        worker.call(publish(*task[:2], msgpack.packb(MARKUP * 100), MARKUP))
+        tab.open(f"/tasks/{ids.to_text(task.task_id)}", "task")
+        section = tab.page.locator("[aria-labelledby=published-title]")
+        expect(section).to_contain_text(MARKUP * 2)
+
+        worker.call(publish(*task[:2], msgpack.packb("review"), number=2))
+        expect(section).to_contain_text('"review"', timeout=30_000)
+        assert tab.page.locator("main img").count() == 0

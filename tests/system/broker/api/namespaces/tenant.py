@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import msgpack
 
-from tests.support.samples import ASKED, DEAD, DONE, HOUR_MS, OURS, RUNNING, SESSION, TASK_ID
+from tests.support.samples import ASKED, DEAD, DONE, HOUR_MS, OURS, RUNNING, SESSION, TASK_ID, publish
 from tests.system.broker.api.namespaces.callers import Refused
 from tq import messages as m
 from tq.ids import new_id
@@ -47,6 +47,7 @@ class Tenant:
         )
         self.worker.ask_all(m.Settle(ends), m.SaveStep(m.StepRef(RUNNING, tokens[RUNNING], marker)))
         self.worker.ask(m.Emit(RUNNING, tokens[RUNNING], 0, (msgpack.packb(marker),)))
+        self.worker.ask(publish(RUNNING, tokens[RUNNING], msgpack.packb(marker)))
         self.worker.ask(m.Signal(RUNNING, "asked", ASKED, is_asked=True))
         answer = m.NewAnswer(ASKED, value=msgpack.packb(marker))
         self.worker.ask(m.SaveStep(m.StepRef(RUNNING, tokens[RUNNING], "answer"), answer=answer))
@@ -80,6 +81,7 @@ class Tenant:
             m.ListSchedules(),
             m.ListSteps(RUNNING),
             m.ReadStream(RUNNING),
+            m.ReadPublished(RUNNING),
             m.ListFailures(),
             m.KvList(),
             m.KvGet(("k",)),

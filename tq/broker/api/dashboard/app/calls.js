@@ -149,6 +149,9 @@ export const steps = (id, query, signal) => call('GET', `${API}/tasks/${part(id)
 /** @param {string} id @param {Signal} [signal] @returns {Promise<import('./schemas.js').TimelineShown>} */
 export const timeline = (id, signal) => call('GET', `${API}/tasks/${part(id)}/timeline`, { signal });
 
+/** @param {string} id @param {Signal} [signal] @returns {Promise<import('./schemas.js').PublishedValues>} */
+export const published = (id, signal) => call('GET', `${API}/tasks/${part(id)}/published`, { signal });
+
 /** @param {string} id @returns {Promise<import('./schemas.js').StackShown>} */
 export const stack = (id) => call('GET', `${API}/tasks/${part(id)}/stack`);
 

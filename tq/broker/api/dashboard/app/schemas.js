@@ -216,6 +216,15 @@
  */
 
 /**
+ * `excerpt` is up to 200 characters for display.
+ * @typedef {object} ListedValue
+ * @property {string} name
+ * @property {string|null} value_base64
+ * @property {DecodedValue|null} value_decoded
+ * @property {string} excerpt
+ */
+
+/**
  * The caller. `keys_on` is true if authentication is enabled.
  * @typedef {object} Me
  * @property {string} name
@@ -306,6 +315,26 @@
  * @typedef {object} Progress
  * @property {number} fraction
  * @property {string} text
+ */
+
+/**
+ * `status` is the task's. `value_base64` is null if the task has not published the name.
+ * @typedef {object} PublishedValue
+ * @property {string} name
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ * @property {string|null} value_base64
+ * @property {DecodedValue|null} value_decoded
+ */
+
+/**
+ * `status` is the task's, and `values` are sorted. The smallest are decoded, up to 64 KiB.
+ * @typedef {object} PublishedValues
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ * @property {Array<ListedValue>} values
  */
 
 /**

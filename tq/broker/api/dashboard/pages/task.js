@@ -34,6 +34,7 @@ import {
 import { conversationSection, loadWholeMessages } from './task_conversation.js';
 import { facts } from './task_facts.js';
 import { followOutput, newOutput, outputSection } from './task_output.js';
+import { loadPublished, publishedSection } from './task_published.js';
 import { stackSection, stackState } from './task_stack.js';
 import { answerStepTest, stepsSection } from './task_steps.js';
 import { timeline } from './task_timeline.js';
@@ -45,7 +46,8 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
 /** @typedef {import('./workflow_graph.js').Branch} Branch */
 /**
  * @typedef {{found: Task, tree: Branch|null, steps: import('../app/schemas.js').StepList|null,
- *   events: import('../app/schemas.js').TimelineShown|null}} Loaded
+ *   events: import('../app/schemas.js').TimelineShown|null,
+ *   published: import('./task_published.js').Value[]}} Loaded
  */
 /**
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
@@ -137,8 +139,10 @@ async function load(view, state) {
   if (wantsPayload || wantsResult)
     await fetchParts(view, state, { with_payload: wantsPayload, with_result: wantsResult });
   const [workflow, events] = await Promise.all([loadWorkflow(view, state), loadTimeline(view, state)]);
-  if (workflow.tree?.node.role === 'task') void followOutput(view, found, state.output);
-  return { found, events, ...workflow };
+  const isTask = workflow.tree?.node.role === 'task';
+  const published = isTask ? await loadPublished(idOf(view), view.signal) : [];
+  if (isTask) void followOutput(view, found, state.output);
+  return { found, events, published, ...workflow };
 }
 
 /** @param {View} view @param {State} state */
@@ -203,7 +207,13 @@ function draw(view, loaded, state) {
     h(
       'div',
       { class: 'columns', key: 'columns' },
-      h('div', null, details, steps && stepsSection(view, found.status, steps, state.stepOffsets)),
+      h(
+        'div',
+        null,
+        publishedSection(loaded.published),
+        details,
+        steps && stepsSection(view, found.status, steps, state.stepOffsets),
+      ),
       facts(found, tree?.node),
     ),
   ];

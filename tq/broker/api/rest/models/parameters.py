@@ -102,6 +102,14 @@ class TaskQuery(ReadQuery):
     with_result: Annotated[Flag, Field(description="Include the result. result_bytes is always set.")] = True
 
 
+class PublishedQuery(ReadQuery):
+    wait: Annotated[
+        float,
+        Field(ge=0, le=WAIT_S_MAX, description="Seconds to wait for a first value, or for the task to end."),
+        BeforeValidator(_strict_seconds),
+    ] = 0
+
+
 class TaskListQuery(ReadQuery):
     status: Annotated[Status | None, Field(description="Only tasks of this status.")] = None
     task_type: Annotated[NameOrEmpty, Field(description="Filter by task type.")] = ""

@@ -30,6 +30,7 @@ from tq.limits import (
     CHANGE_TASKS_MAX,
     FINGERPRINT_CHARS_MAX,
     NAMESPACE_QUOTA_MAX,
+    PUBLISHED_NAME_CHARS_MAX,
     PURGE_TASKS_MAX,
     TIME_MS_MAX,
 )
@@ -173,6 +174,9 @@ Name: TypeAlias = Annotated[
     str, StringConstraints(min_length=1, max_length=NAME_CHARS_MAX, pattern=_PRINTABLE)
 ]
 NameOrEmpty: TypeAlias = Annotated[str, StringConstraints(max_length=NAME_CHARS_MAX, pattern=_PRINTABLE)]
+PublishedName: TypeAlias = Annotated[
+    str, StringConstraints(min_length=1, max_length=PUBLISHED_NAME_CHARS_MAX, pattern=_PRINTABLE)
+]
 UniqueKey: TypeAlias = Annotated[str, StringConstraints(max_length=UNIQUE_KEY_CHARS_MAX, pattern=_PRINTABLE)]
 Note: TypeAlias = Annotated[str, StringConstraints(max_length=1_000, pattern=_PRINTABLE)]
 NewId: TypeAlias = Annotated[

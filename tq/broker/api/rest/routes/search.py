@@ -25,6 +25,7 @@ class SearchQuery(NoQuery):
     task_type: Annotated[SearchText, Field(description="Part of the task type.")] = ""
     argument: Annotated[SearchText, Field(description="Part of the arguments.")] = ""
     metadata: Annotated[SearchText, Field(description="An exact `key` or `key=value`.")] = ""
+    published: Annotated[SearchText, Field(description="A published `name` or `name=value`.")] = ""
     status: Annotated[Status | None, Field(description="Only tasks of this status.")] = None
     queue: Annotated[NameOrEmpty, Field(description="Filter by queue.")] = ""
     since: Annotated[Timestamp | None, Field(description="Created at or after this time.")] = None
@@ -53,6 +54,7 @@ def add_search_routes(api: Router) -> None:
             query.until or 0,
             query.limit,
             int(query.cursor or 0),
+            query.published,
         )
         return check_request(message)
 
