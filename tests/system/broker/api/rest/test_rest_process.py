@@ -130,8 +130,9 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/emitted"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404]\n'
         '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/stream"\nenabled = false\n'
-        # Such a task never answers either.
+        # Such a task never answers or publishes either.
         '[[operations]]\ninclude-name = "POST /api/v1/tasks/{task_id}/ask"\nenabled = false\n'
+        '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/published/{name}"\nenabled = false\n'
         # A schema cannot say that a namespace exists, that `confirm` repeats the name, or a rate's period.
         '[[operations]]\ninclude-path-regex = "^/api/v1/namespaces"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404]\n'
