@@ -9,6 +9,7 @@ from benchmarks.peers.durable import report
 from benchmarks.peers.durable.engines import ENGINES, TQ
 from benchmarks.peers.durable.trial import run_rounds
 from benchmarks.peers.options import parse_arguments
+from benchmarks.peers.reads.trial import READERS, compare_reads
 from benchmarks.peers.transactions.trial import COMPARED, compare_transactions
 
 
@@ -27,6 +28,9 @@ def main() -> None:
     if set(COMPARED) <= set(engines):
         print()
         compare_transactions(COMPARED, arguments.rounds)
+    if all(engine.name in arguments.names for engine in READERS):
+        print()
+        compare_reads(READERS, arguments.rounds)
 
 
 if __name__ == "__main__":

@@ -22,6 +22,8 @@ from lab.processes import (
 )
 from lab.servers import PostgresServer, binary, probe
 
+PROGRAMS = "benchmarks.peers.durable"
+"""The package whose `*_peer` modules and `probe` run, unless another comparison names its own."""
 RESTATE_PARTITIONS = 1
 """On two cores, this gave a higher rate than the default of 24."""
 
@@ -41,18 +43,20 @@ class Engine(NamedTuple):
 
 
 @contextmanager
-def _serve_tq(directory: Path) -> Iterator[str]:
+def serve_tq(directory: Path, package: str = PROGRAMS) -> Iterator[str]:
     with start_broker(directory) as broker:
         address = broker_address(broker)
-        arguments = ("benchmarks.peers.durable.tq_peer:app", "--concurrency", str(IN_FLIGHT))
+        arguments = (f"{package}.tq_peer:app", "--concurrency", str(IN_FLIGHT))
         with start_worker(directory, address, *arguments, python_path=ROOT, env={"PEERS_ADDRESS": address}):
             yield address
 
 
 @contextmanager
-def _serve_restate(directory: Path) -> Iterator[str]:
+def serve_restate(directory: Path, package: str = PROGRAMS) -> Iterator[str]:
     with ReservedPort() as port:
-        service = Process(_restate_service_command(port), log_path=directory / "service.log", directory=ROOT)
+        service = Process(
+            _restate_service_command(port, package), log_path=directory / "service.log", directory=ROOT
+        )
         try:
             with restate.RestateServer(partitions=RESTATE_PARTITIONS) as server:
                 wait_until(
@@ -66,11 +70,11 @@ def _serve_restate(directory: Path) -> Iterator[str]:
             service.kill()
 
 
-def _restate_service_command(port: ReservedPort) -> tuple[str, ...]:
+def _restate_service_command(port: ReservedPort, package: str) -> tuple[str, ...]:
     """Granian gave a higher rate than Hypercorn, which Restate's manual uses. Both serve HTTP/2."""
     return (
         *(program("granian"), "--interface", "asginl", "--loop", "uvloop", "--no-ws"),
-        *("--host", LOOPBACK, "--port", str(port.number), "benchmarks.peers.durable.restate_peer:app"),
+        *("--host", LOOPBACK, "--port", str(port.number), f"{package}.restate_peer:app"),
     )
 
 
@@ -86,8 +90,8 @@ def _serve_temporal(directory: Path) -> Iterator[str]:
         yield server.url
 
 
-TQ = Engine("tq", "tq", _serve_tq, "tq")
-RESTATE = Engine("restate", "Restate", _serve_restate, "restate-sdk", restate.find_program)
+TQ = Engine("tq", "tq", serve_tq, "tq")
+RESTATE = Engine("restate", "Restate", serve_restate, "restate-sdk", restate.find_program)
 DBOS = Engine("dbos", "DBOS", _serve_dbos, "dbos", lambda: binary("postgres"))
 TEMPORAL = Engine(
     "temporal", "Temporal's development server", _serve_temporal, "temporalio", temporal.find_program

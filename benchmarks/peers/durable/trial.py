@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import cast
 
 from benchmarks.harness import ROOT
-from benchmarks.peers.durable.engines import Engine
+from benchmarks.peers.durable.engines import PROGRAMS, Engine
 from benchmarks.peers.rounds import alternate, prepare_environment
 from lab.processes import Process, ProcessFailed, stop_on_signals
 
@@ -20,13 +20,13 @@ Results = dict[Engine, dict[str, list[float]]]
 """engine -> measure -> the figure of each round"""
 
 
-def run_rounds(engines: Sequence[Engine], rounds: int) -> Results:
+def run_rounds(engines: Sequence[Engine], rounds: int, package: str = PROGRAMS) -> Results:
     results: Results = {engine: {} for engine in engines}
     prepare_environment()
     with stop_on_signals():
         for label, engine in alternate(engines, rounds):
             began_s = time.monotonic()
-            figures = _run_trial(engine)
+            figures = _run_trial(engine, package)
             shown = ", ".join(f"{name} {figure:.2f}" for name, figure in figures.items())
             print(f"{label} {engine.name}: {shown} ({time.monotonic() - began_s:.1f} s)", file=sys.stderr)
             for name, figure in figures.items():
@@ -34,8 +34,8 @@ def run_rounds(engines: Sequence[Engine], rounds: int) -> Results:
     return results
 
 
-def _run_trial(engine: Engine) -> dict[str, float]:
-    command = (sys.executable, "-m", "benchmarks.peers.durable.probe", engine.name)
+def _run_trial(engine: Engine, package: str) -> dict[str, float]:
+    command = (sys.executable, "-m", f"{package}.probe", engine.name)
     with tempfile.TemporaryDirectory() as directory, engine.serve(Path(directory)) as address:
         log_path = Path(directory, "probe.log")
         with Process(command, log_path=log_path, env={"PEERS_ADDRESS": address}, directory=ROOT) as probe:
