@@ -370,6 +370,14 @@ simple(m.PublishValues, lambda b: Trial(m.PublishValues(*b.durable[:2], next(PUB
 simple(m.ReadPublished, lambda b: Trial(m.ReadPublished(b.durable.task_id, "stage")))
 simple(m.Signal, lambda b: Trial(m.Signal(b.durable.task_id, b.new_name(), b.new_id())))
 
+
+@case(m.HoldWait)
+async def _hold_wait(broker: Broker) -> Trial:
+    step = broker.step()
+    await broker.call(m.AwaitStep(step, SIGNAL, 0))
+    return Trial(m.HoldWait(step, SIGNAL))
+
+
 # ---------------------------------------------------------------- workers
 
 

@@ -29,6 +29,7 @@ from tq.broker.engine.queries.batcher import ReadBatcher, ReadTurns
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
+from tq.broker.engine.workflows.holds import Holds
 from tq.broker.engine.workflows.published import PublishedHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.engine.workflows.stopping import StoppingDeadlines
@@ -128,15 +129,17 @@ class Broker:
         limits = DepthLimits(self.machine.state, self._proposer, now_ms=self._stamp, count_new=len)
         state, proposer = self.machine.state, self._proposer
         admission = WorkflowAdmission(state, proposer, limits, self._stamp)
+        holds = Holds(self._loop, state, proposer, self._stamp)
         components = [
             Leadership(
                 state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._stamp
             ),
             self._dispatcher,
             self._workers,
-            TaskHandlers(self._loop, proposer, limits, state, BatchStager(state, proposer)),
+            TaskHandlers(self._loop, proposer, limits, state, BatchStager(state, proposer), holds),
             admission,
-            WorkflowHandlers(state, proposer, admission),
+            WorkflowHandlers(state, proposer, admission, holds.on_signal),
+            holds,
             WorkflowReader(self.machine),
             StoppingDeadlines(state, proposer, self._stamp),
             KvHandlers(self._loop, store, reads, self.machine, proposer, self._stamp),

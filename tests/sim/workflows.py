@@ -24,6 +24,7 @@ from typing import NamedTuple
 import msgpack
 
 from tests.sim.history import History
+from tests.sim.holds import WARM_SHARE, held
 from tests.sim.workers import Worker
 from tq.broker.machine.commands import ReplayTask
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
@@ -98,6 +99,7 @@ class WorkflowClients:
         self.counts, self.violated = history.counts, invariants.violated
         self._rng = world.stream("workflows")
         self._deploys = world.stream("deploys")
+        self.holds = world.stream("holds")
         self._numbers = count(1 << 64)
         self._history = History()
         self._workers = []
@@ -133,6 +135,7 @@ class WorkflowClients:
         may_be_bad = self._version() >= 5 and not self.is_stopped
         code = self._deploys.choice(CODES) if may_be_bad else GOOD_CODE
         self._workers.append(self._new_worker(f"node-{next(self._numbers)}", code))
+        self._workers[-1].keeps_warm = self._version() >= 7 and self.holds.random() < WARM_SHARE
         self._workers[-1].start()
 
     def _new_worker(self, name, code):
@@ -383,6 +386,7 @@ class WorkflowWorker(Worker):
     """Runs each task as a generator that yields requests and receives their replies."""
 
     task_type = TASK_TYPE
+    keeps_warm = False
 
     def __init__(self, name, clients, history, code):
         super().__init__(name, clients.world, clients.nodes, history)
@@ -402,7 +406,7 @@ class WorkflowWorker(Worker):
         self._running.add(lease)
         self._world.after(
             self._rng.uniform(0, 0.05),
-            partial(self._advance, lease, self._handle(self._deliveries[lease]), None),
+            partial(self._advance, lease, self._run(self._deliveries[lease]), None),
         )
 
     def _advance(self, lease, handler, reply):
@@ -419,6 +423,10 @@ class WorkflowWorker(Worker):
             partial(self._advance, lease, handler),
             lambda: not self.is_dead and lease in self._running,
         )
+
+    def _run(self, task):
+        handler = self._handle(task)
+        return held(handler, self._clients) if self.keeps_warm else handler
 
     def _handle(self, task):
         clients = self._clients
@@ -462,7 +470,8 @@ class WorkflowWorker(Worker):
             ref, step = StepRef(task.task_id, task.token, "go"), steps.get((kind, "go"))
             if kind == CALL and step is None:
                 yield plan(child, self._clients.new_id, ref)[0]
-                return WAITING
+                if not self.keeps_warm:
+                    return WAITING
             if step is None or step.state != DONE:
                 step = yield AwaitStep(ref, kind, SLEEP_MS if kind == SLEEP else -1)
             if kind == SLEEP and step.due_ms != step.created_ms + SLEEP_MS:

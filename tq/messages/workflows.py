@@ -205,6 +205,18 @@ class AwaitStep(NamedTuple):
     closes: Annotated[bool, _SINCE_6] = False
 
 
+class HoldWait(NamedTuple):
+    """Wait up to `wait_ms` for the outcome of the run's only open wait, and keep the lease meanwhile.
+
+    The reply is as for `AwaitStep`. The broker may reply WAITING at any time, and the run then ends as usual.
+    A later request for the same wait ends the earlier one, so a `wait_ms` of 0 ends a hold.
+    """
+
+    step: StepRef
+    kind: Annotated[int, Bounds(SLEEP, SIGNAL)]
+    wait_ms: Annotated[int, Bounds(0, limits.WARM_MS_MAX)] = 0
+
+
 class Step(NamedTuple):
     """A saved step. (kind, name, occurrence) identifies it within its task.
 

@@ -19,6 +19,7 @@ from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import BrokerUnavailable, QueueFull, TqError, Unsupported
 from tq.ids import new_id
+from tq.messages.workflows import SIGNAL
 from tq.protocol.operations import OPERATIONS
 
 RESERVE_MIB = 100
@@ -62,6 +63,7 @@ class Broker:
         await self.engine.submit(spec())
         (running,) = await self.engine.peer.delivered(1)
         state.lease = running.task_id, running.token
+        await self.call(m.AwaitStep(m.StepRef(*state.lease, "timed out"), SIGNAL, 0))
         (state.waiting,) = await self.engine.submit(spec())
         await self.call(m.SetSchedule(m.ScheduleSpec("daily", spec(), "@daily")))
         await self.call(m.CreateNamespace("other"))

@@ -12,7 +12,7 @@ from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.output.message_size import message_bytes
 from tq.errors import TqError, Unsupported
 from tq.ids import new_id
-from tq.messages.workflows import GROUP
+from tq.messages.workflows import GROUP, SIGNAL
 from tq.protocol.operations import Resource
 from tq.task import Cause
 from tq.workflow import Call, Composite, plan
@@ -44,6 +44,7 @@ async def grow(broker):
     await call(publish(*state.lease, VALUE))
     await call(m.SaveStep(m.StepRef(*state.lease, "step"), VALUE))
     await call(m.Signal(state.lease[0], "signal", new_id(), VALUE))
+    await call(m.AwaitStep(m.StepRef(*state.lease, "signal"), SIGNAL))
     await call(m.Signal(state.lease[0], "asked", ASKED, is_asked=True))
     await call(m.SaveStep(m.StepRef(*state.lease, "answer"), answer=m.NewAnswer(ASKED, value=VALUE)))
     await engine.submit(spec(payload=VALUE, priority=255))

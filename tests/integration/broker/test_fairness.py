@@ -26,7 +26,7 @@ from tq.errors import BadRequest, QueueFull
 from tq.ids import new_id, to_text
 from tq.messages.workflows import GROUP
 from tq.proto import taskqueue_pb2 as pb
-from tq.protocol.operations import OPERATIONS, Idempotency, Resource, Route, Scope
+from tq.protocol.operations import OPERATIONS, Idempotency, Permission, Resource, Scope
 from tq.task import Cause
 
 KIB, MIB = 1024, 1024 * 1024
@@ -256,7 +256,7 @@ async def status_of_any(readers, wanted):
 
 @floods("REST connections", connections_max=PORT_MAX, patches={"api.rest.server.EVICTABLE_MS": NEVER_MS})
 async def rest_connections(broker, monkeypatch):
-    long_polls = operations(lambda op: op.long_poll and op.route is not Route.SESSION)
+    long_polls = operations(lambda op: op.long_poll and op.permission is not Permission.WORK_TASKS)
     for request_type, quota in [(each, 5) for each in long_polls] + [(each, 0) for each in http_waits("")]:
         await broker.renew_loud(max_connections=quota)
         request = http_waits(to_text(broker.state.waiting))[request_type]

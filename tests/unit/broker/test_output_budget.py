@@ -125,7 +125,8 @@ async def test_a_write_that_finds_no_room_is_refused_without_starting():
 @pytest.mark.parametrize("operation", OPERATIONS.values(), ids=lambda each: each.request.__name__)
 def test_every_reply_has_a_size_and_every_large_write_a_bound(operation):
     assert message_bytes(operation.reply._make([None] * len(operation.reply._fields))) < 500
-    if Resource.LARGE_REPLY in operation.uses and operation.idempotency is not Idempotency.READ:
+    is_repeated = operation.idempotency is Idempotency.READ or operation.request is m.HoldWait
+    if Resource.LARGE_REPLY in operation.uses and not is_repeated:
         assert reply_bytes_max(SAMPLES[operation.request].request) >= 0
 
 

@@ -54,6 +54,7 @@ from tq.messages import (
     GroupDeadLetters,
     Health,
     Heartbeat,
+    HoldWait,
     Import,
     KvChange,
     KvChanged,
@@ -560,6 +561,8 @@ CASES = [
          "94c410101112131415161718191a1b1c1d1e1f02c40176a172"),
     Case(AwaitStep(StepRef(A, 7, "s"), 3, closes=True),
          "00000023 5d 9b0194c410000102030405060708090a0b0c0d0e0f07a1730103ffa0c200c290c2c3"),
+    Case(HoldWait(StepRef(A, 7, "s"), 3, 9),
+         "0000001c 62 940194c410000102030405060708090a0b0c0d0e0f07a173010309"),
     Case(Signal(A, "s", B, b"v", True, True),
          "0000002e 60 9701c410000102030405060708090a0b0c0d0e0fa173c410101112131415161718191a1b1c1d"
          "1e1fc40176c3c3"),

@@ -101,6 +101,7 @@ def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
         messages.GetHealth,
         messages.SaveStep,
         messages.AwaitStep,
+        messages.HoldWait,
         messages.LoadSteps,
         messages.Emit,
         messages.PublishValues,

@@ -56,6 +56,7 @@ def test_bad_deploys_and_replays_violate_no_invariant():
         report.counts["continuations"] and report.counts["retries from a step"] and report.counts["answers"]
     )
     assert report.counts["exhausted tasks"] and report.counts["published values"]
+    assert report.counts["warm outcomes"] and report.counts["holds without an outcome"]
 
 
 def test_checker_notices_a_deploy_that_fails_tasks(monkeypatch):

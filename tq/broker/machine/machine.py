@@ -32,7 +32,7 @@ from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
 from tq.broker.machine.scheduler import assign_tasks, has_unfilled_slots
 from tq.broker.machine.schedules import SCHEDULE_PREFIX, ScheduleTable
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
-from tq.broker.machine.wait_reason import wait_reason
+from tq.broker.machine.wait_reason import wait_reason, warm_reason
 from tq.broker.machine.workflows import answers, compensations, outcomes, published, signals, steps, streams
 from tq.broker.machine.workflows import submit as workflow_submit
 from tq.broker.machine.workflows.passes import run_agenda
@@ -144,9 +144,9 @@ class Machine:
             return deadlines if timers is None else timers
         return min(timers, deadlines)
 
-    def wait_reason(self, task: LiveTask) -> str:
+    def wait_reason(self, task: LiveTask, *, is_warm: bool = False) -> str:
         """Explain why a live task is waiting, or where it is running."""
-        return wait_reason(self.state, task)
+        return warm_reason(self.state, task) if is_warm else wait_reason(self.state, task)
 
     def restore(self, table: Table, key: object, record: object) -> None:
         """Load one stored row. Tables must arrive in RESTORE_ORDER; lists may replace tuples.

@@ -61,6 +61,14 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     return _why_waiting(state, task)
 
 
+def warm_reason(state: MachineState, task: LiveTask) -> str:
+    """Return the explanation for a task whose wait the leader holds. The hold may have outlived the wait."""
+    stored = state.workflows.stored
+    if task.lease is None or not (waits := stored.durable(task.seq).waits):
+        return wait_reason(state, task)
+    return f"{_describe_wait(state, stored.step(task.seq, waits[0]))}; warm on worker {task.lease.worker_id}"
+
+
 def _why_parked(state: MachineState, task: LiveTask, mark: Parking) -> str:
     if task.state == SCHEDULED:
         following = f"when a worker of other code is free, or at {_format_time(task.due_ms)}"

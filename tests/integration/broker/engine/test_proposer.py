@@ -218,6 +218,7 @@ def test_command_codes_are_never_reused() -> None:
         "ReplayTask": 95,
         "RecordAnswer": 100,
         "SetPublished": 105,
+        "ResumeRun": 110,
         "AppendValues": 75,
         "SaveHistory": 85,
     }

@@ -11,6 +11,7 @@ from tq.broker.engine.component import Component
 from tq.broker.engine.handlers.staging import KEYED_TASKS_MAX, KEYED_WEIGHT, BatchStager
 from tq.broker.engine.limits.depth_limits import DepthLimits
 from tq.broker.engine.limits.revivals import revivals
+from tq.broker.engine.workflows.holds import Holds
 from tq.broker.engine.workflows.rewind_planner import SLICE_STEPS, RewindPlanner
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, RewindPlan, SubmitTasks
 from tq.broker.machine.records import PREFETCHED
@@ -22,6 +23,8 @@ from tq.telemetry.logs import get_logger
 
 PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
 """Long enough for a worker to return a prefetched task or report that it has started."""
+WARM_POLLS_MAX = 200
+"""Long enough for a warm run to end."""
 WARNED_TYPES_MAX = 100
 
 _log = get_logger("broker")
@@ -35,7 +38,9 @@ class TaskHandlers(Component):
         limits: DepthLimits,
         state: MachineState,
         stager: BatchStager,
+        holds: Holds,
     ) -> None:
+        self._holds = holds
         self._loop = loop
         self._state = state
         self._limits = limits
@@ -119,17 +124,24 @@ class TaskHandlers(Component):
             self._change_waiting(ChangeTask(*request), on_reply)
 
     def _change_waiting(
-        self, command: CancelTask | ChangeTask, on_reply: ReplyCallback, polls: int = 0
+        self,
+        command: CancelTask | ChangeTask,
+        on_reply: ReplyCallback,
+        polls: int = 0,
+        was_warm: bool = False,
     ) -> None:
-        """Propose a command that a running task rejects. A prefetched task may come back, so retry."""
+        """Propose a command that a running task rejects. A prefetched or warm one may come back, so retry."""
+        if isinstance(command, ChangeTask):
+            was_warm |= self._holds.release(command.task_id)
 
         def applied(reply: Reply | TqError) -> None:
             task = self._state.live_tasks.get(command.task_id)
             # It is pending if a later command in the same entry returned it.
             may_be_waiting = task and (task.lease.mode == PREFETCHED if task.lease else task.state == PENDING)
-            if isinstance(reply, InvalidStatus) and may_be_waiting and polls < PREFETCH_POLLS_MAX:
+            polls_max = WARM_POLLS_MAX if was_warm else PREFETCH_POLLS_MAX if may_be_waiting else 0
+            if isinstance(reply, InvalidStatus) and task is not None and polls < polls_max:
                 self._loop.call_later(
-                    PREFETCH_POLL_SECONDS, self._change_waiting, command, on_reply, polls + 1
+                    PREFETCH_POLL_SECONDS, self._change_waiting, command, on_reply, polls + 1, was_warm
                 )
             else:
                 on_reply(reply)

@@ -6,7 +6,7 @@ however many tasks are stored, and may return a short page with a cursor.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.engine.queries.batcher import Reads
@@ -22,7 +22,7 @@ from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.messages import ListTasks
 from tq.messages.workflows import SIGNAL, WAITING
-from tq.task import BLOCKED, SCHEDULED
+from tq.task import BLOCKED, IN_PROGRESS, SCHEDULED
 
 STEP_ROWS = 500
 """Tasks and waits examined per job on the disk thread: a few milliseconds."""
@@ -33,7 +33,10 @@ EXAMINED_MAX = 10_000
 class FilteredSearch:
     """A `PageSearch` whose total counts only the matches that it saw."""
 
-    def __init__(self, store: Store, reads: Reads, state: MachineState, request: ListTasks) -> None:
+    def __init__(
+        self, store: Store, reads: Reads, state: MachineState, request: ListTasks, warm: Container[bytes]
+    ) -> None:
+        self._warm = warm
         self._store = store
         self._reads = reads
         self._state = state
@@ -71,7 +74,7 @@ class FilteredSearch:
                 self.run(done, requester)
 
         step = request._replace(limit=STEP_ROWS, cursor=self._cursor)
-        states = (SCHEDULED, BLOCKED) if request.awaited_signal else STATES
+        states = (SCHEDULED, BLOCKED, IN_PROGRESS) if request.awaited_signal else STATES
         PageSearch(self._store, self._reads, self._state, step, states).run(on_page, requester)
 
     @property
@@ -108,7 +111,7 @@ class FilteredSearch:
         # The store is behind memory by the entries applied since this job was queued.
         is_stored = self._workflows.read(owner_key(task.seq)) is not None
         owner = self._workflows.owner(task.seq) if is_stored else None
-        if not isinstance(owner, Durable) or not is_suspended(task, owner):
+        if not isinstance(owner, Durable) or not (task.task_id in self._warm or is_suspended(task, owner)):
             return False
         self._examined += len(owner.waits)
         steps = (self._workflows.step(task.seq, number) for number in owner.waits)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
@@ -52,7 +52,10 @@ class TaskReader(Component):
         waiters: Waiters,
         registry: WorkerRegistry,
         dead_letters: DeadLetterReader,
+        warm: Container[bytes],
     ) -> None:
+        """warm: the ids of the tasks that are in a warm wait."""
+        self._warm = warm
         self.dead_letters = dead_letters
         self._store = store
         self._reads = reads
@@ -87,7 +90,8 @@ class TaskReader(Component):
                 on_reply,
             )
             return
-        view, seq = live_view(self._machine, task, self._registry.progress_of(task)), task.seq
+        view = live_view(self._machine, task, self._registry.progress_of(task), is_warm=task_id in self._warm)
+        seq = task.seq
         member = None if task.extras is None else task.extras.member
         self._read(
             lambda: self._views.complete(view, seq, whole=True, with_payload=with_payload, member=member),
@@ -199,9 +203,10 @@ class TaskReader(Component):
 
         if request.parked:
             found(page_of_parked(self._state, request, (self._state.parked, self._state.exhausted)))
-            return
-        search = FilteredSearch if is_filtered else PageSearch
-        search(self._store, self._reads, self._state, request).run(found, peer)
+        elif is_filtered:
+            FilteredSearch(self._store, self._reads, self._state, request, self._warm).run(found, peer)
+        else:
+            PageSearch(self._store, self._reads, self._state, request).run(found, peer)
 
     def _page_of_group(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
         def found(result: GroupPage | TqError) -> None:
@@ -222,7 +227,7 @@ class TaskReader(Component):
             (), page.total, request.limit, request.offset, page.next_cursor, page.is_total_partial
         )
         tasks = self._state.live_tasks
-        seen = PageViews(self._machine)
+        seen = PageViews(self._machine, self._warm)
         live = {
             task_id: seen.of(task, self._registry.progress_of(task))
             for _, task_id in rows

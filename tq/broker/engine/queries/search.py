@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -74,8 +74,10 @@ class _Facts(NamedTuple):
 
 
 class TaskSearcher(Component):
-    def __init__(self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock) -> None:
-        self._new_scan = partial(_Scan, store, throttle, machine, clock)
+    def __init__(
+        self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock, warm: Container[bytes]
+    ) -> None:
+        self._new_scan = partial(_Scan, store, throttle, machine, clock, warm)
         self._running: set[asyncio.Task[SearchPage]] = set()
 
     def handlers(self) -> HandlerTable:
@@ -111,8 +113,15 @@ class _Scan:
     """One request. The loop owns it between reads, and the disk thread during one."""
 
     def __init__(
-        self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock, request: SearchTasks
+        self,
+        store: Store,
+        throttle: ReadThrottle,
+        machine: Machine,
+        clock: Clock,
+        warm: Container[bytes],
+        request: SearchTasks,
     ) -> None:
+        self._warm = warm
         self._store = store
         self._throttle = throttle
         self._machine = machine
@@ -182,7 +191,7 @@ class _Scan:
 
     async def _views(self, matches: list[_Match]) -> list[TaskView]:
         """Leave out tasks that were deleted, or have left the wanted state, since the index was read."""
-        tasks, pages = self._state.live_tasks, PageViews(self._machine)
+        tasks, pages = self._state.live_tasks, PageViews(self._machine, self._warm)
         live = {one.task_id: pages.of(tasks[one.task_id]) for one in matches if one.task_id in tasks}
         stored = ViewReader(
             self._store, self._state.queue_types_by_number, count=lambda size: None, lists_attempts=False

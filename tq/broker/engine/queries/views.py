@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from itertools import islice
 from typing import Any
 
@@ -50,9 +50,11 @@ _NO_EXTRAS = TaskExtras()
 _NO_OPTIONS = _stored_options(_NO_EXTRAS)
 
 
-def live_view(machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
+def live_view(
+    machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None, *, is_warm: bool = False
+) -> TaskView:
     """Build the in-memory part of a view, on the loop. `ViewReader.complete` adds the stored part."""
-    return _with_rows(machine, task, _view(task, machine.wait_reason(task), progress))
+    return _with_rows(machine, task, _view(task, machine.wait_reason(task, is_warm=is_warm), progress))
 
 
 def purged_view(task: LiveTask) -> TaskView:
@@ -64,7 +66,8 @@ def purged_view(task: LiveTask) -> TaskView:
 class PageViews:
     """Builds live views for one page, computing the pending reason once per queue type."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, warm: Container[bytes]) -> None:
+        self._warm = warm
         self._machine = machine
         self._why_pending: dict[int, str] = {}
         """queue type number -> reason"""
@@ -72,7 +75,7 @@ class PageViews:
     def of(self, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
         is_plain = task.attempts <= 1 and (task.extras is None or task.extras.parking is None)
         if task.state != PENDING or not is_plain or task.seq in task.policy.queue_type.keyed:
-            return live_view(self._machine, task, progress)
+            return live_view(self._machine, task, progress, is_warm=task.task_id in self._warm)
         queue_type = task.policy.queue_type.number
         reason = self._why_pending.get(queue_type)
         if reason is None:

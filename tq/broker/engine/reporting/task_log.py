@@ -6,6 +6,9 @@ never logged, because it may quote the payload; it is stored with the task.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from tq.broker.engine.reporting.counters import SLOW_MS
 from tq.broker.engine.reporting.publisher import CAPACITY, DISCONNECTED, LOST
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.exhaustion import exhaustion_of
@@ -29,7 +32,9 @@ _WORKER_MESSAGES = {
 
 
 class TaskLogger:
-    def __init__(self, clock: Clock, log: Logger) -> None:
+    def __init__(self, clock: Clock, log: Logger, waited_ms: Callable[[bytes, int], int]) -> None:
+        """waited_ms: takes a task's id and a lease token, and returns that run's time in warm waits."""
+        self._waited_ms = waited_ms
         self._log = log
         self._clock = clock
         self._limiter = LogThrottle(log, clock.monotonic_ms())
@@ -100,8 +105,10 @@ class TaskLogger:
     def _slow(self, task: LiveTask, outcome: ApplyResult) -> None:
         record = outcome.archived.get(task.task_id)
         task_type = task.policy.queue_type.task_type
-        if record is not None and self._limiter.allows("warning", "task_slow", task_type):
-            ms = record.ended_ms - record.started_ms
+        if record is None:
+            return
+        ms = record.ended_ms - record.started_ms - self._waited_ms(task.task_id, record.token)
+        if ms > SLOW_MS and self._limiter.allows("warning", "task_slow", task_type):
             fields = {**_fields(task, None), "worker_id": record.worker_id, "duration_ms": ms}
             self._log.warning("task_slow", f"{task_type}: took {ms / 1000:.1f} s", **fields)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import islice
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
@@ -30,7 +30,8 @@ PAGE_BYTES_MAX = 2 * 1024 * 1024
 
 
 class WorkflowReader(Component):
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, warm: Container[bytes] = ()) -> None:
+        self._warm = warm
         self._machine = machine
         self._state = machine.state
         self._archive = machine.state.archive
@@ -92,7 +93,7 @@ class WorkflowReader(Component):
             started_ms, ended_ms = task.started_ms, task.ended_ms
         else:
             queue_type = task.policy.queue_type
-            reason = self._machine.wait_reason(task)
+            reason = self._machine.wait_reason(task, is_warm=task_id in self._warm)
             started_ms, ended_ms = task.lease.started_ms if task.lease else 0, 0
         view = NodeView(
             task_id,

@@ -118,6 +118,12 @@ def on_run_ended(owner: Durable, token: int) -> None:
         owner.unreceived_calls = ()
 
 
+def on_run_resumed(owner: Durable, number: int) -> None:
+    """Call when a warm run is given the outcome of this wait. It has received every earlier call."""
+    owner.unreceived_calls = (number,) if number in owner.unreceived_calls else ()
+    owner.completed_index = 0  # as if its lease began now
+
+
 def name_left_work(state: MachineState, owner: Durable) -> None:
     """Add to the reason of a task that has ended. Call once its attempt and its children have stopped."""
     if state.version < LEFT_WORK_VERSION or owner.is_deleted or owner.is_restarting:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.effects import WaitDecided
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_suspension
@@ -110,6 +111,7 @@ def wake(state: MachineState, owner: Durable, number: int) -> None:
     task = state.live_tasks[owner.task_id]  # finishing a task clears its waits
     if not is_suspended(task, owner):
         owner.is_woken = True
+        state.effects.append(WaitDecided(owner.task_id))
         return
     assert task.extras is not None, "an owner has extras"
     owner.waits, task.extras.is_held, task.extras.missing = (), False, 0

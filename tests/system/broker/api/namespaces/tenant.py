@@ -9,6 +9,7 @@ from tests.system.broker.api.namespaces.callers import Refused
 from tq import messages as m
 from tq.ids import new_id
 from tq.limits import HEARTBEAT_MS_MAX
+from tq.messages.workflows import SIGNAL
 from tq.task import BreakerSpec, Cause, FlowSpec, TaskSpec
 
 THEIRS = "their-data"
@@ -46,6 +47,7 @@ class Tenant:
             m.SettleItem(DONE, tokens[DONE], result=marker.encode()),
         )
         self.worker.ask_all(m.Settle(ends), m.SaveStep(m.StepRef(RUNNING, tokens[RUNNING], marker)))
+        self.worker.ask(m.AwaitStep(m.StepRef(RUNNING, tokens[RUNNING], marker), SIGNAL, 0))
         self.worker.ask(m.Emit(RUNNING, tokens[RUNNING], 0, (msgpack.packb(marker),)))
         self.worker.ask(publish(RUNNING, tokens[RUNNING], msgpack.packb(marker)))
         self.worker.ask(m.Signal(RUNNING, "asked", ASKED, is_asked=True))

@@ -1,0 +1,228 @@
+"""The leader holds the wait of a warm run, and lets go whenever a new run might not start at once."""
+
+import asyncio
+
+import pytest
+
+from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tests.integration.broker.engine.workflows import call, ref, send, settle
+from tests.support.logged import logged
+from tq import messages as m
+from tq.broker.engine.backend import EngineSettings
+from tq.errors import BadRequest, LeaseLost, Unsupported
+from tq.ids import new_id
+from tq.limits import WARM_MS_MAX
+from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, TIMED_OUT, WAITING
+from tq.task import IN_PROGRESS, Cause
+
+
+@pytest.fixture
+async def engine():
+    async with running_engine() as engine:
+        yield engine
+
+
+@pytest.fixture
+async def worker(engine):
+    return await engine.worker(capacity=2)
+
+
+@pytest.fixture
+async def task(engine, worker):
+    await engine.submit(spec())
+    return (await worker.delivered(1))[0]
+
+
+def hold(task, kind=SIGNAL, wait_ms=WARM_MS_MAX):
+    return m.HoldWait(ref(task, "go"), kind, wait_ms)
+
+
+def signal(task, name="go"):
+    return m.Signal(task.task_id, name, new_id(), b"v")
+
+
+async def begin_wait(engine, task, kind=SIGNAL, timeout_ms=-1, wait_ms=WARM_MS_MAX):
+    await engine.call(m.AwaitStep(ref(task, "go"), kind, timeout_ms))
+    return engine.begin(hold(task, kind, wait_ms))
+
+
+async def test_a_signal_and_its_delivery_share_one_entry_and_another_name_leaves_the_hold(engine, task):
+    held = await begin_wait(engine, task)
+    await engine.call(signal(task, "other"))
+    assert not held.done()
+
+    await engine.call(signal(task))
+
+    assert held.result().value == b"v"
+
+
+async def test_an_outcome_before_the_hold_is_delivered_and_so_is_one_whose_reply_was_lost(engine, task):
+    await engine.call(m.AwaitStep(ref(task, "go"), SIGNAL))
+    await engine.call(signal(task))
+
+    for wait_ms in (WARM_MS_MAX, WARM_MS_MAX, 0):
+        assert (await engine.call(hold(task, wait_ms=wait_ms))).value == b"v"
+
+
+async def test_the_end_of_a_child_is_delivered(engine, worker, task):
+    await send(engine, call(), ref(task, "go"))
+    held = engine.begin(hold(task, CALL))
+
+    await settle(engine, worker, (await worker.delivered(1))[0], 7)
+
+    assert (await held).value == b"\x07"
+
+
+@pytest.mark.parametrize(("kind", "state"), [(SLEEP, DONE), (SIGNAL, TIMED_OUT)])
+async def test_a_deadline_within_the_duration_is_delivered(engine, task, kind, state):
+    held = await begin_wait(engine, task, kind, 5, wait_ms=5)
+    engine.clock.advance(5)
+
+    assert (await held).state == state
+
+
+async def test_a_longer_sleep_and_a_second_wait_are_not_held(engine, task):
+    assert (await begin_wait(engine, task, SLEEP, WARM_MS_MAX + 1)).result().state == WAITING
+    assert (await begin_wait(engine, task)).result().state == WAITING
+
+
+async def test_a_hold_ends_after_its_duration(engine, task):
+    assert (await (await begin_wait(engine, task, wait_ms=1))).state == WAITING
+
+
+ENDINGS = {
+    "a second request": lambda engine, task: engine.begin(hold(task, wait_ms=0), FakePeer()),
+    "a disconnect": lambda engine, _: engine.backend.disconnected(engine.peer),
+    "stepping down": lambda engine, _: engine.backend.on_leadership_change(False),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("is_in_flight", [False, True])
+async def test_a_hold_is_ended_unless_its_outcome_is_in_flight(engine, task, ending, is_in_flight):
+    held = await begin_wait(engine, task)
+    if is_in_flight:
+        engine.begin(signal(task))
+
+    ENDINGS[ending](engine, task)
+
+    assert (await held).state == (DONE if is_in_flight else WAITING)
+
+
+async def test_a_resend_gets_the_outcome_that_is_in_flight(engine, task):
+    held = await begin_wait(engine, task)
+
+    _, *steps = await asyncio.gather(engine.begin(signal(task)), held, engine.begin(hold(task)))
+
+    assert [step.value for step in steps] == [b"v", b"v"]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        m.PauseQueue("default"),
+        m.SetLimit("queue", "default", 9),
+        m.SetLimit("type", "echo", 9),
+        m.DrainWorker("w1"),
+    ],
+    ids=["pause", "override of the queue", "override of the type", "drain"],
+)
+@pytest.mark.parametrize("is_signalled", [False, True])
+async def test_an_operators_change_ends_the_hold_before_any_message(engine, task, change, is_signalled):
+    held = await begin_wait(engine, task)
+
+    await engine.call(change)
+    if is_signalled:
+        await engine.call(signal(task))
+
+    assert (await held).state == WAITING
+
+
+class FullDisk:
+    def refuse_new_data(self):
+        return None
+
+    def result_room_bytes(self):
+        return 0
+
+
+async def test_a_shortage_of_disk_space_ends_the_hold(engine, task, monkeypatch):
+    held = await begin_wait(engine, task)
+
+    monkeypatch.setattr(engine.backend.default._lease_limiter, "_disk", FullDisk)
+
+    assert (await held).state == WAITING
+
+
+async def test_reserving_the_worker_for_a_task_that_crashes_ends_the_hold(engine, worker, task):
+    held = await begin_wait(engine, task)
+    (crashing,) = await engine.submit(spec())
+
+    for _ in range(2):
+        await settle(engine, worker, (await worker.delivered(1))[0], cause=Cause.CRASH, delay_ms=0)
+
+    assert "must run alone" in (await engine.call(m.GetTask(crashing))).state_reason
+    assert (await held).state == WAITING
+
+
+async def test_every_view_shows_the_warm_wait(engine, task):
+    await engine.call(m.AwaitStep(ref(task, "go"), SIGNAL))
+    assert not (await engine.call(m.ListTasks(awaited_signal="go"))).tasks
+    engine.begin(hold(task))
+
+    views = [
+        await engine.call(m.GetTask(task.task_id)),
+        *(await engine.call(m.ListTasks(awaited_signal="go"))).tasks,
+        *(await engine.call(m.SearchTasks(task_type="echo"))).tasks,
+    ]
+
+    expected = IN_PROGRESS, "waiting for the signal 'go'; warm on worker w1"
+    assert [(view.state, view.state_reason) for view in views] == [expected] * 3
+    assert (await engine.call(m.GetWorkflow(task.task_id))).nodes[0].state_reason == expected[1]
+    assert not (await engine.call(m.ListTasks(awaited_signal="other"))).tasks
+
+
+async def test_an_update_waits_until_the_run_has_given_way(engine, worker, task):
+    held = await begin_wait(engine, task)
+
+    updated = engine.begin(m.UpdateTask(task.task_id, 7, run_now=True))
+    assert (await held).state == WAITING
+    await settle(engine, worker, task, cause=Cause.SNOOZED, delay_ms=0)
+    await updated
+
+    (again,) = await worker.delivered(1)
+    assert (again.priority, again.attempt) == (7, 1)
+
+
+@pytest.mark.parametrize(("working_ms", "warnings"), [(0, 0), (11_000, 1)])
+async def test_warm_time_does_not_make_a_task_slow(engine, worker, task, working_ms, warnings):
+    await begin_wait(engine, task)
+    engine.clock.advance(11_000)
+    await engine.call(signal(task))
+    engine.clock.advance(working_ms)
+
+    with logged("warning") as log:
+        await settle(engine, worker, task)
+
+    assert [line["duration_ms"] for line in log.lines("task_slow")] == [working_ms] * warnings
+
+
+async def test_a_cancel_tells_the_run_that_it_has_no_lease(engine, task):
+    held = await begin_wait(engine, task)
+
+    await engine.call(m.Cancel(task.task_id))
+
+    assert isinstance(held.exception(), LeaseLost)
+
+
+async def test_a_hold_needs_the_lease_and_a_wait(engine, task):
+    with pytest.raises(BadRequest, match="has not opened the wait 'go'"):
+        await engine.call(hold(task))
+    with pytest.raises(LeaseLost):
+        await engine.call(hold(task._replace(token=task.token + 1)))
+
+
+async def test_a_hold_needs_cluster_version_7():
+    async with running_engine(settings=EngineSettings(max_cluster_version=6)) as engine:
+        with pytest.raises(Unsupported, match="HoldWait needs cluster version 7"):
+            await engine.call(m.HoldWait(m.StepRef(new_id(), 1, "go"), SIGNAL, 1))
