@@ -15,6 +15,7 @@ from tests.model.features import HAS_CONTINUE_AS_NEW
 from tests.model.interpreter import PLACES
 from tests.model.programs import Generator
 from tests.model.search import Search
+from tests.model.warmth import duration_ms
 
 CHUNK_PROGRAMS = 100
 
@@ -28,7 +29,7 @@ def check(options, seeds):
         if not options.old_calls:
             program = combine(program, seed, can_restart=HAS_CONTINUE_AS_NEW)
         try:
-            if finding := search.check(program, seed):
+            if finding := search.check(program, seed, duration_ms(seed) if options.warm else 0):
                 findings.append(
                     f"seed {seed}: {finding if options.no_shrink else Search().shrink(finding)}\n"
                 )
@@ -53,6 +54,7 @@ def parse_options():
     )
     parser.add_argument("--mutants", type=int, default=2, help="deploy this many per program")
     parser.add_argument("--processes", type=int, default=1)
+    parser.add_argument("--warm", action="store_true", help="let each seed choose a keep_warm")
     parser.add_argument("--no-bugs", action="store_true", help="plant no bugs")
     parser.add_argument("--no-shrink", action="store_true", help="print the programs as they were generated")
     parser.add_argument("--old-calls", action="store_true", help="use only the calls of release 0.3.0")

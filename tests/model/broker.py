@@ -4,6 +4,7 @@ import asyncio
 from functools import partial
 from types import SimpleNamespace
 
+from tests.model.warmth import WarmWorker
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
@@ -28,6 +29,10 @@ def open_session(worker, task_types, code, parking_types=()):
     if parking_types:
         session = session._replace(parking_types=parking_types)
     return session._replace(code=code) if "code" in OpenSession._fields else session
+
+
+def _is_hold(request):
+    return type(request).__name__ == "HoldWait"  # old releases lack the class
 
 
 class Rows:
@@ -59,7 +64,7 @@ class Rows:
 class Broker:
     """Each command is an entry of its own. on_applied: gets the outcome of each."""
 
-    def __init__(self, loop, session, on_applied):
+    def __init__(self, loop, session, on_applied, warm_ms=0):
         self.rows = Rows()
         self.machine = Machine(self.rows)
         self.state = state = self.machine.state
@@ -68,8 +73,10 @@ class Broker:
         self._dispatcher = TaskDispatcher(loop, self.rows, None, loop, propose=None)
         admission = SimpleNamespace(admit=lambda request, on_reply: on_reply)
         registry = SimpleNamespace(progress_of=lambda task: None)
+        self.warm = WarmWorker(loop, self, warm_ms) if warm_ms else None
+        hooks = {"on_signal": self.warm.holds.on_signal} if self.warm else {}
         self._handlers = (
-            WorkflowHandlers(state, self, admission).handlers()
+            WorkflowHandlers(state, self, admission, **hooks).handlers()
             | WorkflowReader(self.machine).handlers()
             | Streams(loop, state, self, None, registry).handlers()
         )
@@ -84,6 +91,8 @@ class Broker:
             self._due_ms = due_ms
             self._timer = due_ms and self._loop.call_later((due_ms - self._loop.now_ms()) / 1000, self._tick)
         self._on_applied(outcome)
+        if self.warm:
+            self._loop.call_soon(self.warm.on_applied, outcome)
         return outcome.replies[0]
 
     def _tick(self):
@@ -96,9 +105,14 @@ class Broker:
 
     def handle(self, request):
         """Return the reply or the error."""
+        if _is_hold(request):
+            return self.warm.hold_blocking(request)
         replies = []
         self._handlers[type(request)](None, request, replies.append)
         return replies[0]
+
+    async def ahandle(self, request):
+        return await self.warm.hold(request) if _is_hold(request) else self.handle(request)
 
     def delivery(self, task):
         return self._dispatcher._read_chunk([task])[0][0]
@@ -145,7 +159,7 @@ class LoopClient(BlockingClient):
         self._travel = partial(asyncio.sleep, latency_s)
 
     async def call(self, request, *_, **__):
-        reply = self._broker.handle(request)
+        reply = await self._broker.ahandle(request)
         await self._travel()
         if isinstance(reply, TqError):
             raise reply

@@ -46,6 +46,7 @@ class Case(NamedTuple):
 
     point: counts the log entries and the starts of steps. The fault happens at that one.
     bug: the one that the new version has; see `bugs`. max_retries: those of the task itself.
+    warm_ms: its `keep_warm`.
     """
 
     program: object
@@ -56,6 +57,7 @@ class Case(NamedTuple):
     deploy: Deploy | None = None
     bug: object = None
     max_retries: int = RETRIES_MAX
+    warm_ms: int = 0
 
 
 class ModelApp(App):
@@ -203,7 +205,8 @@ class Execution:
         if case.bug:
             self._tasks = PARKING_TASKS
         self._rollout = Rollout(case.deploy, tuple(self._tasks.registry), self._tasks.parking_types)
-        self._broker = Broker(self.loop, self._rollout.open(OLD), self._on_applied)
+        self._broker = Broker(self.loop, self._rollout.open(OLD), self._on_applied, case.warm_ms)
+        self.warm = self._broker.warm
 
     def run(self):
         ModelApp.client = BlockingClient(self._broker)
@@ -271,6 +274,8 @@ class Execution:
                     version = self._rollout.versions[session_id]
                     attempt = self.attempt_class(self, self._broker.delivery(task), session_id, version)
                     self._attempts[task.task_id, attempt.token] = attempt
+                    if self.warm and attempt.is_root:
+                        self.warm.adopt(attempt)
                     self.loop.call_later(0.001, self._start, attempt, context=Context())
             elif isinstance(effect, RevokeLease):
                 self._stop(self._attempts[effect.task_id, effect.token])

@@ -2,7 +2,8 @@
 
 import asyncio
 import heapq
-from asyncio.events import _set_running_loop
+from asyncio.events import _get_running_loop, _set_running_loop
+from collections import deque
 from concurrent.futures import Future
 from contextvars import copy_context
 from itertools import count
@@ -39,7 +40,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def __init__(self):
         self.tasks = []
         self._ms = 0
-        self._ready, self._timers, self._order = [], [], count()
+        self._ready, self._timers, self._order = deque(), [], count()
 
     def monotonic_ms(self):
         return self._ms
@@ -99,15 +100,15 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.run_until(lambda: all(task.done() for task in self.tasks), limit_ms)
 
     def run_until(self, is_done, limit_ms):
-        """Return whether `is_done` became true while nothing was ready to run."""
+        """Return whether `is_done` became true while nothing was ready to run. A callback may call it."""
+        outer, ready = _get_running_loop(), self._ready
         _set_running_loop(self)
         try:
             while True:
-                while ready := self._ready:
-                    self._ready = []
-                    for callback, args, context in ready:
-                        if callback is not None:
-                            context.run(callback, *args)
+                while ready:
+                    callback, args, context = ready.popleft()
+                    if callback is not None:
+                        context.run(callback, *args)
                 if is_done():
                     return True
                 if not self._timers or self._timers[0][0] > limit_ms:
@@ -116,4 +117,4 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 while self._timers and self._timers[0][0] <= self._ms:
                     self._ready.append(heapq.heappop(self._timers)[2])
         finally:
-            _set_running_loop(None)
+            _set_running_loop(outer)

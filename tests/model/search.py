@@ -34,9 +34,11 @@ class Finding(NamedTuple):
     violation: Violation
 
     def __str__(self):
-        program, order, fault, point, is_strict, deploy, bug, _ = self.case
+        program, order, fault, point, is_strict, deploy, bug, _, warm_ms = self.case
         kind = "strict " * is_strict + ("blocking" if program.is_blocking else "async")
         event = deploy or (f"{fault} at point {point}" if fault else "no fault")
+        if warm_ms:
+            kind = f"{kind} (keep_warm {warm_ms} ms)"
         if bug:
             event = f"{event} of {bug}"
         return (
@@ -53,7 +55,7 @@ class Search:
     sampling search pays for them: the first order gets no fault, and the others no execution without one.
     has_bugs: also plant bugs, `faults_max` per program or else one of each form at every position.
     planted: counts the bugs that were reached, by place and form.
-    executions: counts them. excused: counts the uses of each excuse, by name.
+    executions: counts them. excused: counts the uses of each excuse, by name. holds: counts warm waits.
     """
 
     def __init__(self, faults_max=0, mutants=0, *, has_bugs=False):
@@ -61,17 +63,20 @@ class Search:
         self.excused = Counter()
         self._faults_max, self._mutants = faults_max, mutants
         self.planted = Counter()
+        self.holds = Counter()
         self._has_bugs = has_bugs and HAS_STRICT
         self._points = []
         self._unbroken = []
 
-    def check(self, program, seed):
+    def check(self, program, seed, warm_ms=0):
         """Return the first finding, or None."""
         orders = range(seed * ORDERS, seed * ORDERS + (ORDERS if find(program, *CONCURRENT) else 1))
         is_sparing = self._faults_max > 0 and self._mutants > 0 and len(orders) > 1
         self._unbroken = []
         for order in orders:
-            case = Case(program, order, is_strict=HAS_STRICT and self._mutants > 0 and order % 2 == 1)
+            case = Case(
+                program, order, is_strict=HAS_STRICT and self._mutants > 0 and order % 2 == 1, warm_ms=warm_ms
+            )
             kinds = () if is_sparing and order == orders[0] else FAULTS
             if finding := self._check_faults(case, kinds, has_points=is_sparing and order != orders[0]):
                 return finding
@@ -79,7 +84,13 @@ class Search:
             rng = random.Random(f"mutant {seed} {number}")
             mutant = mutate(program, rng, can_patch=HAS_PATCHED)
             deploy = Deploy(rng.choice(PLANS), 0, rng.randint(2, POINTS_KEPT_MAX))
-            case = Case(mutant, order, is_strict=rng.random() < STRICT_SHARE and HAS_STRICT, deploy=deploy)
+            case = Case(
+                mutant,
+                order,
+                is_strict=rng.random() < STRICT_SHARE and HAS_STRICT,
+                deploy=deploy,
+                warm_ms=warm_ms,
+            )
             if finding := self._check_deploys(case, sum(map(bool, self._points)) + CHANGE_POINTS, rng):
                 return finding
         return self._check_bugs(random.Random(f"bugs {seed}")) if self._has_bugs else None
@@ -135,7 +146,7 @@ class Search:
 
     def _check_similar_bugs(self, case):
         """Try the case's kind of bug at each position, since those of a smaller program have other paths."""
-        unbroken, finding = self._run(Case(case.program, case.order))
+        unbroken, finding = self._run(Case(case.program, case.order, warm_ms=case.warm_ms))
         bugs = (Bug(case.bug.form, *at) for at in unbroken.positions if at[0] == case.bug.place)
         candidates = [] if finding else [Candidate(bug, unbroken) for bug in bugs]
         return self._first_finding(
@@ -164,6 +175,8 @@ class Search:
         else:
             execution = Execution(case).run()
             violation = judge_case(case, execution.record, self.excused)
+        if execution.warm:
+            self.holds += execution.warm.seen
         return execution, violation and Finding(case, violation)
 
 

@@ -6,8 +6,25 @@ from contextvars import ContextVar
 from typing import Protocol
 
 from tq.clock import Clock
-from tq.messages import Delivery
+from tq.messages import Delivery, HoldWait
 from tq.telemetry.task_logger import TaskLogger
+
+
+class Warmth(Protocol):
+    """Lets one run keep its slot through a wait. Thread-safe."""
+
+    duration_ms: int
+    is_waiting: bool
+    """The run is in a warm wait, so its timeout has stopped."""
+
+    def begin(self, hold: HoldWait) -> bool:
+        """Begin a warm wait, or return False if the worker cannot spare the slot."""
+
+    def end(self, *, has_outcome: bool) -> None:
+        """End the warm wait, and start the timeout afresh."""
+
+    def interrupt(self) -> None:
+        """Make the broker end the hold, if there is one, because another branch has begun an operation."""
 
 
 class RunningTask(Protocol):
@@ -36,6 +53,9 @@ class RunningTask(Protocol):
 
     @property
     def handler_id(self) -> int: ...
+
+    @property
+    def _warmth(self) -> Warmth | None: ...
 
     def extend(self, duration: float) -> None: ...
 

@@ -43,11 +43,11 @@ TASKS = SimpleNamespace(app=APP, registry=APP.registry())
 class World(conversations.World):
     """Has the worker and the faults of a conversation, with a `Driver` for its callers and operator."""
 
-    def __init__(self, program, events=()):
+    def __init__(self, program, events=(), warm_ms=0):
         self._program = program
         self._notes = Notes()
         setting = SimpleNamespace(seed=program.seed, events=events, first_release=FIRST, notes=self._notes)
-        super().__init__(setting, TASKS)
+        super().__init__(setting, TASKS, warm_ms)
 
     def run(self):
         program, broker = self._program, self.broker
@@ -74,14 +74,16 @@ class World(conversations.World):
             return ENDED
         if conversations.is_stopped(root):
             return PARKED
+        if self.broker.warm and ROOT_ID in self.broker.warm.holds:
+            return WAITING
         return WAITING if STATUS_OF_STATE[root.state] in ("blocked", "scheduled") else BUSY
 
 
-def check(seed):
+def check(seed, warm_ms=0):
     """Run a program undisturbed, and then with a crash or drain. Return what is wrong, if anything."""
-    world = World(program := generate(seed))
+    world = World(program := generate(seed), warm_ms=warm_ms)
     if found := finding(program, world.run()):
         return found
     fault = world.some_fault(random.Random(seed))
-    found = finding(program, World(program, [fault]).run())
+    found = finding(program, World(program, [fault], warm_ms).run())
     return found and f"{found}  {fault}\n"

@@ -5,6 +5,7 @@ import sys
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 from tests.model.conversations.search import check
 
@@ -16,12 +17,14 @@ def main():
     parser.add_argument("--programs", type=int, default=1_000)
     parser.add_argument("--first", type=int, default=0, help="the seed of the first conversation")
     parser.add_argument("--processes", type=int, default=1)
+    parser.add_argument("--warm", action="store_true", help="let each seed choose a keep_warm")
     options = parser.parse_args()
     seeds, started = range(options.first, options.first + options.programs), time.monotonic()
     seen, violations = Counter(), 0
     with ProcessPoolExecutor(options.processes) as pool:
         for counts, findings in pool.map(
-            check, (seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK))
+            partial(check, is_warm=options.warm),
+            (seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK)),
         ):
             seen += counts
             violations += len(findings)

@@ -57,6 +57,8 @@ class BestEffort:
 
     call: ClientCall
     is_repeated: bool = False
+    needs_lease: bool = False
+    """The loss of the lease stops the attempt, as it does for any other call."""
 
     def __call__(self, client: Any) -> Any:
         return self.call(client)
@@ -134,11 +136,11 @@ class Exchanges:
 
         An outage must not reach the handler as an Exception, which it would take for the step's own failure.
         """
-        if isinstance(call, BestEffort) and (not call.is_repeated or error.outcome is Outcome.REJECTED):
-            return exchange.send(None), 0
-        if isinstance(error, LeaseLost):
+        if isinstance(error, LeaseLost) and (not isinstance(call, BestEffort) or call.needs_lease):
             self._context.mark_stopped("its lease was lost")
             raise Stopped("its lease was lost") from None
+        if isinstance(call, BestEffort) and (not call.is_repeated or error.outcome is Outcome.REJECTED):
+            return exchange.send(None), 0
         if error.outcome is Outcome.REJECTED:
             rejection = refusal(key, error)
             rejection.__suppress_context__ = True

@@ -134,6 +134,8 @@ class BrokerConnection:
         self._identity = identity
         self.namespace = DEFAULT_NAMESPACE
         """As the broker has confirmed it. An API key may have selected it."""
+        self.grace_ms = 0
+        """How long the broker keeps the leases of a worker that has disconnected."""
         self.parks = True
         """False while the broker is known to ignore the identity's `parking_types`."""
         self._connect_options = connect
@@ -351,6 +353,7 @@ class BrokerConnection:
             task_types=self._identity.task_types,
             capacity=self.capacity,
         )
+        self.grace_ms = reply.grace_ms
         self.parks = reply.parks
         if self._identity.parking_types and not reply.parks:
             log.warning(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from tq.clock import Clock
-from tq.messages import Abort, Delivery, Drain, Recall, Reply, SettleItem
+from tq.messages import Abort, Delivery, Drain, Recall, Reply, Request, SettleItem
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.link.connection import BrokerConnection, ConnectOptions, WorkerIdentity
 from tq.worker.link.heartbeat import HeartbeatSender
@@ -155,6 +155,13 @@ class WorkerSession:
             self.results.add(item)
         self._held.discard(key)
         self.heartbeats.discard(key)
+
+    def send(self, request: Request) -> None:
+        """Send a request once, if the session is connected, and ignore its outcome."""
+        if self._requester is not None:
+            self._requester.request(request).add_done_callback(
+                lambda done: done.cancelled() or done.exception()
+            )
 
     def give_back(self, keys: Sequence[LeaseKey]) -> None:
         """Return tasks that have not started. It uses none of their attempts."""

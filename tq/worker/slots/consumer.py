@@ -29,6 +29,7 @@ from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
 from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
 from tq.worker.slots.scheduler import SlotScheduler
+from tq.worker.slots.warm_runs import WARM_EXECUTORS, WarmRun, WarmRuns
 from tq.worker.worker_options import WorkerOptions
 
 SWEEP_S = 0.1
@@ -45,6 +46,10 @@ PAUSE_POLL_S = 0.01
 """How often a worker that has asked for a pause checks whether the broker has acknowledged it."""
 RELEASE_UNKNOWN_MS = 5_000
 """Requeue delay for a task whose type this worker does not serve. The broker should never send one."""
+
+
+def _is_warm_waiting(attempt: RunningAttempt) -> bool:
+    return (warmth := attempt.context._warmth) is not None and warmth.is_waiting
 
 
 class ConsumerListener(Protocol):
@@ -104,6 +109,9 @@ class Consumer:
             are_short=self._are_short,
             collect=self.mailbox.collect,
         )
+        self._warm = WarmRuns(self._loop, self._clock, self.scheduler, self.session)
+        if options.burst:
+            self._warm.close()
         self._executors: Mapping[str, Executor] = {}
         self._attempts: dict[LeaseKey, RunningAttempt] = {}
         self._still_running: set[RunningAttempt] = set()
@@ -137,12 +145,14 @@ class Consumer:
     def take_no_more(self) -> None:
         """Offer the broker no slot. Tasks that it has already sent for one still run."""
         self._is_closing = True
+        self._warm.close()
         self.session.connection.drain()
         self.return_prefetched()
 
     def drain(self) -> None:
         """Return the tasks that have not started, and let durable ones start no further step."""
         self._is_draining = True
+        self._warm.close()
         self.return_prefetched()
         for attempt in self.scheduler.withdraw_all():
             self._end_unstarted(attempt, RELEASED, "the worker is stopping")
@@ -173,6 +183,9 @@ class Consumer:
         if not attempt.ended:
             if attempt.stop_cause >= 0:
                 self._count_pool_calls(attempt)
+            elif attempt.context._warmth is not None and attempt.context.cancelled:
+                # The reply to its hold has overtaken the broker's `Abort`.
+                attempt.mark_stopped(CANCELLED, "cancelled", self._clock.monotonic_ms())
             self._end(attempt, attempt.final_result(result))
         elif attempt in self._still_running:
             self._still_running.remove(attempt)
@@ -219,6 +232,8 @@ class Consumer:
                 continue
             context = TaskContext(delivery, heartbeats, clock, now_ms)
             context._namespace = session.connection.namespace
+            if definition._warm_ms and definition.lane in WARM_EXECUTORS:
+                context._warmth = WarmRun(self._warm, context, definition.lane, definition._warm_ms)
             attempt = RunningAttempt(delivery, definition, context, now_ms, session)
             self._attempts[attempt.key] = attempt
             attempts.append(attempt)
@@ -240,7 +255,8 @@ class Consumer:
     def on_lost(self, keys: Sequence[LeaseKey]) -> None:
         for key in keys:
             if (attempt := self._attempts.get(key)) is not None:
-                self.reporter.report_lost(attempt)
+                if not _is_warm_waiting(attempt):  # no work is lost, and the cause may be a cancel
+                    self.reporter.report_lost(attempt)
                 self.stop(attempt, LEASE_LOST, "its lease was lost")
 
     def on_recall(self, keys: Sequence[LeaseKey]) -> None:
@@ -267,6 +283,8 @@ class Consumer:
         if self._is_draining:
             self._mark_draining(attempt)
         self._executors[attempt.definition.lane].start(attempt)
+        if self._warm.holds:
+            self._warm.make_room()
 
     def _are_short(self, deliveries: Sequence[Delivery]) -> bool:
         """A new or slow type of task may hold the GIL, and held-back results could not be sent meanwhile."""
@@ -301,6 +319,9 @@ class Consumer:
             result = self._release_failed(attempt, result, took_ms)
         else:
             self.scheduler.release(attempt, took_ms)
+        if type(warmth := attempt.context._warmth) is WarmRun:
+            warmth.close()
+            took_ms = max(took_ms - warmth.waited_ms, 0)
         attempt.settle(result, took_ms, self.reporter)
         if successor is None:
             self.scheduler.refill(attempt.definition.lane)
@@ -377,6 +398,7 @@ class Consumer:
         self._swept_ms = now_ms
         self.reporter.tick(now_ms)
         self._listener.on_sweep(now_ms)
+        self._warm.sweep(now_ms)
         self.scheduler.suspend_overdue()
         for attempt in self.scheduler.withdraw_overdue():
             slots = self.scheduler.pools[executor := attempt.definition.lane].limit
@@ -397,7 +419,7 @@ class Consumer:
                     attempt.stop_ms += late_ms
                 if now_ms - attempt.stop_ms >= self._executors[attempt.definition.lane].abandon_after_ms:
                     self._abandon(attempt)
-            elif attempt.context.deadline_ms <= now_ms:
+            elif not _is_warm_waiting(attempt) and attempt.context.deadline_ms <= now_ms:
                 name, limit = attempt.name, attempt.context.limit
                 if attempt.runner is None:  # never started, so it uses no retry
                     executor = attempt.definition.lane

@@ -87,6 +87,11 @@ class SlotScheduler:
         now_ms = self._clock.monotonic_ms()
         return sum(pool.usage(now_ms).busy_s for pool in self.pools.values())
 
+    def has_spare_slot(self, executor: str, leaving: list[str]) -> bool:
+        """Whether another task could start once attempts in the `leaving` executors end. Thread-safe."""
+        pool = self.pools[executor]
+        return self._free_slots + len(leaving) > 0 and pool.running - leaving.count(executor) < pool.limit
+
     def add_batch_consumer(self, consumer: SlotConsumer) -> None:
         self._turns.insert(-1, consumer)
 
