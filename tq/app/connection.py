@@ -190,6 +190,8 @@ class AppConnection:
     @property
     def async_client(self) -> AsyncClient:
         """The App's async client. Created on first use; works on any event loop."""
+        if (client := self._async_client) is not None:
+            return client
         with self._client_lock:
             if self._async_client is None:
                 from tq.client.aio import AsyncClient

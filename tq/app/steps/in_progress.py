@@ -37,7 +37,7 @@ class StepsInProgress:
         self.has_handler_ended = self.has_returned = self.is_final = False
         self._context = context
         self._replay = replay
-        self._step_ended = threading.Event()
+        self._step_ended: threading.Event | None = None
         self._saving: set[Key] = set()
         self._lock = threading.Lock()
 
@@ -68,7 +68,7 @@ class StepsInProgress:
             with self._lock:
                 self._saving.discard(key)
                 self._context.mark_in_step(bool(self._saving))
-        if self.has_handler_ended:
+        if self._step_ended is not None:
             self._step_ended.set()
 
     def end_handler(self, *, has_returned: bool, is_final: bool) -> bool:
@@ -81,6 +81,7 @@ class StepsInProgress:
     def wait(self) -> None:
         """Wait for other threads. They cannot be stopped."""
         if self._active_runners():
+            self._step_ended = threading.Event()
             for seconds in self._pauses(is_async=False):
                 self._step_ended.wait(seconds)
                 self._step_ended.clear()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cached_property
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any
@@ -93,10 +94,7 @@ class Sequencer:
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
         self.listeners: dict[object, Listener] = {}
-        self.catching_up = asyncio.Lock()
-        self.order = LoopOrder()
-        self.errors = BranchErrors(REACTION_ITERATIONS)
-        self._family = Branches(handler_id, warn)
+        self._warn = warn
         self._report_branch_done = on_branch_done
         self._has_ended = False
         self.standing_by: dict[Key, tuple[asyncio.Task[Any], Sequence[Key]]] = {}
@@ -113,6 +111,24 @@ class Sequencer:
         self._is_ticking = False
         self.busy_blocks: set[object] = set()
         self._lapse: asyncio.TimerHandle | None = None
+
+    # Most runs have no branch and load nothing, so these parts are built on first use.
+
+    @cached_property
+    def errors(self) -> BranchErrors:
+        return BranchErrors(REACTION_ITERATIONS)
+
+    @cached_property
+    def catching_up(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    @cached_property
+    def order(self) -> LoopOrder:
+        return LoopOrder()
+
+    @cached_property
+    def _family(self) -> Branches:
+        return Branches(self.handler_id, self._warn)
 
     # Branches
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from inspect import Parameter
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
-from tq.app.steps.value_facts import describe_change, facts_of
+from tq.app.steps.value_facts import SCALAR_TYPES, describe_change, facts_of
 
 if TYPE_CHECKING:
     from tq.app.definition import Definition
 
+DECLARATIONS_MAX = 256
 PARAMETERS_MAX = 32
 """Positional parameters whose order is compared."""
 
@@ -43,12 +45,10 @@ class TaskFacts(NamedTuple):
 
     @classmethod
     def of(cls, call: TaskCall) -> TaskFacts:
-        options = call.definition.options
-        return cls(
-            [crc32(name.encode()) for name in _receivers(call)],
-            crc32(repr((options.queue, options.timeout)).encode()),
-            facts_of([*call.args, *call.kwargs.values()], call.definition.encryption),
-        )
+        values = [*call.args, *call.kwargs.values()]
+        is_plain = SCALAR_TYPES.issuperset(map(type, values))
+        parameters, options = _checksums(call.definition, len(call.args))
+        return cls(parameters, options, [] if is_plain else facts_of(values, call.definition.encryption))
 
     def describe_change(self, call: TaskCall) -> str:
         """Say how this code misreads the task's arguments, or return an empty string."""
@@ -57,6 +57,12 @@ class TaskFacts(NamedTuple):
             if checksum in self.parameters and self.parameters.index(checksum) != position:
                 return f"the parameter {name!r} has moved, so it receives the argument of another"
         return describe_change([*call.args, *call.kwargs.values()], self.values, call.definition.encryption)
+
+
+@lru_cache(DECLARATIONS_MAX)
+def _checksums(definition: Definition, positional: int) -> tuple[list[int], int]:
+    names, options = _receivers(TaskCall(definition, range(positional))), definition.options
+    return [crc32(name.encode()) for name in names], crc32(repr((options.queue, options.timeout)).encode())
 
 
 def _receivers(call: TaskCall) -> list[str]:

@@ -15,8 +15,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
+from functools import partial
 from weakref import WeakKeyDictionary, WeakSet
 from zlib import crc32
 
@@ -57,7 +58,7 @@ class LateValues:
     of the pass; or -1. The reference that covers this position settles it.
     """
 
-    def __init__(self, handler_id: int, *, is_replay: bool) -> None:
+    def __init__(self, handler_id: int, began_s: float | None = None, *, is_replay: bool) -> None:
         self.grace = Grace.NOT_BEGUN if is_replay else Grace.OVER
         self.expects_all = False
         self.pauses: dict[int, int] = {}
@@ -81,9 +82,14 @@ class LateValues:
         """The missing values in order, once the grace period is over."""
         self._matched: WeakKeyDictionary[BranchRunner, int] = WeakKeyDictionary()
         self._emitted_s: WeakKeyDictionary[BranchRunner, float] = WeakKeyDictionary()
-        self._began_s = _now_s()
+        self._began_s = _now_s() if began_s is None else began_s
         self._pause_s = self._waited_s = self._silent_s = 0.0
         self._asked_s: float | None = None
+
+    @classmethod
+    def deferred(cls, handler_id: int, *, is_replay: bool) -> Callable[[], LateValues]:
+        """Return a function that builds one for a run that begins now."""
+        return partial(cls, handler_id, _now_s(), is_replay=is_replay)
 
     @property
     def needs_values(self) -> bool:

@@ -47,7 +47,8 @@ class StreamReplay:
     def __init__(self, context: RunningTask, steps: Replay, pass_: Pass, writer: Writer) -> None:
         is_replay = bool(context.delivery.saved_steps or context.delivery.restarts)
         self.phase = Phase.REPLAYING if is_replay else Phase.LIVE
-        self.late = LateValues(context.handler_id, is_replay=is_replay)
+        self._new_late = LateValues.deferred(context.handler_id, is_replay=is_replay)
+        self._late: list[LateValues] = []
         self._steps = steps
         self._pass = pass_
         self._writer = writer
@@ -114,6 +115,13 @@ class StreamReplay:
         return self._referenced + self._unreferenced < self._total
 
     # Phases
+
+    @property
+    def late(self) -> LateValues:
+        """Built on first use, because most runs emit nothing. Threads that race all get the first one."""
+        if not self._late:
+            self._late.append(self._new_late())
+        return self._late[0]
 
     def catch_up(self) -> None:
         self.phase = Phase.LIVE if self.phase.is_live else Phase.CAUGHT_UP
@@ -252,7 +260,7 @@ class StreamReplay:
 
     @property
     def may_get_late_values(self) -> bool:
-        return self.late.grace is not Grace.OVER and (bool(self._pass.restored) or self._writer.is_continuing)
+        return (bool(self._pass.restored) or self._writer.is_continuing) and self.late.grace is not Grace.OVER
 
     def begin_grace_if_due(self, op: Operation, *, is_last: bool) -> None:
         """is_last: the run does something new after `op`."""
