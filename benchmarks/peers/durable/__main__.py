@@ -6,7 +6,7 @@ import argparse
 
 from benchmarks.pages import replace_generated
 from benchmarks.peers.durable import report
-from benchmarks.peers.durable.engines import ENGINES, TQ
+from benchmarks.peers.durable.engines import ENGINES, RESTATE, TQ
 from benchmarks.peers.durable.trial import run_rounds
 from benchmarks.peers.options import parse_arguments
 from benchmarks.peers.reads.trial import READERS, compare_reads
@@ -21,7 +21,7 @@ def main() -> None:
     results = run_rounds(engines, arguments.rounds)
     text = f"{conditions}\n\n{report.results_table(results)}"
     print(text)
-    if {TQ, *report.BASELINES} <= set(engines):
+    if {TQ, RESTATE} <= set(engines):
         print(f"\n{report.targets_table(results)}")
     if len(engines) == len(ENGINES) and arguments.rounds > 1:
         report.PAGE.write_text(replace_generated(report.PAGE.read_text(), report.BEGIN, text))

@@ -8,17 +8,17 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from benchmarks.harness import median
-from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, IN_FLIGHT, STEPS, Caller, StartCounter
+from benchmarks.peers.durable.workloads import IN_FLIGHT, STEPS, Caller, StartCounter
 
 WARM_UP_S = 1.0
 WINDOW_S = 3.0
 SINGLE_FUNCTIONS = 100
 PAUSE_S = 0.020
-"""Lets tq suspend the waiting task, as it would between the messages of a real conversation."""
+"""Lets the counter begin to wait, as it would between the messages of a real conversation."""
 WARM_UP_MESSAGES = range(1, 6)
-# Each range is a whole cycle of the counter that continues as new, so that no point of the cycle is favoured.
-EARLY_MESSAGES = range(1, 1 + CONTINUE_AFTER_MESSAGES)
-LATE_MESSAGES = range(376, 376 + CONTINUE_AFTER_MESSAGES)
+# Each range has whole cycles of the counter that continues as new, so that no point of the cycle is favoured.
+EARLY_MESSAGES = range(1, 51)
+LATE_MESSAGES = range(376, 426)
 
 
 class WrongResult(Exception):
@@ -33,6 +33,10 @@ async def measure(caller: Caller) -> AsyncIterator[tuple[str, float]]:
     early_ms, late_ms = await time_messages_ms(caller.start_counter, EARLY_MESSAGES, LATE_MESSAGES)
     yield "message_ms", early_ms
     yield "late_message_ms", late_ms
+    if caller.start_cold_counter:
+        early_ms, late_ms = await time_messages_ms(caller.start_cold_counter, EARLY_MESSAGES, LATE_MESSAGES)
+        yield "cold_message_ms", early_ms
+        yield "late_cold_message_ms", late_ms
     if caller.start_continuing_counter:
         [continued_ms] = await time_messages_ms(caller.start_continuing_counter, LATE_MESSAGES)
         yield "continued_message_ms", continued_ms

@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
 
 from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, STEPS, Ask, Caller, increment
 from tq import App, current
+from tq.app.task_function import TaskFunction
 
 app = App(os.environ["PEERS_ADDRESS"])
 
@@ -20,8 +23,13 @@ async def steps(number: int) -> int:
     return number
 
 
+@app.task(keep_warm="30s")
+async def warm_counter(messages: int) -> None:
+    await _answer(messages, 0)
+
+
 @app.task
-async def counter(messages: int) -> None:
+async def cold_counter(messages: int) -> None:
     await _answer(messages, 0)
 
 
@@ -46,17 +54,13 @@ async def _run_steps(number: int) -> int:
     return await handle.aresult()
 
 
-async def _start_counter(messages: int) -> Ask:
+async def _start_counter(counter: TaskFunction[..., Any, Any], messages: int) -> Ask:
     handle = await counter.asend(messages)
-    return lambda number: handle.aask("add", number)
-
-
-async def _start_continuing_counter(messages: int) -> Ask:
-    handle = await continuing_counter.asend(messages)
     return lambda number: handle.aask("add", number)
 
 
 @asynccontextmanager
 async def connect() -> AsyncIterator[Caller]:
-    yield Caller(_run_steps, _start_counter, _start_continuing_counter)
+    counters = (warm_counter, cold_counter, continuing_counter)
+    yield Caller(_run_steps, *(partial(_start_counter, counter) for counter in counters))
     await app.aclose()

@@ -49,13 +49,13 @@ def compare_transactions(engines: Sequence[Engine], rounds: int) -> None:
     row = (f"One-row transactions a second, {IN_FLIGHT} in flight", *map(format_figure, rates.values()))
     figures = table(("measure", *(engine.title for engine in engines)), [row], align="--:")
     text = f"{conditions(engines, rounds)}\n\n{figures}"
+    print(text)
     if len(engines) == len(COMPARED):
         ratio = median(rates[TQ]) / median(rates[DBOS])
         verdict = "meets" if ratio >= RATIO_GOAL else "misses"
-        text += f"\n\ntq's rate is {ratio:.2f} times DBOS's, which {verdict} the target of {RATIO_GOAL:g}."
+        print(f"\ntq's rate is {ratio:.2f} times DBOS's, which {verdict} the target of {RATIO_GOAL:g}.")
         if rounds > 1:
             PAGE.write_text(replace_generated(PAGE.read_text(), BEGIN, text))
-    print(text)
 
 
 def _run_trial(engine: Engine, database_url: str) -> float:

@@ -11,8 +11,14 @@ from benchmarks.peers.durable.workloads import Caller, increment
 from tests.support.paths import ROOT
 
 RESULTS = {
-    TQ: {"functions_per_s": [1600], "function_ms": [4], "message_ms": [9], "continued_message_ms": [7]},
-    RESTATE: {"functions_per_s": [400], "function_ms": [12], "message_ms": [10]},
+    TQ: {
+        "functions_per_s": [1600],
+        "function_ms": [4],
+        "message_ms": [9],
+        "late_message_ms": [7],
+        "continued_message_ms": [7],
+    },
+    RESTATE: {"functions_per_s": [400], "function_ms": [12], "message_ms": [10], "late_message_ms": [14]},
     DBOS: {"functions_per_s": [200], "function_ms": [10], "message_ms": [30]},
     TEMPORAL: {"functions_per_s": [9000], "function_ms": [1], "message_ms": [1]},
 }
@@ -35,14 +41,20 @@ def test_a_wrong_answer_fails_the_run_even_if_the_message_is_not_timed():
         asyncio.run(measures.time_messages_ms(start_forgetful_counter, measures.LATE_MESSAGES))
 
 
-def test_each_target_is_judged_against_the_better_of_restate_and_dbos_and_never_temporal():
+def test_each_target_is_judged_against_restate():
     rows = [line.strip("| ").split(" | ") for line in report.targets_table(RESULTS).splitlines()[2:]]
 
-    assert [(baseline, ratio.split()[0], verdict) for _, baseline, ratio, _, verdict in rows] == [
-        ("Restate", "4.00", "met"),
-        ("DBOS", "0.40", "met"),
-        ("Restate", "0.90", "missed"),
+    assert [(ratio.split()[0], verdict) for _, ratio, _, verdict in rows] == [
+        ("0.90", "missed"),
+        ("0.50", "met"),
+        ("0.50", "met"),
+        ("0.33", "met"),
+        ("4.00", "met"),
     ]
+
+
+def test_the_page_states_no_target():
+    assert "target" not in report.PAGE.read_text()
 
 
 def test_a_measure_that_only_tq_has_is_blank_for_the_others():
