@@ -15,7 +15,7 @@ MESSAGES_PER_ROUND = 3
 
 
 def declare(app):
-    @app.task(name="session", unique="{user}", max_retries=15, retry=tq.Retry(base="500ms"))
+    @app.task(name="session", unique="{user}", max_retries=15, retry=tq.Retry(base="500ms"), keep_warm="5s")
     def session(user: str, ledger: str, handled: int = 0) -> int:
         ctx = tq.current()
         for position in range(handled, handled + MESSAGES_PER_ROUND):
@@ -41,6 +41,8 @@ def handle(ledger, text, position):
         "task_id": ctx.task_id,
         "position": position,
         "attempt": ctx.attempt,
+        # A warm wait that gets no outcome ends the run, so any time in one shows that this run has continued.
+        "was_warm": ctx._warmth is not None and ctx._warmth.waited_ms > 0,
         "receipt": secrets.token_hex(4),
     }
     with Path(ledger).open("a") as file:

@@ -126,6 +126,7 @@ class SessionUsers:
             "asks answered after continue_as_new": sum(
                 each["position"] >= MESSAGES_PER_ROUND for each in answers
             ),
+            "asks answered after a warm wait": sum(each["was_warm"] for each in answers),
             "signals that a session accepted": sum(call.accepted_by is not None for call in calls),
             "sessions that followed an idle one": max(0, len({each["task_id"] for each in answers}) - USERS),
         }

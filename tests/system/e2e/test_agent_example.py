@@ -14,6 +14,7 @@ from lab.processes import TCP_ONLY, broker_address, start_worker
 from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
+from tq import Client
 
 PAGE = (ROOT / "docs/durable/agents.md").read_text()
 EXAMPLE_SECONDS_MAX = 280
@@ -59,6 +60,9 @@ def test_a_chat_survives_a_kill_during_a_turn_and_repeats_no_finished_request(tm
 
         with start("worker-1") as worker:
             assert say(browser, "Hello", "first") == "Turn 1: How can I help?"
+            with Client(address) as client:
+                (task,) = client.list_tasks().tasks
+                wait_until(lambda: "; warm on worker" in client.get_task(task.task_id).state_reason)
             second = pool.submit(say, browser, "Where is my order?", "second")
             wait_until(lambda: "lookup" in fakes.read("calls"))
             worker.kill()
