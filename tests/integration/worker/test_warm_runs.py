@@ -1,0 +1,513 @@
+"""Tasks with `keep_warm` on a real worker and broker, which both run in the test's process."""
+
+import asyncio
+import threading
+import weakref
+from collections import Counter
+from contextlib import AsyncExitStack
+from functools import partial
+
+import pytest
+from sqlalchemy import Column, Integer, MetaData, Table, create_engine
+from sqlalchemy.orm import sessionmaker
+
+import tq
+from tests.integration.worker.harness import worker_of_broker
+from tests.support.logged import logged
+from tests.support.nodes import config, node
+from tests.support.waiting import DEADLINE_S, async_wait_until
+from tq import ids
+from tq.app.idempotency import derive_key
+from tq.app.steps.operations import complete
+from tq.broker.engine.workflows.holds import Holds
+from tq.clock import SystemClock
+from tq.errors import BadRequest
+from tq.integrations.sqlalchemy import Once
+from tq.messages import GetTask
+from tq.task import BLOCKED, SCHEDULED
+from tq.worker.link.heartbeat import HeartbeatSender
+from tq.worker.link.worker_session import WorkerSession
+
+MINUTE_MS = 60_000
+both_forms = pytest.mark.parametrize("form", ["blocking", "async"])
+
+
+class SkippingClock(SystemClock):
+    """The worker's clock, which a test can move ahead."""
+
+    skipped_ms = 0
+
+    def monotonic_ms(self):
+        return super().monotonic_ms() + self.skipped_ms
+
+
+async def call_blocking(target, method, *args, **kwargs):
+    return getattr(target, method)(*args, **kwargs)
+
+
+def call_async(target, method, *args, **kwargs):
+    return getattr(target, f"a{method}".replace("wait_for", "wait"))(*args, **kwargs)
+
+
+class World:
+    """runs: how often each task's function has been called, by id."""
+
+    def __init__(self, address, stack, form):
+        self.app, self.clock, self.runs = tq.App(address, replay="strict"), SkippingClock(), Counter()
+        self.log = stack.enter_context(logged("warning"))
+        self.client = self.app.async_client
+        self._address, self._stack, self._form = address, stack, form
+        self.app.on_shutdown(self.app.aclose)
+        stack.callback(self.app.close)
+        stack.push_async_callback(self.app.aclose)
+
+    def declare(self, body, **options):
+        """Make a task of `body(ctx, call)`, where `call` picks the blocking or async form of a method."""
+
+        def run(call):
+            self.runs[tq.current().task_id] += 1
+            return body(tq.current(), call)
+
+        def blocking():
+            return complete(run(call_blocking))
+
+        async def coroutine():
+            return await run(call_async)
+
+        decorator = self.app.task(name=body.__name__, **{"keep_warm": "1h", "max_retries": 0, **options})
+        return decorator(blocking if self._form == "blocking" else coroutine)
+
+    async def work(self, **options):
+        working = worker_of_broker(self.app, self._address, self.clock, worker_id="w", **options)
+        self.worker = await self._stack.enter_async_context(working)
+
+    async def start(self, body, **options):
+        task = self.declare(body, **options)
+        await self.work()
+        return await task.asend()
+
+    async def view(self, handle):
+        return await self.client.call(GetTask(ids.from_text(handle.id)))
+
+    async def is_warm(self, handle):
+        return (await self.view(handle)).state_reason.endswith("; warm on worker w")
+
+    async def until_warm(self, handle):
+        await async_wait_until(partial(self.is_warm, handle))
+        return handle
+
+    async def until_suspended(self, handle):
+        async def is_suspended():
+            return (await self.view(handle)).state in (BLOCKED, SCHEDULED)
+
+        await async_wait_until(is_suspended)
+
+    async def skip(self, ms):
+        """Move the worker's clock, and wait until the worker has checked its timeouts."""
+        self.clock.skipped_ms += ms
+        now_ms = self.clock.monotonic_ms()
+        await async_wait_until(lambda: self.worker._consumer._swept_ms >= now_ms)
+
+
+@pytest.fixture
+def form():
+    return "async"
+
+
+@pytest.fixture
+async def world(form, tmp_path):
+    broker = node(config(tmp_path, durability="relaxed"))
+    async with AsyncExitStack() as stack:
+        address = (await broker.start())["tcp"]
+        stack.push_async_callback(broker.stop, asyncio.Event())
+        yield World(address, stack, form)
+
+
+async def counter(ctx, call):
+    total = 0
+    while (message := await call(ctx, "receive", "next", {"add": int})).value:
+        total += message.value
+        await call(message, "reply", total)
+    return total
+
+
+async def waiter(ctx, call):
+    return await call(ctx, "wait_for_signal", "go")
+
+
+async def child(ctx, call):
+    return 7
+
+
+def add(handle, number):
+    return handle.aask("add", number, DEADLINE_S)
+
+
+async def finish(handle):
+    await handle.asignal("go", "went")
+    return await handle.aresult(DEADLINE_S)
+
+
+# The option
+
+
+@pytest.mark.parametrize("value", ["61m", -1, "soon", True, float("nan"), float("inf"), []])
+def test_a_bad_duration_is_refused_by_name(value):
+    with pytest.raises(BadRequest, match="keep_warm"):
+        tq.App().task(keep_warm=value)
+
+
+def test_only_a_declaration_takes_the_option_and_tq_app_replays_all_the_same(tq_app):
+    runs = []
+
+    @tq.App().task(keep_warm="1h")
+    def nap():
+        runs.append(1)
+        tq.current().sleep("nap", 1)
+
+    tq_app.finish(nap.send())
+
+    assert len(runs) == 2
+    with pytest.raises(BadRequest, match="keep_warm"):
+        nap.options(keep_warm=1)
+    with pytest.raises((BadRequest, TypeError), match="keep_warm"):
+        tq.App(keep_warm=1)
+
+
+# Which waits
+
+
+@both_forms
+async def test_one_run_goes_through_every_kind_of_wait(world):
+    async def waits(ctx, call):
+        await call(ctx, "sleep", "nap", 0.02)
+        nothing = await call(ctx, "receive", "none", ["never"], 0.02)
+        return [nothing, await call(ctx, "call", "child", seven.s()), await waiter(ctx, call)]
+
+    seven = world.declare(child)
+    handle = await world.until_warm(await world.start(waits, unique="all"))
+
+    assert (await finish(handle), world.runs[handle.id]) == ([None, 7, "went"], 1)
+
+
+@both_forms
+async def test_a_message_is_handled_once_across_rounds(world):
+    async def rounds(ctx, call):
+        message = await call(ctx, "receive", "next", ["add"])
+        await call(message, "reply", ctx.restarts)
+        await call(ctx, "continue_as_new")
+
+    handle = await world.start(rounds)
+
+    assert [await add(await world.until_warm(handle), 1) for _ in range(3)] == [0, 1, 2]
+
+
+async def test_other_waits_end_the_run(world):
+    async def in_step(ctx, call):
+        await ctx.astep("outer", waiter, ctx, call)
+
+    async def beside_branch(ctx, call):
+        await asyncio.gather(waiter(ctx, call), ctx.asleep("nap", "10m"))
+
+    async def under_timeout(ctx, call):
+        async with asyncio.timeout(3_600):
+            await waiter(ctx, call)
+
+    async def streamed(ctx, call):
+        await ctx.acall("child", tasks[0].s(), stream=True)
+
+    async def long_sleep(ctx, call):
+        await ctx.asleep("nap", "61m")
+
+    tasks = [world.declare(each) for each in (in_step, beside_branch, under_timeout, streamed, long_sleep)]
+    await world.work(concurrency=20)
+
+    for task in tasks:
+        await world.until_suspended(await task.asend())
+
+
+async def test_a_task_under_a_limit_is_never_warm(world):
+    task = world.declare(waiter)
+    await world.work()
+
+    for limit in ({"concurrency": 9}, {"rate": "99/s"}, {"breaker": tq.Breaker(9, "1m")}, {"fair_by": "a"}):
+        await world.until_suspended(await task.options(**limit).asend())
+
+
+@pytest.mark.parametrize(
+    ("keep_warm", "options"),
+    [(None, {}), (0, {}), (0.02, {}), ("1h", {"concurrency": 1}), ("1h", {"burst": True})],
+)
+async def test_a_run_ends_without_a_duration_after_it_or_on_a_worker_that_keeps_none(
+    world, keep_warm, options
+):
+    handle = await world.declare(waiter, keep_warm=keep_warm).asend()
+
+    await world.work(**options)
+
+    await world.until_suspended(handle)
+
+
+def with_late_branch(may_begin):
+    async def branch(ctx):
+        await async_wait_until(may_begin.is_set)
+        await ctx.await_signal("never")
+
+    async def branching(ctx, call):
+        background = asyncio.create_task(branch(ctx))
+        value = await waiter(ctx, call)
+        background.cancel()
+        return value
+
+    return branching
+
+
+async def test_a_branch_that_begins_later_ends_the_warm_wait(world):
+    may_begin = threading.Event()
+    handle = await world.until_warm(await world.start(with_late_branch(may_begin)))
+
+    may_begin.set()
+
+    await world.until_suspended(handle)
+    assert await finish(handle) == "went"
+
+
+async def test_an_outcome_whose_reply_is_lost_after_a_branch_has_begun_still_wakes_the_task(
+    world, monkeypatch
+):
+    may_begin, withheld, reply = threading.Event(), [], Holds._reply
+    handle = await world.until_warm(await world.start(with_late_branch(may_begin)))
+    monkeypatch.setattr(Holds, "_reply", lambda *arguments: withheld.append(arguments))
+    await handle.asignal("go", "went")
+    may_begin.set()
+
+    async def has_branch_begun():
+        return "'never'" in (await world.view(handle)).state_reason
+
+    await async_wait_until(has_branch_begun)
+    monkeypatch.undo()
+    reply(*withheld[0][:2], BadRequest("the reply is lost"))
+
+    assert await handle.aresult(DEADLINE_S) == "went"
+
+
+async def test_the_code_can_cancel_a_warm_call_at_once(world):
+    may_fail = threading.Event()
+
+    async def fail():
+        await async_wait_until(may_fail.is_set)
+        raise ValueError
+
+    async def grouped(ctx, call):
+        with pytest.raises(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+                await ctx.acall("child", endless.s())
+        return "caught"
+
+    endless = world.declare(waiter)
+    handle = await world.until_warm(await world.start(grouped))
+    may_fail.set()
+
+    assert await handle.aresult(DEADLINE_S) == "caught"
+
+
+# Slots
+
+
+@both_forms
+@pytest.mark.parametrize("limited", ["worker", "executor"])
+async def test_the_run_that_has_waited_longest_gives_way_for_free(world, form, limited, monkeypatch):
+    async def emitting(ctx, call):
+        await call(ctx, "emit", "before")
+        await counter(ctx, call)
+        await call(ctx, "emit", "after")
+        return ctx.attempt
+
+    monkeypatch.setattr("tq.worker.slots.warm_runs.LEAVING_MS_MAX", DEADLINE_S * 1000)
+    task, other = world.declare(emitting), world.declare(child)
+    await world.work(concurrency=4 if limited == "worker" else 20)
+    first, second, third = [await world.until_warm(await task.asend()) for _ in range(3)]
+    if limited == "executor":
+        world.worker._consumer.scheduler.resize("thread" if form == "blocking" else "async", 4)
+    assert await anext(aiter(first.astream(DEADLINE_S))) == "before"
+    for handle in (second, first, third):
+        await add(handle, 1)
+        await world.until_warm(handle)
+
+    await (await other.asend()).aresult(DEADLINE_S)
+
+    await world.until_suspended(second)
+    assert (await world.is_warm(first), await world.is_warm(third), world.runs[second.id]) == (True, True, 1)
+    await second.asignal("add", 0)
+    assert [each async for each in second.astream(DEADLINE_S)] == ["before", "after"]
+    assert await second.aresult(DEADLINE_S) == 1
+
+
+async def test_the_request_to_give_way_is_repeated(world, monkeypatch):
+    handle = await world.until_warm(await world.start(waiter))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(WorkerSession, "send", lambda *_: None)
+        world.worker._consumer._warm.close()
+
+    await world.until_suspended(handle)
+
+
+async def test_many_warm_runs_block_no_step_and_are_freed_when_they_end(world):
+    contexts = weakref.WeakSet()
+
+    async def noted(ctx, call):
+        contexts.add(ctx)
+        return await counter(ctx, call)
+
+    task = world.declare(noted)
+    await world.work(concurrency=200)
+    handles = await asyncio.gather(*(task.asend() for _ in range(140)))
+    for handle in handles:
+        await world.until_warm(handle)
+
+    assert await add(handles[0], 2) == 2
+    await asyncio.gather(*(handle.asignal("add", 0) for handle in handles))
+    await async_wait_until(lambda: len(contexts) <= 1)  # an executor may remember its last attempt
+
+
+# Time
+
+
+@both_forms
+async def test_the_timeout_stops_and_starts_afresh_and_the_wait_is_not_slow(world):
+    async def timed(ctx, call):
+        await waiter(ctx, call)
+        return ctx.remaining
+
+    handle = await world.until_warm(await world.start(timed, timeout="10m"))
+    await world.skip(50 * MINUTE_MS)
+
+    assert 600 - DEADLINE_S < await finish(handle) <= 600
+    assert world.runs[handle.id] == 1
+    assert world.worker._consumer.reporter.last_run_ms["timed"] < DEADLINE_S * 1000
+
+
+async def test_a_worker_that_was_frozen_beyond_every_limit_suspends_the_task(world):
+    handle = await world.until_warm(await world.start(waiter))
+
+    await world.skip(600 * MINUTE_MS)
+
+    await world.until_suspended(handle)
+    assert await finish(handle) == "went"
+
+
+async def test_an_extension_before_the_wait_is_kept_and_can_run_out(world):
+    remaining = []
+
+    async def extended(ctx, call):
+        ctx.extend("30m")
+        await waiter(ctx, call)
+        remaining.append(ctx.remaining)
+        await asyncio.Event().wait()
+
+    handle = await world.until_warm(await world.start(extended))
+    await handle.asignal("go")
+    assert (await async_wait_until(lambda: remaining))[0] > 1_800 - DEADLINE_S
+
+    await world.skip(31 * MINUTE_MS)
+
+    with pytest.raises(tq.TaskFailed, match="time limit"):
+        await handle.aresult(DEADLINE_S)
+
+
+async def test_the_lease_outlasts_missed_heartbeats_and_is_extended_only_once_in_minutes(world, monkeypatch):
+    task, extensions = world.declare(counter), []
+    monkeypatch.setattr(HeartbeatSender, "request_extension", lambda _, __, ms: extensions.append(ms))
+    await world.work(heartbeat_ms=60 * MINUTE_MS)
+    handle = await world.until_warm(await task.asend())
+    extensions.clear()
+    world.worker._consumer.attempts()[0].context.extend(1)  # as a background task might
+
+    for skipped_ms in (0, 6 * MINUTE_MS, 0):
+        await world.skip(skipped_ms)
+        await add(handle, 1)
+        await world.until_warm(handle)
+
+    assert len(extensions) == 1 and extensions[0] > (60 + 2 * 60) * MINUTE_MS
+
+
+# Operators
+
+
+@both_forms
+@pytest.mark.parametrize("is_abort_late", [False, True])
+async def test_a_cancel_needs_no_force_and_logs_nothing(world, is_abort_late, monkeypatch):
+    handle = await world.until_warm(await world.start(waiter))
+    if is_abort_late:
+        monkeypatch.setattr(WorkerSession, "on_abort", lambda *_: None)
+
+    await world.client.cancel_task(handle.id)
+
+    consumer = world.worker._consumer
+    await async_wait_until(lambda: consumer.is_idle and not consumer.session.results.count)
+    assert not world.log.lines("lease_lost")
+
+
+async def test_run_now_ends_a_warm_sleep(world, monkeypatch):
+    async def sleeper(ctx, call):
+        await ctx.asleep("nap", "50m")
+        return "awake"
+
+    monkeypatch.setattr("tq.broker.engine.handlers.tasks.WARM_POLLS_MAX", 10_000)
+    handle = await world.until_warm(await world.start(sleeper))
+
+    await world.client.run_now(handle.id)
+
+    assert await handle.aresult(DEADLINE_S) == "awake"
+
+
+@both_forms
+async def test_a_drain_suspends_the_task(world):
+    handle = await world.until_warm(await world.start(waiter))
+
+    world.worker.drain()
+
+    await world.until_suspended(handle)
+    assert world.runs[handle.id] == 1
+
+
+# With other features
+
+
+@both_forms
+@pytest.mark.parametrize("keep_warm", ["1h", None])
+async def test_idempotency_keys_are_the_same_warm_or_cold(world, keep_warm):
+    async def keyed(ctx, call):
+        while message := await call(ctx, "receive", "next", ["add"]):
+            await call(message, "reply", await call(ctx, "step", "pay", lambda: ctx.idempotency_key))
+
+    handle = await world.start(keyed, keep_warm=keep_warm)
+
+    for occurrence in (1, 2):
+        await (world.until_warm if keep_warm else world.until_suspended)(handle)
+        assert await add(handle, 1) == derive_key("default", "keyed", handle.id, 0, occurrence, "pay")
+
+
+@pytest.mark.parametrize("form", ["blocking"])
+async def test_a_transaction_commits_before_its_answer(world, tmp_path):
+    database, metadata = create_engine(f"sqlite:///{tmp_path}/shop.db"), MetaData()
+    once = Once(sessionmaker(database), metadata)
+    sales = Table("sales", metadata, Column("number", Integer))
+    metadata.create_all(database)
+
+    def sell(session, number):
+        session.execute(sales.insert(), {"number": number})
+
+    async def shop(ctx, call):
+        while message := ctx.receive("next", ["add"]):
+            message.reply(once.step("sell", sell, message.value))
+
+    handle = await world.start(shop)
+    for number in (1, 2):
+        await add(await world.until_warm(handle), number)
+        with database.connect() as connection:
+            assert len(connection.execute(sales.select()).all()) == number
+    database.dispose()
+    assert world.runs[handle.id] == 1
