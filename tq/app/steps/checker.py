@@ -22,6 +22,7 @@ from tq.app.steps.exchanges import EndRun
 from tq.app.steps.fingerprinting import IS_OPTIONAL
 from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import Key
+from tq.app.steps.lazy import lazy
 from tq.app.steps.operations import Operation
 from tq.app.steps.origins import ErrorOrigins
 from tq.app.steps.replay import Replay
@@ -59,8 +60,9 @@ class ReplayChecker:
         self._replay = replay
         self._origins = origins
         self._call = call
+        self._context = context
+        self._in_progress = in_progress
         self._finder = DifferenceFinder(context, replay, call)
-        self._branch_waiter = BranchWaiter(context, in_progress)
         self._has_diverged = False
         """It has warned of a difference for which a strict run would have been parked."""
         self._has_function_waited = False
@@ -68,6 +70,10 @@ class ReplayChecker:
         """The first new operation at which a dry run has stopped."""
         self._other_arguments: dict[tuple[int, str], Difference] = {}
         """By kind and name, the steps whose other arguments count only if the name turns out to repeat."""
+
+    @lazy
+    def _branch_waiter(self) -> BranchWaiter:
+        return BranchWaiter(self._context, self._in_progress)
 
     # Where the run is
 

@@ -12,6 +12,7 @@ from tq.app.steps.checker import ReplayChecker
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
 from tq.app.steps.history import is_withdrawn
 from tq.app.steps.keys import PUBLISHED, Key
+from tq.app.steps.lazy import lazy
 from tq.app.steps.operations import Operation, Shared
 from tq.app.steps.run_values import RunValues
 from tq.app.values.classes import ValueTypes
@@ -45,13 +46,16 @@ class Publisher:
         self._app = app
         self._checker = checker
         self._types = types
-        self._values = RunValues(shared.context.delivery, app.encryption)
         self._has_caught_up = False
         self._has_reacted = False
         self._is_disabled = checker.is_dry
         self._is_over = False
         self._storing: set[Operation] = set()
         self._rounds_since_replay = 0
+
+    @lazy
+    def _values(self) -> RunValues:
+        return RunValues(self._context.delivery, self._app.encryption)
 
     def publish(self, name: str, value: object, enclosing: Sequence[Key]) -> None:
         try:

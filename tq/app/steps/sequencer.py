@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cached_property
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any
@@ -19,6 +18,7 @@ from typing import Any
 from tq.app.steps.branch_errors import BranchErrors
 from tq.app.steps.branches import Branches
 from tq.app.steps.keys import Key
+from tq.app.steps.lazy import lazy
 from tq.app.steps.order import LoopOrder
 
 PLACED, ARRIVED, STARTING, BLOCKED = range(4)
@@ -112,21 +112,19 @@ class Sequencer:
         self.busy_blocks: set[object] = set()
         self._lapse: asyncio.TimerHandle | None = None
 
-    # Most runs have no branch and load nothing, so these parts are built on first use.
-
-    @cached_property
+    @lazy
     def errors(self) -> BranchErrors:
         return BranchErrors(REACTION_ITERATIONS)
 
-    @cached_property
+    @lazy
     def catching_up(self) -> asyncio.Lock:
         return asyncio.Lock()
 
-    @cached_property
+    @lazy
     def order(self) -> LoopOrder:
         return LoopOrder()
 
-    @cached_property
+    @lazy
     def _family(self) -> Branches:
         return Branches(self.handler_id, self._warn)
 

@@ -16,6 +16,7 @@ from zlib import crc32
 from tq.app.running import RunningTask
 from tq.app.steps.failure_tracker import current_runner
 from tq.app.steps.keys import STREAM, Key
+from tq.app.steps.lazy import lazy
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
 from tq.app.streams.late import Grace, LateValues
@@ -48,7 +49,6 @@ class StreamReplay:
         is_replay = bool(context.delivery.saved_steps or context.delivery.restarts)
         self.phase = Phase.REPLAYING if is_replay else Phase.LIVE
         self._new_late = LateValues.deferred(context.handler_id, is_replay=is_replay)
-        self._late: list[LateValues] = []
         self._steps = steps
         self._pass = pass_
         self._writer = writer
@@ -116,12 +116,9 @@ class StreamReplay:
 
     # Phases
 
-    @property
+    @lazy
     def late(self) -> LateValues:
-        """Built on first use, because most runs emit nothing. Threads that race all get the first one."""
-        if not self._late:
-            self._late.append(self._new_late())
-        return self._late[0]
+        return self._new_late()
 
     def catch_up(self) -> None:
         self.phase = Phase.LIVE if self.phase.is_live else Phase.CAUGHT_UP
