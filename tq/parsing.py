@@ -77,6 +77,8 @@ def duration_ms(value: Duration, name: str, *, allow_past: bool = False) -> int:
 
 def duration_s(value: Duration, name: str) -> float:
     """Like `duration_ms`, in seconds."""
+    if type(value) is float and value.is_integer() and 0 < value * 1000 <= DURATION_MS_MAX:
+        return value  # the timeout of every step's request
     return duration_ms(value, name) / 1000
 
 
