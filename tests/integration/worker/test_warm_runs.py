@@ -511,3 +511,41 @@ async def test_a_transaction_commits_before_its_answer(world, tmp_path):
             assert len(connection.execute(sales.select()).all()) == number
     database.dispose()
     assert world.runs[handle.id] == 1
+
+
+@both_forms
+async def test_values_are_stored_before_a_warm_wait_and_published_after_it_and_after_a_replay(
+    world, monkeypatch
+):
+    async def staged(ctx, call):
+        for stage in range(4):
+            ctx.publish("stage", stage)
+            await waiter(ctx, call)
+
+    async def advance(stage):
+        await handle.asignal("go")
+        await async_wait_until(partial(has_stage, stage))
+        await world.until_warm(handle)
+
+    async def has_stage(stage):
+        return await handle.aread("stage") == stage
+
+    monkeypatch.setattr("tq.app.steps.publish_thread.watch", lambda *_: None)  # only the waits may store
+    handle = await world.until_warm(await world.start(staged))
+    assert await has_stage(0)
+    await advance(1)
+    await world.skip(61 * MINUTE_MS)
+    await world.until_suspended(handle)
+    await advance(2)
+    await advance(3)
+
+    assert world.runs[handle.id] == 2
+
+
+async def test_a_background_task_publishes_during_a_warm_wait(world):
+    handle = await world.until_warm(await world.start(waiter))
+
+    world.worker._consumer.attempts()[0].context.publish("stage", "waiting")
+
+    assert await handle.aread("stage", DEADLINE_S) == "waiting"
+    assert await world.is_warm(handle)
