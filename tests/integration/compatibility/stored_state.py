@@ -34,6 +34,7 @@ from tq.broker.engine.reporting.history.recorder import SAVE_SECONDS
 from tq.broker.machine.commands import COMMAND_CODES
 from tq.broker.machine.machine import Machine
 from tq.clock import ManualClock
+from tq.messages.workflows import SIGNAL
 from tq.parameters import Parameters
 from tq.task import BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
 
@@ -210,6 +211,10 @@ async def write_diagnostics(client: AsyncClient, name: str) -> None:
 
     (task,) = await claim("logged")
     await client.call(messages.Emit(task.task_id, task.token, 0, (packb("first"), packb("second"))))
+    wait = messages.StepRef(task.task_id, task.token, "warm")
+    await client.call(messages.AwaitStep(wait, SIGNAL))
+    await client.call(messages.Signal(task.task_id, "warm", task_id("warm signal")))
+    await client.call(messages.HoldWait(wait, SIGNAL, MINUTE_MS))
     failure = messages.SettleItem(task.task_id, task.token, Cause.FATAL, error="Fatal", logs="INFO last line")
     await client.call(messages.Settle((failure,)))
     (task,) = await claim("stalled")

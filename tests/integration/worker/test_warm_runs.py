@@ -15,11 +15,13 @@ import tq
 from tests.integration.worker.harness import worker_of_broker
 from tests.support.logged import logged
 from tests.support.nodes import config, node
+from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import ids
 from tq.app.idempotency import derive_key
 from tq.app.steps.operations import complete
 from tq.broker.engine.workflows.holds import Holds
+from tq.broker.machine.machine import Machine
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.integrations.sqlalchemy import Once
@@ -29,6 +31,7 @@ from tq.worker.link.heartbeat import HeartbeatSender
 from tq.worker.link.worker_session import WorkerSession
 
 MINUTE_MS = 60_000
+STEP_COMMANDS = ("AddSignal", "ResumeRun", "RecordStep", "RecordAnswer", "WaitForStep", "SettleTasks")
 both_forms = pytest.mark.parametrize("form", ["blocking", "async"])
 
 
@@ -174,6 +177,13 @@ def test_only_a_declaration_takes_the_option_and_tq_app_replays_all_the_same(tq_
         tq.App(keep_warm=1)
 
 
+def test_the_manuals_counter_counts_across_rounds(tq_app):
+    page, names = (ROOT / "docs/durable/warm-runs.md").read_text(), {"__name__": __name__}
+    exec(page.split("```")[1].removeprefix("python"), names)
+
+    assert [names["counter"].s("a").ask("add", 1) for _ in range(12)] == list(range(1, 13))
+
+
 # Which waits
 
 
@@ -200,6 +210,21 @@ async def test_a_message_is_handled_once_across_rounds(world):
     handle = await world.start(rounds)
 
     assert [await add(await world.until_warm(handle), 1) for _ in range(3)] == [0, 1, 2]
+
+
+async def test_a_message_takes_three_commits(world, monkeypatch):
+    handle, entries, apply = await world.until_warm(await world.start(counter)), [], Machine.apply
+
+    def note(machine, index, now_ms, commands):
+        names = (type(each).__name__ for each in commands)
+        entries.append([name for name in names if name in STEP_COMMANDS])
+        return apply(machine, index, now_ms, commands)
+
+    monkeypatch.setattr(Machine, "apply", note)
+    await add(handle, 1)
+    await world.until_warm(handle)
+
+    assert list(filter(None, entries)) == [["AddSignal", "ResumeRun"], ["RecordAnswer"], ["WaitForStep"]]
 
 
 async def test_other_waits_end_the_run(world):
