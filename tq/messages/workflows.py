@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 from tq import limits
 from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.answers import Answer, NewAnswer
+from tq.messages.published import PublishedEntry
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
 from tq.messages.streams import StreamNote
 from tq.retry import DELAY_MS_MAX, DelayMs
@@ -204,6 +205,18 @@ class AwaitStep(NamedTuple):
     closes: Annotated[bool, _SINCE_6] = False
 
 
+class HoldWait(NamedTuple):
+    """Wait up to `wait_ms` for the outcome of the run's only open wait, and keep the lease meanwhile.
+
+    The reply is as for `AwaitStep`. The broker may reply WAITING at any time, and the run then ends as usual.
+    A later request for the same wait ends the earlier one, so a `wait_ms` of 0 ends a hold.
+    """
+
+    step: StepRef
+    kind: Annotated[int, Bounds(SLEEP, SIGNAL)]
+    wait_ms: Annotated[int, Bounds(0, limits.WARM_MS_MAX)] = 0
+
+
 class Step(NamedTuple):
     """A saved step. (kind, name, occurrence) identifies it within its task.
 
@@ -298,6 +311,7 @@ class StepPage(NamedTuple):
     furthest, or one of them is unknown. False below cluster version 5.
     has_begun: in reply to `LoadSteps`, it has saved a step, even if it has continued as new since.
     restarts: in reply to `ListSteps` with `for_replay`; see `Delivery`.
+    published: in the first page of `LoadSteps`, what the task has published.
     """
 
     steps: tuple[Step, ...]
@@ -307,6 +321,7 @@ class StepPage(NamedTuple):
     has_code_changed: Annotated[bool, Since(5)] = False
     has_begun: Annotated[bool, Since(5)] = False
     restarts: Annotated[int, Since(5)] = 0
+    published: Annotated[tuple[PublishedEntry, ...], Since(7)] = ()
 
 
 class Signal(NamedTuple):

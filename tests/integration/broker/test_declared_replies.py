@@ -5,14 +5,14 @@ import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, spec
 from tests.integration.broker.operations import Broker, every_operation
-from tests.support.samples import ASKED, SAMPLES
+from tests.support.samples import ASKED, SAMPLES, publish
 from tq import messages as m
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.output.message_size import message_bytes
 from tq.errors import TqError, Unsupported
 from tq.ids import new_id
-from tq.messages.workflows import GROUP
+from tq.messages.workflows import GROUP, SIGNAL
 from tq.protocol.operations import Resource
 from tq.task import Cause
 from tq.workflow import Call, Composite, plan
@@ -41,8 +41,10 @@ async def grow(broker):
         await call(m.SaveStep(m.StepRef(*state.lease, name)))
     await call(m.KvPut("key", "", VALUE))
     await call(m.Emit(*state.lease, 0, (VALUE,)))
+    await call(publish(*state.lease, VALUE))
     await call(m.SaveStep(m.StepRef(*state.lease, "step"), VALUE))
     await call(m.Signal(state.lease[0], "signal", new_id(), VALUE))
+    await call(m.AwaitStep(m.StepRef(*state.lease, "signal"), SIGNAL))
     await call(m.Signal(state.lease[0], "asked", ASKED, is_asked=True))
     await call(m.SaveStep(m.StepRef(*state.lease, "answer"), answer=m.NewAnswer(ASKED, value=VALUE)))
     await engine.submit(spec(payload=VALUE, priority=255))

@@ -18,6 +18,7 @@ from typing import Any
 from tq.app.steps.branch_errors import BranchErrors
 from tq.app.steps.branches import Branches
 from tq.app.steps.keys import Key
+from tq.app.steps.lazy import lazy
 from tq.app.steps.order import LoopOrder
 
 PLACED, ARRIVED, STARTING, BLOCKED = range(4)
@@ -101,10 +102,7 @@ class Sequencer:
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
         self.listeners: dict[object, Listener] = {}
-        self.catching_up = asyncio.Lock()
-        self.order = LoopOrder()
-        self.errors = BranchErrors(REACTION_ITERATIONS)
-        self._family = Branches(handler_id, warn)
+        self._warn = warn
         self._report_branch_done = on_branch_done
         self._has_ended = False
         self.standing_by: dict[Key, tuple[asyncio.Task[Any], Sequence[Key]]] = {}
@@ -121,6 +119,22 @@ class Sequencer:
         self._is_ticking = False
         self.busy_blocks: set[object] = set()
         self._lapse: asyncio.TimerHandle | None = None
+
+    @lazy
+    def errors(self) -> BranchErrors:
+        return BranchErrors(REACTION_ITERATIONS)
+
+    @lazy
+    def catching_up(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    @lazy
+    def order(self) -> LoopOrder:
+        return LoopOrder()
+
+    @lazy
+    def _family(self) -> Branches:
+        return Branches(self.handler_id, self._warn)
 
     # Branches
 

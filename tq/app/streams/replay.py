@@ -16,6 +16,7 @@ from zlib import crc32
 from tq.app.running import RunningTask
 from tq.app.steps.failure_tracker import current_runner
 from tq.app.steps.keys import STREAM, Key
+from tq.app.steps.lazy import lazy
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
 from tq.app.streams.late import Grace, LateValues
@@ -47,7 +48,7 @@ class StreamReplay:
     def __init__(self, context: RunningTask, steps: Replay, pass_: Pass, writer: Writer) -> None:
         is_replay = bool(context.delivery.saved_steps or context.delivery.restarts)
         self.phase = Phase.REPLAYING if is_replay else Phase.LIVE
-        self.late = LateValues(context.handler_id, is_replay=is_replay)
+        self._new_late = LateValues.deferred(context.handler_id, is_replay=is_replay)
         self._steps = steps
         self._pass = pass_
         self._writer = writer
@@ -117,6 +118,10 @@ class StreamReplay:
         return self._referenced + self._unreferenced < self._total
 
     # Phases
+
+    @lazy
+    def late(self) -> LateValues:
+        return self._new_late()
 
     def catch_up(self) -> None:
         self.phase = Phase.LIVE if self.phase.is_live else Phase.CAUGHT_UP
@@ -255,7 +260,7 @@ class StreamReplay:
 
     @property
     def may_get_late_values(self) -> bool:
-        return self.late.grace is not Grace.OVER and (bool(self._pass.restored) or self._writer.is_continuing)
+        return (bool(self._pass.restored) or self._writer.is_continuing) and self.late.grace is not Grace.OVER
 
     def begin_grace_if_due(self, op: Operation, *, is_last: bool) -> None:
         """Begin to allow for late values once the replay has reached its last operation.

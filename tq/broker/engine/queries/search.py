@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -25,9 +26,10 @@ from tq.broker.engine.queries.throttle import ReadThrottle
 from tq.broker.engine.queries.views import PageViews, ViewReader
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import LiveTask
+from tq.broker.machine.workflows.rows import pack, published_key
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
-from tq.broker.tables import Table
+from tq.broker.tables import KV_TABLE, Table
 from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.limits import TEXT_CHARS_MAX
@@ -70,12 +72,15 @@ class _Facts(NamedTuple):
     task_type: str
     created_ms: int
     last_error: int
+    is_owner: bool
     reason: str = ""
 
 
 class TaskSearcher(Component):
-    def __init__(self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock) -> None:
-        self._new_scan = partial(_Scan, store, throttle, machine, clock)
+    def __init__(
+        self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock, warm: Container[bytes]
+    ) -> None:
+        self._new_scan = partial(_Scan, store, throttle, machine, clock, warm)
         self._running: set[asyncio.Task[SearchPage]] = set()
 
     def handlers(self) -> HandlerTable:
@@ -111,8 +116,15 @@ class _Scan:
     """One request. The loop owns it between reads, and the disk thread during one."""
 
     def __init__(
-        self, store: Store, throttle: ReadThrottle, machine: Machine, clock: Clock, request: SearchTasks
+        self,
+        store: Store,
+        throttle: ReadThrottle,
+        machine: Machine,
+        clock: Clock,
+        warm: Container[bytes],
+        request: SearchTasks,
     ) -> None:
+        self._warm = warm
         self._store = store
         self._throttle = throttle
         self._machine = machine
@@ -182,7 +194,7 @@ class _Scan:
 
     async def _views(self, matches: list[_Match]) -> list[TaskView]:
         """Leave out tasks that were deleted, or have left the wanted state, since the index was read."""
-        tasks, pages = self._state.live_tasks, PageViews(self._machine)
+        tasks, pages = self._state.live_tasks, PageViews(self._machine, self._warm)
         live = {one.task_id: pages.of(tasks[one.task_id]) for one in matches if one.task_id in tasks}
         stored = ViewReader(
             self._store, self._state.queue_types_by_number, count=lambda size: None, lists_attempts=False
@@ -239,7 +251,9 @@ class _Scan:
         """Return None if the task was deleted."""
         task = live.get(task_id) or self._state.live_tasks.get(task_id)
         if task is not None:
-            return _Facts(task.policy.queue_type.task_type, task.created_ms, task.attempts)
+            extras = task.extras
+            is_owner = extras is not None and extras.is_owner
+            return _Facts(task.policy.queue_type.task_type, task.created_ms, task.attempts, is_owner)
         value = self._store.get(Table.ENDED, task_id)
         if value is None:
             return None
@@ -248,8 +262,10 @@ class _Scan:
         if queue_type is None:
             return None
         if record.state == COMPLETED:
-            return _Facts(queue_type.task_type, record.created_ms, record.attempts - 1)
-        return _Facts(queue_type.task_type, record.created_ms, record.attempts, record.reason)
+            return _Facts(queue_type.task_type, record.created_ms, record.attempts - 1, record.is_owner)
+        return _Facts(
+            queue_type.task_type, record.created_ms, record.attempts, record.is_owner, record.reason
+        )
 
     def _read_call(self, seq: int, task_id: bytes, facts: _Facts) -> _Call:
         parameters = self._declared.of_stored(task_id, facts.task_type, facts.created_ms)
@@ -257,6 +273,8 @@ class _Scan:
 
     def _match(self, seq: int, facts: _Facts, read_call: Callable[[], _Call]) -> SearchMatch | None:
         """Return where the text is, if the task passes every filter. Read only what they need."""
+        if self._request.published and not (facts.is_owner and self._has_published(seq)):
+            return None
         wanted = self._request.metadata
         if wanted and not any(
             wanted in (key, f"{key}={value}") for key, value in self._metadata(seq).items()
@@ -283,8 +301,24 @@ class _Scan:
                 yield "error", unpack_attempt(row).error, number
         yield "error", facts.reason, 0
 
+    def _has_published(self, seq: int) -> bool:
+        name, equals, text = self._request.published.partition("=")
+        value = self._store.get(KV_TABLE, published_key(seq, name))
+        return value is not None and (not equals or value in _values_spelled(text))
+
     def _metadata(self, seq: int) -> dict[str, str]:
         return unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
+
+
+def _values_spelled(text: str) -> set[bytes]:
+    """Return the msgpack of the string, and of any integer or boolean, that a text spells."""
+    values = {pack(text)}
+    if text.lower() in ("true", "false"):
+        values.add(pack(text.lower() == "true"))
+    with suppress(ValueError, OverflowError):
+        if str(int(text)) == text:
+            values.add(pack(int(text)))
+    return values
 
 
 async def _result_of(start: Callable[[Callable[[Result | Exception], None]], None]) -> Result:
