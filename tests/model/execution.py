@@ -16,7 +16,7 @@ from tests.model import interpreter
 from tests.model.broker import BlockingClient, Broker, LoopClient
 from tests.model.deploy_judge import LATE_CAUSE
 from tests.model.dry_run import DRY_WORLD, DryWorld, predict
-from tests.model.features import HAS_DRY_RUN, HAS_PARK, HAS_STRICT
+from tests.model.features import HAS_DRY_RUN, HAS_PARK, HAS_STRICT, OPERATIONS_MODULE
 from tests.model.loop import VirtualLoop, VirtualTime
 from tests.model.programs import OLD, signals_needed
 from tests.model.record import Record, Run, leaf_names, saved_paths
@@ -226,7 +226,7 @@ class Execution:
         with (
             patch.object(_BUFFERS._Sender, "queue", self._queue_values),
             patch.object(results, "error_text", _error_text),
-            patch("tq.app.steps.operations.time", slept) if HAS_STRICT else nullcontext(),
+            patch(f"{OPERATIONS_MODULE}.time", slept) if HAS_STRICT else nullcontext(),
             patch("tq.app.streams.late._now_s", now_s) if HAS_STRICT else nullcontext(),
         ):
             self._play()

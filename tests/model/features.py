@@ -11,4 +11,7 @@ HAS_PARK = "on_exhausted" in signature(App.__init__).parameters
 HAS_PATCHED = hasattr(TaskContext, "patched")
 HAS_CONTINUE_AS_NEW = hasattr(TaskContext, "continue_as_new")
 HAS_DRY_RUN = bool(find_spec("tq.worker.replay_check") and find_spec("tq.worker.replay_check.dry_run"))
-HAS_KEEP_WARM = bool(find_spec("tq.app.steps.warm_waits"))
+HAS_KEEP_WARM = bool(find_spec("tq.worker.slots") and find_spec("tq.worker.slots.warm_runs"))
+OPERATIONS_MODULE = (
+    "tq.app.steps.run.operations" if find_spec("tq.app.steps.run") else "tq.app.steps.operations"
+)

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from tq.app.steps.checker import ReplayChecker
-from tq.app.steps.failures import Failures
+from tq.app.steps.deploys.checker import ReplayChecker
+from tq.app.steps.run.failures import Failures
 
 
 def forget_failures(patch: Callable[[object, str, object], None]) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.logged import logged
 from tq import App, current
-from tq.app.steps import branch_waiter
+from tq.app.steps.deploys import branch_waiter
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.waiting import async_wait_until, wait_until
 from tq.app.asyncio_internals import has_unread_exception
-from tq.app.steps import stuck_function
+from tq.app.steps.run import stuck_function
 
 
 @pytest.fixture

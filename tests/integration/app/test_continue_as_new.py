@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tq import App, Encryption, Restarted, TaskFailed, current
-from tq.app.steps import replay
+from tq.app.steps.run import replay
 
 
 def test_a_task_keeps_its_id_signals_and_metadata(tq_app, app, effects):

@@ -1,4 +1,4 @@
-"""The plain cases of the table in `tq.app.steps.verdicts`. `deploy-vectors.test.mjs` runs them on Node.
+"""The plain cases of the table in `steps.deploys.verdicts`. `deploy-vectors.test.mjs` runs them on Node.
 
 In each vector, a task runs `saved` until it waits or fails. Then it gets the signal `go`, or is retried, and
 runs `calls`, with the same code or after a deploy. `lenient` and `strict` are the verdicts. `node` says why
@@ -17,9 +17,9 @@ import pytest
 from tests.support.paths import ROOT
 from tq import App, Fatal, InvalidStatus, current, if_uncaught
 from tq.app.control import Misconfigured
-from tq.app.steps import checker
-from tq.app.steps.advice import warning_of
-from tq.app.steps.verdicts import Code, Difference, Kind, Verdict, judge
+from tq.app.steps.deploys import checker
+from tq.app.steps.deploys.advice import warning_of
+from tq.app.steps.deploys.verdicts import Code, Difference, Kind, Verdict, judge
 from tq.ids import from_text, new_id
 from tq.messages import Signal
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 import tq
-from tq.app.steps import sequencer
+from tq.app.steps.concurrency import sequencer
 
 
 def test_only_a_sent_task_is_in_a_task(tq_app):

@@ -9,7 +9,7 @@ from enum import Enum
 import pytest
 
 from tq import App, Encryption, Fatal, RetryLater, Snooze, TaskFailed, current, group, ids, if_uncaught
-from tq.app.steps import branch_waiter
+from tq.app.steps.deploys import branch_waiter
 from tq.errors import BadRequest
 from tq.messages import GetTask, ListSteps
 

@@ -8,8 +8,8 @@ from uuid import UUID
 import pytest
 
 from tq import App, BadRequest, DecryptionFailed, Encryption, Offload, PayloadTooLarge, TaskFailed, current
-from tq.app.steps import publish_thread
-from tq.app.steps.run_values import RunValues
+from tq.app.steps.primitives import publish_thread
+from tq.app.steps.primitives.run_values import RunValues
 from tq.limits import PUBLISHED_BYTES_MAX
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.model.published.world import check
-from tq.app.steps.publisher import Publisher
+from tq.app.steps.primitives.publisher import Publisher
 
 SEEDS = (*range(40), 54, 74, 158, 187)
 

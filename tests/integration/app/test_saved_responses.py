@@ -14,7 +14,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 
 from tests.support.release import extract_release
 from tq import current
-from tq.app.steps.exceptions import HEADERS_CHARS_MAX, pack_exception, unpack_exception
+from tq.app.steps.saved.exceptions import HEADERS_CHARS_MAX, pack_exception, unpack_exception
 from tq.app.values import classes, serialization
 
 URL = "http://vendor.invalid/"

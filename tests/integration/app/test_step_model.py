@@ -13,10 +13,10 @@ from tests.model.judge import judge
 from tests.model.programs import Generator, Program, Statement
 from tests.model.rollout import FORWARD, Deploy
 from tests.model.search import Search
-from tq.app.steps.cancellations import Cancellations
-from tq.app.steps.checker import ReplayChecker
-from tq.app.steps.patches import Patches
-from tq.app.steps.replay import Replay
+from tq.app.steps.deploys.checker import ReplayChecker
+from tq.app.steps.primitives.patches import Patches
+from tq.app.steps.run.cancellations import Cancellations
+from tq.app.steps.run.replay import Replay
 from tq.app.streams.emitter import Emitter
 from tq.app.streams.late import LateValues
 from tq.app.streams.replay import StreamReplay

@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import ids
 from tq.app.idempotency import derive_key
-from tq.app.steps.operations import complete
+from tq.app.steps.run.operations import complete
 from tq.broker.engine.workflows.holds import Holds
 from tq.broker.machine.machine import Machine
 from tq.clock import SystemClock
@@ -555,7 +555,9 @@ async def test_values_are_stored_before_a_warm_wait_and_published_after_it_and_a
     async def has_stage(stage):
         return await handle.aread("stage") == stage
 
-    monkeypatch.setattr("tq.app.steps.publish_thread.watch", lambda *_: None)  # only the waits may store
+    monkeypatch.setattr(
+        "tq.app.steps.primitives.publish_thread.watch", lambda *_: None
+    )  # only the waits may store
     handle = await world.until_warm(await world.start(staged))
     assert await has_stage(0)
     await advance(1)

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from tests.model.published.programs import CAUGHT, COUNT, FLAKY, GATHER, GUARD, LOSER, PUBLISH, SLEEP
 from tq import Retry, Suspended, current
-from tq.app.steps.operations import complete
+from tq.app.steps.run.operations import complete
 
 FIRST, SECOND = "first", "second"
 """The releases. Each publishes its own name, so a deploy adds one publish and removes another."""

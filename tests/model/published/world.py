@@ -13,7 +13,7 @@ from tests.model.execution import ROOT_ID, ModelApp
 from tests.model.published import task
 from tests.model.published.judge import Judge
 from tests.model.published.programs import Program
-from tq.app.steps import publish_thread
+from tq.app.steps.primitives import publish_thread
 from tq.broker.engine.workflows.published import read_published
 from tq.broker.machine.commands import SetPublished, SubmitTasks
 from tq.messages import PublishValues, ReadPublished

@@ -24,8 +24,26 @@ PRIVATE_NAMES = {
     "tq.app.serialization:unpack_result": "tq.app.values.serialization:unpack_result",
     "tq.app.serialization:unpack_arguments": "tq.app.values.serialization:unpack_arguments",
     "tq.app.value_types:ValueTypes": "tq.app.values.classes:ValueTypes",
-    "tq.app.steps:stand_by": "tq.app.steps.branch_waiter",
-    "tq.app.steps.fit:Fit": "tq.app.steps.checker:ReplayChecker",
+    "tq.app.steps:stand_by": "tq.app.steps.deploys.branch_waiter",
+    "tq.app.steps:branch_waiter": "tq.app.steps.deploys.branch_waiter",
+    "tq.app.steps:checker": "tq.app.steps.deploys.checker",
+    "tq.app.steps:operations": "tq.app.steps.run.operations",
+    "tq.app.steps:replay": "tq.app.steps.run.replay",
+    "tq.app.steps:sequencer": "tq.app.steps.concurrency.sequencer",
+    **{
+        f"tq.app.steps.{module}:{name}": f"tq.app.steps.{folder}.{module}:{name}"
+        for folder, module, names in (
+            ("deploys", "advice", ["warning_of"]),
+            ("deploys", "checker", ["ReplayChecker"]),
+            ("deploys", "verdicts", ["Code", "Difference", "Kind", "Verdict", "judge"]),
+            ("primitives", "patches", ["Patches"]),
+            ("run", "cancellations", ["Cancellations"]),
+            ("run", "replay", ["Replay"]),
+            ("saved", "exceptions", ["HEADERS_CHARS_MAX", "pack_exception", "unpack_exception"]),
+        )
+        for name in names
+    },
+    "tq.app.steps.fit:Fit": "tq.app.steps.deploys.checker:ReplayChecker",
     "tq.app.steps.emit_buffer:BUFFER_VALUES_MAX": "tq.app.streams.buffer:BUFFER_VALUES_MAX",
     "tq.broker.access:Access": None,
     "tq.broker.access:OpenAccess": None,

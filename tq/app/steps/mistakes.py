@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection
 
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import BestEffort, Exchange, request
-from tq.app.steps.fingerprints import PATCH_ANSWER
 from tq.app.steps.keys import LISTED_MAX, Key, listed
-from tq.app.steps.replay import Replay
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved.fingerprints import PATCH_ANSWER
 from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, STEP, TIMED_OUT, WAITING, LoadSteps
 
 

@@ -21,7 +21,7 @@ from functools import partial
 from weakref import WeakKeyDictionary, WeakSet
 from zlib import crc32
 
-from tq.app.steps.failure_tracker import BranchRunner
+from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.streams.references import Reference
 
 GRACE_S_MAX = 3.0

@@ -14,11 +14,11 @@ from functools import cached_property
 from zlib import crc32
 
 from tq.app.running import RunningTask
-from tq.app.steps.failure_tracker import current_runner
+from tq.app.steps.concurrency.failure_tracker import current_runner
 from tq.app.steps.keys import STREAM, Key
 from tq.app.steps.lazy import lazy
-from tq.app.steps.operations import Operation
-from tq.app.steps.replay import Replay
+from tq.app.steps.run.operations import Operation
+from tq.app.steps.run.replay import Replay
 from tq.app.streams.late import Grace, LateValues
 from tq.app.streams.references import ROUND_START, Checkpoint, Reference
 from tq.app.streams.segments import Pass, Segment

@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from tq import ids
-from tq.app.steps.exceptions import summary
+from tq.app.steps.saved.exceptions import summary
 from tq.messages import Delivery
 
 EXAMPLES_MAX = 3

@@ -1,0 +1,338 @@
+"""Gives the asyncio tasks of a run their outcomes one at a time, so that a replay can use the same order.
+
+After each outcome the code gets some iterations of the event loop to react, as by cancelling the losers of a
+race. Then the waiting turn with the lowest rank is next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any
+
+from tq.app.steps.concurrency.branch_errors import BranchErrors
+from tq.app.steps.concurrency.branches import Branches
+from tq.app.steps.concurrency.shared_names import LoopOrder
+from tq.app.steps.keys import Key
+from tq.app.steps.lazy import lazy
+
+PLACED, ARRIVED, STARTING, BLOCKED = range(4)
+"""What a turn is for, which is the first item of its rank.
+
+PLACED: an outcome that has a position, which follows. ARRIVED: that of a wait, which has none yet.
+STARTING: calling the function of a step. BLOCKED: ending the run. All turns of these two come together.
+"""
+REACTION_ITERATIONS = 10
+"""Enough for an outcome to pass through three levels of `gather`, `wait` or TaskGroup."""
+QUIET_ITERATIONS = 20
+"""The same before a run ends, which also waits for the branches that are still running."""
+LOOK_ITERATIONS = 5
+"""Between two looks at the branches. An outcome passes from one task to the next within this many."""
+STALL_CHECK_SECONDS = 0.002
+"""The operations that stand by share one look at the branches for this long."""
+BUSY_SECONDS_MAX = 10.0
+"""How long a `keep_running` block delays the end of a run without a step. It may be waiting for that wait."""
+
+_BUSY_BLOCKS: ContextVar[tuple[object, ...]] = ContextVar("tq_busy_blocks", default=())
+"""The `keep_running` blocks that the code is in."""
+
+
+@dataclass(order=True, slots=True)
+class Turn:
+    """An asyncio task's place in the order in which a run's outcomes are given out.
+
+    enclosing: the steps whose functions wait for it. is_held: neither it nor a later turn may come yet.
+    """
+
+    rank: tuple[int, ...]
+    number: int
+    runner: asyncio.Task[Any] = field(compare=False)
+    enclosing: Sequence[Key] = field(compare=False)
+    has_come: bool = field(default=False, compare=False)
+    is_held: bool = field(default=False, compare=False)
+    waiter: asyncio.Future[None] | None = field(default=None, compare=False)
+    busy_blocks: tuple[object, ...] = field(default_factory=_BUSY_BLOCKS.get, compare=False)
+
+
+@dataclass(slots=True)
+class Listener:
+    """An open wait for signals.
+
+    opened_ms: when the broker opened it, or 0 until that is known.
+    turn: its latest as a watcher.
+    is_outdated: the reply that is on its way may be too old, so it must ask once more.
+    """
+
+    signals: Sequence[str]
+    opened_ms: int = 0
+    turn: Turn | None = None
+    is_outdated: bool = False
+
+
+class Sequencer:
+    """Gives a run's asyncio tasks their outcomes in an order that a replay can repeat.
+
+    Each event loop has its own.
+
+    working: the steps whose functions are running.
+    catching_up: held while the saved steps are loaded, or while what the code has done since is saved.
+    branches: the unfinished asyncio tasks that have begun a step, apart from the handler's own.
+    requests: those in flight. No turn comes while a reply may still bring an earlier one.
+    watchers: the BLOCKED turns of the waits that may yet get an outcome in this run.
+    listeners: the open waits for signals, by their operations.
+    standing_by: the operations that wait for other branches to replay, with their tasks and outer steps.
+    numbers: breaks ties between ranks.
+    """
+
+    def __init__(
+        self,
+        handler_id: int,
+        warn: Callable[[str, str], None],
+        on_branch_done: Callable[[asyncio.Task[Any]], None],
+    ) -> None:
+        """Begin with no branch but the task's function.
+
+        handler_id: that of the asyncio task that runs the task's function.
+        """
+        self.working: set[Key] = set()
+        self.watchers: dict[int, Turn] = {}
+        self.listeners: dict[object, Listener] = {}
+        self._warn = warn
+        self._report_branch_done = on_branch_done
+        self._has_ended = False
+        self.standing_by: dict[Key, tuple[asyncio.Task[Any], Sequence[Key]]] = {}
+        self._stall_checked = -STALL_CHECK_SECONDS, False
+        self._loop = asyncio.get_running_loop()
+        self.handler_id = handler_id
+        self.has_had_branches = False
+        self.branches: set[asyncio.Task[Any]] = set()
+        self.owed_cancels: set[asyncio.Task[Any]] = set()
+        self.turns: list[Turn] = []
+        self.numbers = count()
+        self._current: Turn | None = None
+        self.requests = self._iterations = 0
+        self._is_ticking = False
+        self.busy_blocks: set[object] = set()
+        self._lapse: asyncio.TimerHandle | None = None
+
+    @lazy
+    def errors(self) -> BranchErrors:
+        return BranchErrors(REACTION_ITERATIONS)
+
+    @lazy
+    def catching_up(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    @lazy
+    def order(self) -> LoopOrder:
+        return LoopOrder()
+
+    @lazy
+    def _family(self) -> Branches:
+        return Branches(self.handler_id, self._warn)
+
+    # Branches
+
+    def add_branch(self, task: asyncio.Task[Any]) -> None:
+        self.errors.between_operations.discard(task)
+        if task not in self.branches:
+            self.has_had_branches = True
+            self.branches.add(task)
+            task.add_done_callback(self._on_branch_done)
+
+    def _on_branch_done(self, task: asyncio.Task[Any]) -> None:
+        self.branches.discard(task)
+        self.errors.on_branch_done(task)
+        self._report_branch_done(task)
+
+    def owe_cancel(self, task: asyncio.Task[Any]) -> None:
+        """Cancel a task again at its next await or step, having let it take an outcome first."""
+        self.owed_cancels.add(task)
+        self._loop.call_soon(self._cancel_again, task)
+
+    def take_owed_cancel(self, task: asyncio.Task[Any]) -> bool:
+        """The cancel lapses if the task has left the TaskGroup or timeout that it came from."""
+        is_owed = task in self.owed_cancels
+        self.owed_cancels.discard(task)
+        return is_owed and task.cancelling() > 0
+
+    def _cancel_again(self, task: asyncio.Task[Any]) -> None:
+        if self.take_owed_cancel(task) and not task.done():
+            task.uncancel()
+            task.cancel()
+
+    @contextmanager
+    def keep_running(self) -> Iterator[None]:
+        """Count the block like a step's function: the run ends only once it has ended or waits."""
+        block = object()
+        outer = _BUSY_BLOCKS.set((*_BUSY_BLOCKS.get(), block))
+        self.busy_blocks.add(block)
+        self.note_work()
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # closed by the garbage collector, in another context
+                _BUSY_BLOCKS.reset(outer)
+            self.busy_blocks.discard(block)
+            self.note_work()
+
+    def note_work(self) -> None:
+        """Call when an operation or its function ends, and around a `keep_running` block."""
+        if self._lapse is not None:
+            self._lapse.cancel()
+            self._lapse = None
+        if self.busy_blocks and not self._loop.is_closed():
+            self._lapse = self._loop.call_later(BUSY_SECONDS_MAX, self._on_lapse)
+        if self.turns:
+            self.postpone()
+
+    def _on_lapse(self) -> None:
+        self._lapse = None
+        self.postpone()
+
+    # Turns
+
+    def enqueue(
+        self,
+        rank: tuple[int, ...],
+        runner: asyncio.Task[Any],
+        enclosing: Sequence[Key],
+        *,
+        is_next: bool = False,
+    ) -> Turn:
+        """Give an asyncio task its turn.
+
+        is_next: nothing comes before it, so it need not wait.
+        """
+        turn = Turn(rank, next(self.numbers), runner, enclosing, is_next)
+        if is_next:
+            self._current = turn
+        else:
+            heappush(self.turns, turn)
+            self.postpone()
+        return turn
+
+    async def wait(self, turn: Turn) -> None:
+        if not turn.has_come:
+            turn.waiter = self._loop.create_future()
+            await turn.waiter
+
+    def add_watcher(self, operation: object, turn: Turn, opened_ms: int) -> None:
+        self.watchers[turn.number] = turn
+        if (listener := self.listeners.get(operation)) is not None:
+            if listener.is_outdated:
+                self.wake(turn)
+            listener.opened_ms, listener.turn, listener.is_outdated = opened_ms, turn, False
+
+    def wake_listeners(self, signal: str, opened_ms: int) -> None:
+        """A wait that was opened at this time has got a signal. The broker serves older waits first."""
+        for listener in self.listeners.values():
+            if signal in listener.signals and listener.opened_ms <= opened_ms:
+                if listener.turn is None or listener.turn.has_come:
+                    listener.is_outdated = True
+                else:
+                    self.wake(listener.turn)
+
+    def wake(self, turn: Turn) -> None:
+        """Let a watcher ask the broker again."""
+        if not turn.has_come and self.watchers.pop(turn.number, None) is not None:
+            _give(turn)
+
+    def end(self, turn: Turn) -> None:
+        """Call when the code gets the outcome, or no longer wants the turn."""
+        turn.has_come = True
+        if self._current is turn:
+            self._current = None
+        self.postpone()
+
+    @property
+    def has_step_to_start(self) -> bool:
+        return any(turn.rank[0] == STARTING and not turn.has_come for turn in self.turns)
+
+    def postpone(self) -> None:
+        """Count the iterations before the next turn from now."""
+        self._iterations = 0
+        if self.turns and not self._is_ticking and not self._loop.is_closed():
+            self._is_ticking = True
+            self._loop.call_soon(self._tick)
+
+    def _tick(self) -> None:
+        turns = self.turns
+        while turns and turns[0].has_come:
+            heappop(turns)
+        self._is_ticking = False
+        if not turns or self._current is not None or self.requests or turns[0].is_held:
+            return
+        self._iterations += 1
+        purpose = turns[0].rank[0]
+        if self._iterations < (QUIET_ITERATIONS if purpose == BLOCKED else REACTION_ITERATIONS):
+            self._is_ticking = True
+            self._loop.call_soon(self._tick)
+        elif purpose < STARTING:
+            self._current = _give(heappop(turns))
+        elif purpose == STARTING or (self.is_every_step_blocked() and self._is_at_rest()):
+            while turns and turns[0].rank[0] == purpose:
+                _give(heappop(turns))
+
+    def _is_at_rest(self) -> bool:
+        """Whether the run may end. If a branch has moved since the last look, look again soon."""
+        if self._has_ended:
+            return True
+        waiting = {turn.runner for turn in self.turns if not turn.has_come}
+        if self._family.look(waiting | self.branches):
+            self.postpone()
+            self._iterations = QUIET_ITERATIONS - LOOK_ITERATIONS
+            return False
+        self._has_ended = True
+        self._family.warn_of_cut_off(waiting)
+        return True
+
+    def is_stalled(self) -> bool:
+        """Whether no branch can get any further, unless one that stands by does."""
+        waiting = [turn for turn in self.turns if not turn.has_come]
+        if self._current is None:
+            is_turn_due = any(turn.rank[0] != BLOCKED for turn in waiting)
+        else:
+            is_turn_due = all(runner is not self._current.runner for runner, _ in self.standing_by.values())
+        if self.requests or is_turn_due:
+            return False
+        now = self._loop.time()
+        if not 0 <= now - self._stall_checked[0] < STALL_CHECK_SECONDS:
+            idle = [*((turn.runner, turn.enclosing) for turn in waiting), *self.standing_by.values()]
+            runners = {runner for runner, _ in idle}
+            is_working = not self.working <= {key for _, enclosing in idle for key in enclosing}
+            self._stall_checked = (
+                now,
+                not (is_working or self._family.can_go_on(runners | self.branches, runners)),
+            )
+        return self._stall_checked[1]
+
+    def is_every_step_blocked(self) -> bool:
+        if self.standing_by:
+            return False
+        waiting = [turn for turn in self.turns if not turn.has_come]
+        return not self._has_busy_block(waiting) and self.working <= {
+            key for turn in waiting for key in turn.enclosing
+        }
+
+    def is_other_block_busy(self) -> bool:
+        """Whether a `keep_running` block that the caller is not in keeps the run going."""
+        blocked = (turn for turn in self.turns if not turn.has_come and turn.rank[0] == BLOCKED)
+        return self._has_busy_block(blocked, _BUSY_BLOCKS.get())
+
+    def _has_busy_block(self, waiting: Iterable[Turn], own: tuple[object, ...] = ()) -> bool:
+        return self._lapse is not None and bool(
+            self.busy_blocks.difference(own, *(turn.busy_blocks for turn in waiting))
+        )
+
+
+def _give(turn: Turn) -> Turn:
+    turn.has_come = True
+    if turn.waiter is not None and not turn.waiter.done():
+        turn.waiter.set_result(None)
+    return turn

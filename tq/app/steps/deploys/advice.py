@@ -1,0 +1,76 @@
+"""Words the warning, or the reason for parking, that a difference leads to."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tq.app.steps.deploys.verdicts import Code, Difference, Kind
+from tq.limits import PARK_REASON_CHARS_MAX
+
+
+class _Warning(NamedTuple):
+    event: str
+    advice: str = ""
+
+
+_DECLARE = 'declare the change with ctx.patched or ctx.renamed; replay="strict" would park the task instead'
+_OWN_NAME = "if this is a new step, give it a name of its own"
+_WARNINGS = {
+    Kind.NEW_STEP: _Warning("replay_mismatch", _DECLARE),
+    Kind.SKIPPED_BEFORE_RETRY: _Warning("replay_mismatch", _DECLARE),
+    Kind.UNREACHED_AT_END: _Warning("step_not_reached", _DECLARE),
+    Kind.OTHER_FUNCTION: _Warning("step_function_changed", _OWN_NAME),
+    Kind.OTHER_FUNCTION_RENAMED: _Warning("step_function_changed", _OWN_NAME),
+    Kind.OTHER_ARGUMENTS: _Warning("step_arguments_changed", _DECLARE),
+    Kind.OTHER_ARGUMENTS_OWN_NAME: _Warning("step_arguments_changed", "in a loop, name each item's step"),
+    Kind.OTHER_ARGUMENTS_OF_HANDLER: _Warning("step_arguments_changed"),
+    Kind.OTHER_VALUE: _Warning("step_value_changed", "keep the earlier class until its tasks have ended"),
+    Kind.UNCERTAIN_VALUE: _Warning("step_value_changed"),
+    Kind.OTHER_SIGNAL_SELECTED: _Warning("replay_mismatch", _DECLARE),
+    Kind.OTHER_REPLY: _Warning("replay_mismatch", "the caller keeps the first answer; decide inside a step"),
+    Kind.OTHER_REPLY_OF_HANDLER: _Warning("answer_ignored", "the caller keeps the first answer"),
+    Kind.OTHER_TASK_ARGUMENTS: _Warning("task_arguments_changed", _DECLARE),
+    Kind.OTHER_TASK_OPTIONS: _Warning(
+        "task_options_changed",
+        "serve that queue until such tasks have ended, and call ctx.extend for more time",
+    ),
+}
+"""One for each difference that the table can warn of."""
+_NOT_ABOUT_CODE = (Kind.UNREADABLE_ARGUMENTS, Kind.MISCONFIGURED)
+_ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
+_VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
+_WAYS_OUT = "deploy a fix, run `tq-admin retry ID --from-step NAME`, or cancel the task"
+_WAYS_OUT_OF_ERROR = "the task goes on once the error stops; otherwise deploy a fix, or cancel the task"
+_TEXT_CHARS_MIN = 100
+_ELLIPSIS = "..."
+
+
+def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
+    """Return the log event and the text."""
+    event, advice = _WARNINGS[difference.kind]
+    cause = difference.cause
+    if not cause and code is Code.SAME and difference.kind is Kind.OTHER_ARGUMENTS:
+        cause = f"the code is unchanged, so {_VARYING}"
+    return event, _joined(difference.text, advice, cause)
+
+
+def reason_of(difference: Difference, code: Code, line: str) -> str:
+    """Say why the task is parked. A rollback cannot help if nothing was deployed, so then say what can."""
+    if code is not Code.SAME or difference.kind in _NOT_ABOUT_CODE:
+        return _fitted(difference.text, difference.cause)
+    unchanged = f"the code is unchanged, at {line}" if line else "the code is unchanged"
+    if difference.kind in _ERRORS:
+        return _fitted(difference.text, unchanged, _WAYS_OUT_OF_ERROR)
+    return _fitted(difference.text, unchanged, difference.cause or _VARYING, _WAYS_OUT)
+
+
+def _fitted(text: str, *advice: str) -> str:
+    """Join the parts of a reason. If it is too long to be stored, shorten the text and keep the advice."""
+    excess = len(_joined(text, *advice)) - PARK_REASON_CHARS_MAX
+    if excess > 0 and len(text) > _TEXT_CHARS_MIN:
+        text = text[: max(len(text) - excess, _TEXT_CHARS_MIN) - len(_ELLIPSIS)] + _ELLIPSIS
+    return _joined(text, *advice)
+
+
+def _joined(*parts: str) -> str:
+    return "; ".join(filter(None, parts))

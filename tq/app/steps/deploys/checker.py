@@ -1,0 +1,259 @@
+"""The sixth rule: parks a task whose saved history the worker's code cannot replay.
+
+Before each effect of a run, and when the run ends, the checker does three things:
+
+1. It asks `differences` how the run differs from the history.
+2. It asks the table in `verdicts` whether to continue, warn or park.
+3. It acts: it logs the warning, or ends the run. Before it parks a task because of a branch, it gives the
+   other branches time to reach their saved steps.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Set
+
+from tq.app.control import Mismatched, Suspended
+from tq.app.running import RunningTask
+from tq.app.steps import source_lines
+from tq.app.steps.deploys import advice
+from tq.app.steps.deploys.branch_waiter import BranchWaiter
+from tq.app.steps.deploys.differences import DifferenceFinder
+from tq.app.steps.deploys.fingerprinting import IS_OPTIONAL
+from tq.app.steps.deploys.required import Required
+from tq.app.steps.deploys.verdicts import Code, Difference, Kind, Verdict, judge
+from tq.app.steps.exchanges import EndRun
+from tq.app.steps.keys import Key
+from tq.app.steps.lazy import lazy
+from tq.app.steps.run.error_origins import ErrorOrigins
+from tq.app.steps.run.in_progress import StepsInProgress
+from tq.app.steps.run.operations import Operation
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved.task_facts import TaskCall
+from tq.app.steps.saved.value_facts import SCALAR_TYPES
+from tq.messages.workflows import Step
+
+
+class ReplayChecker:
+    """Checks one run against its saved history. Its threads and asyncio tasks may share it.
+
+    Each `check_` method raises EndRun if the task is to be parked, except the two for the end of a run.
+
+    mismatch: why the task is to be parked, once that is decided.
+    interruption: a drain or an outage that has stopped a branch, which therefore cannot catch up.
+    is_dry: the run only checks the code, so it is strict and ends before anything new.
+    """
+
+    def __init__(
+        self,
+        context: RunningTask,
+        replay: Replay,
+        in_progress: StepsInProgress,
+        origins: ErrorOrigins,
+        call: TaskCall | None,
+        *,
+        is_dry: bool,
+    ) -> None:
+        self.mismatch = ""
+        self.interruption: Suspended | None = None
+        self.is_dry = is_dry
+        self.is_strict = is_dry or (call is not None and call.definition.is_strict)
+        self._replay = replay
+        self._origins = origins
+        self._call = call
+        self._context = context
+        self._in_progress = in_progress
+        self._finder = DifferenceFinder(context, replay, call)
+        self._has_diverged = False
+        """It has warned of a difference for which a strict run would have been parked."""
+        self._has_function_waited = False
+        self._dry_run_end: Key | None = None
+        """The first new operation at which a dry run has stopped."""
+        self._other_arguments: dict[tuple[int, str], Difference] = {}
+        """By kind and name, the steps whose other arguments count only if the name turns out to repeat."""
+
+    @lazy
+    def _branch_waiter(self) -> BranchWaiter:
+        return BranchWaiter(self._context, self._in_progress)
+
+    # Where the run is
+
+    @property
+    def required(self) -> Required:
+        return self._finder.required
+
+    @property
+    def has_unreplayed_steps(self) -> bool:
+        """Whether the run has yet to reach a required step."""
+        return not self._replay.has_reached_all and self._finder.required.everywhere.first() is not None
+
+    @property
+    def is_inserting(self) -> bool:
+        """Whether an operation that is new here is an optional one among the saved steps."""
+        return IS_OPTIONAL.get() and self.has_unreplayed_steps
+
+    def is_decided(self) -> bool:
+        """Whether the run has caught up, or its task is to be parked."""
+        return bool(self.mismatch) or not self.has_unreplayed_steps
+
+    def has_seen_all(self, op: Operation) -> bool:
+        """Whether a dry run may end after `op`. Only the next operation can show that a name is repeated."""
+        may_repeat_name = self._other_arguments and not op.enclosing
+        return not (self.has_unreplayed_steps or may_repeat_name)
+
+    def stopped_early_at(self) -> Key | None:
+        """Return the step that a dry run would have had to call before it could replay the others."""
+        return self._dry_run_end if self.has_unreplayed_steps else None
+
+    def steps_with_other_arguments(self) -> list[str]:
+        """Name the steps that got a result which was saved for other arguments, and did not park the task."""
+        return [name for _, name in self._other_arguments]
+
+    # The moments at which a run is checked
+
+    def check_task(self) -> None:
+        """Call once the saved steps are loaded."""
+        if self._replay.history.has_code_changed:  # otherwise the table would ignore what is found
+            for difference in self._finder.in_task():
+                self._enforce(difference)
+
+    async def check_new(self, op: Operation) -> None:
+        """Call before an operation that has no saved outcome has any effect."""
+        if self._other_arguments:
+            self._check_repeated_name(op.key)
+        if self.has_unreplayed_steps and not self.is_inserting:
+            if self._replay.stored(op.key) in self._replay.saved:
+                self._enforce(self._finder.at_retried_step(op))
+            else:
+                await self._let_branches_catch_up(op)
+                if not self._has_diverged:  # one warning says it for all later steps
+                    self._enforce(self._finder.at_new_step(op))
+        if self.is_dry:
+            await self._branch_waiter.wait(op, self.is_decided)
+        if self.mismatch:  # another branch has found it
+            raise EndRun(Mismatched(self.mismatch))
+        if self.is_dry:
+            self._dry_run_end = self._dry_run_end or op.key
+            raise EndRun(Suspended(f"the check has come to {op.key}"))
+
+    def check_saved(
+        self,
+        op: Operation,
+        saved: Step,
+        functions: tuple[str, ...],
+        arguments: bytes,
+        *,
+        is_transaction: bool = False,
+    ) -> None:
+        """Call before a step or call gets what was saved. See `DifferenceFinder.at_saved_step`."""
+        if self._other_arguments:
+            self._check_repeated_name(op.key)
+        if difference := self._finder.at_saved_step(op.key, saved, functions, arguments, sys.exception()):
+            difference = difference._replace(is_transaction=is_transaction)
+            if difference.kind in (Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER):
+                self._other_arguments[op.key[:2]] = difference
+            self._enforce(difference)
+
+    def _check_repeated_name(self, key: Key) -> None:
+        if first_use := self._other_arguments.pop(key[:2], None):
+            self._enforce(first_use._replace(kind=Kind.OTHER_ARGUMENTS))
+
+    def check_value(self, key: Key, value: object) -> None:
+        """Call before the code gets a result that an earlier run saved."""
+        if type(value) not in SCALAR_TYPES and self._replay.history.has_code_changed:  # as in `check_task`
+            self._enforce(self._finder.in_value(key, value))
+
+    def check_signal(self, key: Key, received: str, *, is_select: bool) -> None:
+        """Call if a wait has received a signal that this code does not name."""
+        self._enforce(self._finder.in_signal(key, received, is_select=is_select))
+
+    def may_contradict(self, later: Set[str]) -> bool:
+        """Whether `check_agent_output` can park the task. If not, the run needs no operation for it."""
+        difference = self._finder.at_other_agent_output(later, "") if later else None
+        return difference is not None and self._judge(difference) is Verdict.PARK
+
+    async def check_agent_output(self, op: Operation, later: Set[str], change: str) -> None:
+        """Call before an agent changes an answer. The `later` steps may only be those of another branch."""
+        await self.await_branches(op, lambda: bool(self.mismatch) or not self.may_contradict(later))
+        self._enforce(self._finder.at_other_agent_output(later, change))
+
+    def check_reply(self, key: Key, name: str, *, is_rejection: bool) -> None:
+        """Call if the code rejects a message that has a saved reply, or the reverse."""
+        self._enforce(self._finder.in_reply(key, name, is_rejection=is_rejection))
+
+    def check_inside(self, op: Operation) -> None:
+        """Call before a step's result is saved, since no later run comes to the steps inside it then."""
+        self._enforce(self._finder.at_step_return(op.key))
+
+    def check_no_signal_dropped(self) -> None:
+        """Call before the task drops its steps."""
+        self._enforce(self._finder.at_continue_as_new())
+
+    async def before_wait(self, op: Operation) -> None:
+        """Call before an open wait ends the run."""
+        self._has_function_waited |= op.is_in_function
+        if self.has_unreplayed_steps and not self.mismatch:
+            await self._let_branches_catch_up(op)
+
+    def check_end(self, *, has_returned: bool) -> None:
+        """Call when the function has returned, or a wait has ended the run."""
+        if self.mismatch or self._dry_run_end or not self.has_unreplayed_steps:
+            return
+        # `Mistakes.warn_of_rename` describes a run that has also started new steps.
+        is_warned_elsewhere = not self.is_strict and (self._has_diverged or self._replay.new_steps())
+        if not is_warned_elsewhere:
+            waited = self._has_function_waited
+            self._apply(self._finder.at_end(has_returned=has_returned, has_function_waited=waited))
+
+    def check_error(self, error: BaseException) -> None:
+        """Call when the function has raised, or could not be called."""
+        if not self.mismatch:
+            self._apply(self._finder.at_error(error, self._origins.find(error)), error)
+
+    # Waiting
+
+    async def _let_branches_catch_up(self, op: Operation) -> None:
+        """Wait if `op` would park the task, but another branch may still come to the unreached step."""
+        difference = self._finder.at_new_step(op) if self.is_strict else None  # a warning must not delay
+        if difference and not difference.is_ordered and self._judge(difference) is Verdict.PARK:
+            await self.await_branches(op, self.is_decided)
+
+    async def await_branches(
+        self, op: Operation, is_decided: Callable[[], bool], *, is_patch: bool = False
+    ) -> None:
+        """Wait for the other branches. If one was interrupted, that proves nothing, so this one stops too."""
+        await self._branch_waiter.wait(op, is_decided, is_patch=is_patch)
+        if (cause := self.interruption) is not None and not is_decided():
+            raise EndRun(type(cause)(str(cause), cause.delay_ms))
+
+    # Acting
+
+    def _enforce(self, difference: Difference | None) -> None:
+        if self._apply(difference) is Verdict.PARK:
+            raise EndRun(Mismatched(self.mismatch))
+
+    def _apply(self, difference: Difference | None, error: BaseException | None = None) -> Verdict:
+        """Log the warning or record the mismatch. The first mismatch of a run stands."""
+        if difference is None:
+            return Verdict.CONTINUE
+        verdict = self._judge(difference)
+        if verdict is Verdict.PARK:
+            self.mismatch = self.mismatch or advice.reason_of(
+                difference, self._finder.code, self._line(error)
+            )
+        elif verdict is Verdict.WARN:
+            self._has_diverged |= judge(difference, Code.CHANGED, is_strict=True) is Verdict.PARK
+            self._replay.warn(*advice.warning_of(difference, self._finder.code))
+        return verdict
+
+    def _line(self, error: BaseException | None) -> str:
+        """Return where the task's code is, or else where its function begins."""
+        function = None if self._call is None else self._call.definition.function
+        if error is None:
+            line = next(iter(source_lines.calling_lines()), "")
+        else:
+            line = source_lines.raising_line(error, function)
+        return line or source_lines.first_line(function)
+
+    def _judge(self, difference: Difference) -> Verdict:
+        return judge(difference, self._finder.code, is_strict=self.is_strict)

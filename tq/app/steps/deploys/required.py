@@ -1,0 +1,173 @@
+"""Finds the saved steps that a replay must reach, and which of them a run has not reached yet.
+
+A saved step is *required* if the code that saved it would reach it again. These are not required:
+
+1. Compensations, cancelled steps, and optional steps such as the answers of `ctx.patched`.
+2. A step whose failure was withdrawn. It has no outcome, and the retry calls it again.
+3. A step that may have handled such a failure, because the retry may succeed and skip the handler.
+
+For example, take this code, in which `sync` fails once:
+
+    ctx.step("open", ...)
+    try:
+        ctx.step("sync", ...)
+    except Exception:
+        ctx.step("alert", ...)
+        raise
+    ctx.step("close", ...)
+
+The first run saves `open`, the failure of `sync`, and `alert`, and then withdraws the failure. The second
+run saves `sync` again, with a `retried_at_index` of 3, and then `close`. So `alert` lies in the *retry
+window* of `sync`: after it, and among the first 3 rows. A third run must reach `open`, `sync` and `close`.
+
+Which windows count for a step depends on where it began:
+
+- In an `except` or `finally` block: the windows of all branches.
+- Elsewhere in the task's own function: only the windows of that function, whose steps are in order.
+- Elsewhere in a branch: none, since it may only have been slower than the step that failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tq.app.steps.keys import Key
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved.fingerprints import IN_BRANCH, IN_HANDLER, OPTIONAL, YIELDS, StepFingerprint
+from tq.app.steps.saved.history import SavedHistory, is_withdrawn
+from tq.messages.workflows import COMPENSATION, SIGNAL, STEP, Step
+
+_WITHOUT_FACTS = (b"", StepFingerprint(YIELDS).pack())
+"""The fingerprints that say nothing about where a step began."""
+
+
+class Unreached:
+    """Tells which of some saved steps the run has not passed. Each is passed once, so `first` is O(1)."""
+
+    def __init__(self, keys: list[Key], replay: Replay) -> None:
+        self._keys = keys
+        self._replay = replay
+        self._passed = 0
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._keys[self._passed :] and not self._replay.has_passed(key)
+
+    def first(self) -> Key | None:
+        while (at := self._passed) < len(self._keys):
+            if not self._replay.has_passed(self._keys[at]):
+                return self._keys[at]
+            self._passed = at + 1
+        return None
+
+    def all(self) -> list[Key]:
+        return [key for key in self._keys[self._passed :] if not self._replay.has_passed(key)]
+
+
+class Required(NamedTuple):
+    """Three views of the required steps.
+
+    everywhere: all of them, oldest first.
+    in_function: those of the task's own function, as opposed to its branches.
+    placed: those whose outcomes have a position, in that order.
+    """
+
+    everywhere: Unreached
+    in_function: Unreached
+    placed: Unreached
+
+    @classmethod
+    def of(cls, replay: Replay) -> Required:
+        keys, saved = list(_required_keys(replay)), replay.saved
+        in_function = [key for key in keys if not _is_in_branch(saved[key], replay.fingerprint(key))]
+        placed = sorted((key for key in keys if saved[key].position), key=lambda key: saved[key].position)
+        return cls(*(Unreached(each, replay) for each in (keys, in_function, placed)))
+
+
+class _RetryWindow(NamedTuple):
+    """The rows that were saved before a failed step was called again: up to an index, or up to a time."""
+
+    rows: int = 0
+    until_ms: int = -1
+
+    def covers(self, index: int, step: Step) -> bool:
+        return index < self.rows or _saved_ms(step) <= self.until_ms
+
+    def including(self, other: _RetryWindow) -> _RetryWindow:
+        return _RetryWindow(max(self.rows, other.rows), max(self.until_ms, other.until_ms))
+
+
+def _required_keys(replay: Replay) -> Iterator[Key]:
+    history = replay.history
+    anywhere = in_function = _RetryWindow()
+    last_retry_index = find_last_retry_index(replay)
+    for index, step in enumerate(history.rows):
+        if not step.is_awaited or step.is_cancelled or step.kind == COMPENSATION:
+            continue
+        key = Key(step.kind, step.name, step.occurrence)
+        fingerprint = replay.fingerprint(key)
+        is_in_branch = _is_in_branch(step, fingerprint)
+        is_in_handler = bool(fingerprint.flags & IN_HANDLER)
+
+        if key.kind == SIGNAL and (step.signature not in _WITHOUT_FACTS or last_retry_index):
+            # A signal's row has the index of its arrival, so it may lie before the step that failed. But
+            # changed code must not drop a signal that was received after the last retry.
+            is_after_retries = history.has_code_changed and fingerprint.last_retry_index == last_retry_index
+            is_before_retry = index < last_retry_index and not is_after_retries
+            may_have_handled = is_in_handler and (is_before_retry or anywhere.covers(index, step))
+        elif is_in_handler or _is_branch_step_of_0_4_0(step):
+            may_have_handled = anywhere.covers(index, step)
+        else:
+            may_have_handled = not is_in_branch and in_function.covers(index, step)
+
+        if not (may_have_handled or is_withdrawn(step) or fingerprint.flags & OPTIONAL):
+            yield key
+
+        is_never_called_again = is_withdrawn(step) and history.is_inside_finished_step(key)
+        if key.kind == STEP and not is_never_called_again:
+            window = _window_of(step, fingerprint)
+            anywhere = anywhere.including(window)
+            if not is_in_branch:
+                in_function = in_function.including(window)
+
+
+def _window_of(step: Step, fingerprint: StepFingerprint) -> _RetryWindow:
+    """Return the retry window of a step. That of a step which never failed covers no later row."""
+    if is_withdrawn(step):
+        return _RetryWindow(fingerprint.retried_at_index, step.ended_ms)
+    if fingerprint.retried_at_index:
+        return _RetryWindow(fingerprint.retried_at_index)
+    return _window_of_0_4_0(step)
+
+
+def find_last_retry_index(replay: Replay) -> int:
+    return max((each.retried_at_index for each in list(replay.fingerprints.values())), default=0)
+
+
+def rows_saved_by(history: SavedHistory, until_ms: int) -> int:
+    """Return the length of the history up to the last step that was saved by then."""
+    return max((at for at, step in enumerate(history.rows, 1) if _saved_ms(step) <= until_ms), default=0)
+
+
+def _saved_ms(step: Step) -> int:
+    return step.ended_ms if step.kind == STEP else step.created_ms
+
+
+def _is_in_branch(step: Step, fingerprint: StepFingerprint) -> bool:
+    return bool(fingerprint.flags & IN_BRANCH) or _is_branch_step_of_0_4_0(step)
+
+
+# Release 0.4.0 saved no fingerprints, so these two go by positions and times.
+
+
+def _is_branch_step_of_0_4_0(step: Step) -> bool:
+    """Return whether 0.4.0 saved this step in a branch.
+
+    Only the outcomes of branches have positions. Any such step may have been in a handler.
+    """
+    return step.signature in _WITHOUT_FACTS and step.position > 0
+
+
+def _window_of_0_4_0(step: Step) -> _RetryWindow:
+    """A step was retried if a row after it was saved earlier than it was."""
+    return _RetryWindow(until_ms=step.ended_ms - 1)

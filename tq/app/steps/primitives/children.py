@@ -1,0 +1,270 @@
+"""The children of `ctx.call`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from operator import methodcaller
+from typing import Any
+
+from tq import ids
+from tq.app.control import mark_final, mark_intended
+from tq.app.outcomes import is_intended
+from tq.app.running import RunningTask
+from tq.app.steps import deadlines
+from tq.app.steps.concurrency.failure_tracker import BranchRunner, FailureTracker, Raised
+from tq.app.steps.deadlines import Deadline
+from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, ask, once, request
+from tq.app.steps.keys import Key, refusal
+from tq.app.steps.primitives.flows import Flows, check_flow, types_of
+from tq.app.steps.primitives.waits import Waits
+from tq.app.steps.run.in_progress import UNWIND_SECONDS, StepsInProgress
+from tq.app.steps.run.operations import Operation
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.run.stream_events import StreamEvents
+from tq.app.steps.saved import digests
+from tq.app.steps.saved.fingerprints import StepFingerprint
+from tq.app.values.classes import ValueTypes
+from tq.app.workflows import Composition, Workflow, calls_of, converting
+from tq.errors import BadRequest, TaskFailed, Unsupported
+from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
+from tq.payloads import OFFLOADED_PREFIX
+from tq.task import IN_PROGRESS
+from tq.workflow import Call, Node
+
+GRACE_POLLS, GRACE_POLL_SECONDS = 100, 0.1
+"""A task that has failed waits this long for its children that are running, before they are cancelled."""
+
+
+class Children:
+    def __init__(
+        self,
+        context: RunningTask,
+        flows: Flows,
+        replay: Replay,
+        tracker: FailureTracker,
+        waits: Waits,
+        stream: StreamEvents,
+        in_progress: StepsInProgress,
+        *,
+        parks: bool,
+    ) -> None:
+        """Begin a run without any known children.
+
+        parks: the task has `on_exhausted="park"`.
+        """
+        self.failed: dict[Key, Raised] = {}
+        """The calls that have failed or timed out in this run."""
+        self._open: dict[Key, str] = {}
+        """The child of each call that has not ended, as far as this run knows."""
+        self._polls = GRACE_POLLS
+        self._parks = parks
+        self._context = context
+        self._flows = flows
+        self._replay = replay
+        self._tracker = tracker
+        self._waits = waits
+        self._checker, self._compensations = waits.checker, waits.compensations
+        self._stream = stream
+        self._in_progress = in_progress
+
+    async def call(
+        self,
+        op: Operation,
+        workflow: Workflow[Any],
+        timeout: Deadline,
+        undo: Workflow[Any] | None,
+        is_streamed: bool,
+    ) -> Any:
+        key = op.key
+        saved = await self._waits.reach(op)
+        self._replay.skip_inside(key)
+        step = saved or await self._open_call(op, workflow, timeout, undo, is_streamed)
+        step = await self._outcome(op, step, is_saved=saved is not None, is_streamed=is_streamed)
+        if (
+            step.state != DONE
+            and undo is not None
+            and isinstance(workflow, Composition)
+            and not step.position
+        ):
+            self._replay.warn(
+                "call_not_compensated",
+                f"{key} did not complete, so its compensation is not registered, even if some of its tasks"
+                " did; to undo those, call each with its own compensate=",
+            )
+        step = await self._completed(op, step, timeout)
+        return self.result(key, step, workflow)
+
+    async def resume(self, op: Operation, types: ValueTypes) -> Any:
+        """Return the result of a saved call, for code in which it is a step."""
+        saved = await self._waits.reach(op)
+        assert saved is not None, "the step was found under a call's key"
+        self._replay.skip_inside(op.key)
+        step = await self._completed(
+            op, await self._outcome(op, saved, is_saved=True, is_streamed=False), None
+        )
+        return self._replay.values.read(op.key, step, types)
+
+    async def check_saved(
+        self, op: Operation, saved: Step, workflow: Workflow[Any], undo: Workflow[Any] | None
+    ) -> None:
+        """Compare a call with the call or step that was saved for it."""
+        keys, fingerprint = (
+            self._replay.values.encryption,
+            self._replay.fingerprint(self._replay.stored(op.key)),
+        )
+        arguments = digests.of_workflow(workflow, keys) if fingerprint.arguments else b""
+        if digests.differ(fingerprint.arguments, arguments):  # some of its tasks may have been renamed
+            aliases = max((len(definition.aliases) for definition, _ in calls_of(workflow)), default=0)
+            earlier = (digests.of_workflow(workflow, keys, alias=each) for each in range(aliases))
+            arguments = fingerprint.arguments if fingerprint.arguments in earlier else arguments
+        self._checker.check_saved(op, saved, types_of(workflow), arguments)
+        await self._compensations.reconcile(op, saved, workflow, undo)
+
+    def result(self, key: Key, step: Step, workflow: Workflow[Any]) -> Any:
+        if workflow.has_raw_result:
+            return self._replay.values.read(key, step, workflow.result_types(), lambda data, _: data) or b""
+        value = self._replay.values.read(key, step, workflow.result_types(), workflow.unpacker())
+        self._checker.check_value(key, value)
+        return value
+
+    async def _outcome(self, op: Operation, step: Step, *, is_saved: bool, is_streamed: bool) -> Step:
+        key, is_new = op.key, not is_saved or step.state == WAITING
+        self._open[key] = ids.to_text(step.child_id or b"")
+        if is_streamed:
+            await op.run(self._stream.on_child_streaming(op, step.child_id or b""), must_finish=True)
+        if step.is_cancelled:
+            await op.await_cancel(step)
+        if is_saved and (step.is_cancelled or step.state not in (DONE, TIMED_OUT)):
+            step = await self._ask(op)
+        if not (is_saved or is_streamed):  # the broker copies a child's values only to a suspended caller
+            step = await self._waits.stay_warm(op, step)
+        if step.state != WAITING:
+            await self._waits.let_branches_begin(op)
+        step = await self._waits.watch(op, step)
+        if step.state == WAITING and self._in_progress.is_final and not self._context.cancelled:
+            await self._await_child(op, key)  # another branch has failed the task
+            step = await self._ask(op)
+        if step.state == DONE and not op.is_alone:  # saving its position tells the broker not to name it
+            self._in_progress.mark_saving(key)
+            if not step.position:
+                op.note_new_work()
+        await self._waits.receive(op, step, is_new=is_new)
+        del self._open[key]
+        if step.state != DONE:
+            self._stream.on_failed(op)
+        elif is_streamed:
+            await op.run(self._stream.on_child_completed(op), must_finish=True)
+        return step
+
+    async def _completed(self, op: Operation, step: Step, timeout: Deadline) -> Step:
+        """Return the call with its whole value, or raise its failure."""
+        key = op.key
+        if step.state == TIMED_OUT:
+            raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
+        if step.state == FAILED:
+            failure = await op.run(_failure(step), must_finish=True)
+            raise self._failing(key, mark_intended(failure) if step.is_intended else failure)
+        return await op.download(step) if step.value and OFFLOADED_PREFIX in step.value else step
+
+    async def _open_call(
+        self,
+        op: Operation,
+        workflow: Workflow[Any],
+        timeout: Deadline,
+        undo: Workflow[Any] | None,
+        is_streamed: bool,
+    ) -> Step:
+        """Submit the child, which also opens the wait for it."""
+        key = op.key
+        options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
+        arguments = digests.of_workflow(workflow, self._replay.values.encryption)
+        fingerprint = StepFingerprint(arguments=arguments, function=types_of(workflow)[0])
+        if undo is not None:
+            check_flow(key, undo, "compensate")
+            fingerprint.compensation = self._compensations.identity(undo)
+        await self._waits.begin_new(op, fingerprint)
+        root = await self._flows.of_call(op, workflow)
+        if is_streamed and not isinstance(root, Call):
+            problem = "stream=True needs one task, without an error handler; a chain or group has no stream"
+            raise refusal(key, BadRequest(problem))
+        if undo is not None:
+            compensation = await self._flows.of_compensation(op, undo, has_input=True)
+            options["compensation"] = (
+                converting(compensation) if workflow.has_external_result else compensation
+            )
+        child_id = await op.run(
+            self._submit(await self._waits.new_ref(op), root, **options), must_finish=True
+        )
+        op.cancellation = AwaitStep(self._replay.ref(key), CALL)
+        return Step(*key, WAITING, child_id=ids.from_text(child_id))
+
+    async def _ask(self, op: Operation) -> Step:
+        step: Step = await op.run(ask(AwaitStep(self._replay.ref(op.key), CALL)), must_finish=True)
+        return step
+
+    async def let_finish(self, op: Operation) -> None:
+        """Call when the handler has failed, for the children that no branch waits for any more."""
+        if not self._in_progress.is_final:
+            return
+        for key in self._replay.unreached() if self._tracker.branches > 1 else ():
+            if key.kind == CALL and (step := self._replay.saved[key]).state == DONE and not step.position:
+                self._replay.warn(
+                    "call_not_received",
+                    f"the task has failed before its code got the result of {key}, so that work may not be"
+                    " compensated; pass compensate= to ctx.call",
+                )
+        for key in list(self._open):
+            if not await self._await_child(op, key):
+                self._replay.warn(
+                    "call_not_finished",
+                    f"the task has failed while the child of {key} was running; it is cancelled, and"
+                    " whatever it has done is not compensated",
+                )
+
+    async def _await_child(self, op: Operation, key: Key) -> bool:
+        """Wait while a task of a call is running. Return False if the time is up first."""
+        read = BestEffort(methodcaller("get_workflow", self._open[key], call_timeout=REQUEST_SECONDS))
+        while (tree := await op.run(once(read))) and any(node.state == IN_PROGRESS for node in tree.nodes):
+            self._polls -= 1
+            if self._polls <= 0 or self._context.remaining <= 2 * UNWIND_SECONDS:
+                return False
+            await op.pause(GRACE_POLL_SECONDS)
+        return True
+
+    def report_uncaught(self, error: BaseException, handler: BranchRunner) -> Exchange[None]:
+        """Keep the failures of calls from becoming final through steps that have not handled them."""
+        tracker, failed = self._tracker, list(self.failed.items())
+        # This comes first, because `has_ended_its_branch` reads the exceptions of branches.
+        passed = {key for key, raised in failed if self._parks and raised.has_only_passed(error)}
+        for key, raised in failed:
+            if not (raised.is_in(error) or raised.has_ended_its_branch()):
+                continue
+            handlers = tracker.catchers(raised) if key in passed else tracker.handlers(raised, handler)
+            if (first := next(handlers, None)) is None and tracker.branches > 1:
+                with suppress(Unsupported):
+                    yield request(AwaitStep(self._replay.ref(key), CALL, is_uncaught=True))
+            elif first and self._parks and raised.is_in(error) and not is_intended(raised.error, None):
+                self._replay.warn(
+                    "call_failure_kept",
+                    f"a retry will not run the child of {key} again, because {first} handled its failure;"
+                    f" retry from the step {key.name!r}, or cancel the task",
+                )
+
+    def _failing(self, key: Key, error: Exception) -> Exception:
+        self.failed[key] = self._tracker.raised(error, lists_branches=True)
+        return mark_final(error)
+
+    def _submit(self, caller: StepRef, root: Node, **options: object) -> Exchange[str]:
+        submit = methodcaller("submit_workflow", root, caller=caller, call_timeout=REQUEST_SECONDS, **options)
+        child_id: str = yield submit
+        self._replay.on_saved(caller)
+        return child_id
+
+
+def _failure(step: Step) -> Exchange[TaskFailed]:
+    """The step holds only a summary. The child has the status and traceback, if the API key may read it."""
+    child_id = ids.to_text(step.child_id or b"")
+    child = yield BestEffort(methodcaller("get_task", child_id, call_timeout=REQUEST_SECONDS))
+    if child is not None and child.has_ended and not child.succeeded:
+        return child.failure()  # type: ignore[no-any-return]
+    return TaskFailed(f"task {child_id} failed: {step.error}", task_id=child_id, error=step.error)

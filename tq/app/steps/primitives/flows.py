@@ -1,0 +1,115 @@
+"""Converts the workflow of a call or compensation to the tree that is sent."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from tq.app.running import RunningTask
+from tq.app.steps.exchanges import StepApp
+from tq.app.steps.keys import Key, refusal
+from tq.app.steps.run.operations import Operation
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved.transfers import transfer
+from tq.app.workflows import NeedsUpload, Workflow, calls_of, check_workflow
+from tq.errors import BadRequest, TqError
+from tq.limits import STEP_BYTES_MAX
+from tq.task import FlowSpec
+from tq.task_metadata import application_entries, with_entries
+from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
+from tq.workflow import Call, Node, map_calls
+
+INHERITED_BYTES_MAX = 32 * 1024 * 1024
+"""Metadata that one call copies to its tasks, in total. A compensation copies a quarter of its size limit."""
+
+
+class Flows:
+    def __init__(self, context: RunningTask, app: StepApp, replay: Replay) -> None:
+        self._context = context
+        self._app = app
+        self._replay = replay
+
+    async def of_call(self, op: Operation, workflow: Workflow[Any]) -> Node:
+        return await self._node(op, workflow, INHERITED_BYTES_MAX)
+
+    async def of_compensation(
+        self, op: Operation, workflow: Workflow[Any], *, has_input: bool = False
+    ) -> Node:
+        """The work may be done by now, so an option that a workflow cannot have is no reason to refuse it."""
+
+        def without_merging(call: Call) -> Call:
+            task, flow = call.task, call.task.flow
+            if not task.unique_key and not (flow and flow.debounce_ms):
+                return call
+            self._replay.warn(
+                "compensation_option_ignored",
+                f"{op.key}: {task.task_type} is unique or debounced, which a compensation cannot be; it is"
+                " sent once without that option",
+            )
+            flow = flow and flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
+            plain = task._replace(unique_key="", unique_ttl_ms=0, flow=None if flow == FlowSpec() else flow)
+            return call._replace(task=plain)
+
+        return map_calls(
+            await self._node(op, workflow, STEP_BYTES_MAX // 4, has_input=has_input), without_merging
+        )
+
+    async def _node(
+        self, op: Operation, workflow: Workflow[Any], bytes_max: int, *, has_input: bool = False
+    ) -> Node:
+        """Build the tree of a workflow, and upload its large values.
+
+        bytes_max: the metadata that its tasks may inherit.
+        """
+        key, task_type = op.key, self._context.delivery.task_type
+        build = partial(workflow.to_node, sender=self._app, sent_with=task_type, has_input=has_input)
+        try:
+            root = build(may_block=False)
+        except NeedsUpload:
+            root = await op.run(transfer(key, partial(build, attempt=self._context)), is_save=True)
+        except TqError as error:
+            raise refusal(key, error) from None
+        entries = application_entries(self._context.delivery.metadata)
+        for name in (TRACEPARENT, TRACESTATE):  # the submit adds those of its own span
+            entries.pop(name, None)
+        root = self._inheriting(key, root, entries, bytes_max) if entries else root
+        try:
+            return self._app._send_hooks.apply_to_tree(root)
+        except BadRequest as error:
+            raise refusal(key, error) from None
+
+    def _inheriting(self, key: Key, root: Node, entries: Mapping[str, str], bytes_max: int) -> Node:
+        """Give each task the entries that it does not set itself, as far as the limits allow."""
+        size = sum(len(name.encode()) + len(text.encode()) for name, text in entries.items())
+        copies_left, left_out = bytes_max // max(size, 1), 0
+
+        def inherit(call: Call) -> Call:
+            nonlocal copies_left, left_out
+            own, copies_left = call.task, copies_left - 1
+            task = own if copies_left < 0 else with_entries(own, {**entries, **own.metadata})
+            left_out += task is own
+            return call._replace(task=task)
+
+        root = map_calls(root, inherit)
+        if left_out:
+            self._replay.warn(
+                "metadata_not_inherited",
+                f"{key}: {left_out:,} of its tasks do not inherit this task's {size:,} bytes of metadata,"
+                " which would exceed a size limit",
+            )
+        return root
+
+
+def check_flow(key: Key, workflow: object, what: str) -> None:
+    try:
+        check_workflow(workflow, what)
+    except TqError as error:
+        raise refusal(key, error) from None
+
+
+def types_of(workflow: Workflow[Any]) -> tuple[str, ...]:
+    """Return the name and the aliases of a single task, or a name that every chain and group has."""
+    calls = list(islice(calls_of(workflow), 2))
+    return (calls[0][0].name, *calls[0][0].aliases) if len(calls) == 1 else ("a chain or group",)

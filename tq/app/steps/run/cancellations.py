@@ -1,0 +1,65 @@
+"""Saves which steps and waits the task's own code has cancelled, as it does with the losers of a race.
+
+A replay then gives them no outcome, and the broker passes a cancelled wait's signal on to the next wait.
+"""
+
+from __future__ import annotations
+
+from tq.app.running import RunningTask
+from tq.app.steps.deadlines import elapsed_ms
+from tq.app.steps.exchanges import BestEffort, Exchange, request
+from tq.app.steps.keys import Key
+from tq.app.steps.run.replay import Replay
+from tq.messages.workflows import CALL, CANCELLED_TEXT, FAILED, NO_PROGRESS, SIGNAL, AwaitStep, SaveStep
+
+
+class Cancellations:
+    """Collects the steps and waits that one run has cancelled.
+
+    Like failures, they are saved once the task goes on.
+    """
+
+    def __init__(self, context: RunningTask, replay: Replay) -> None:
+        self.unsaved: dict[Key, SaveStep | AwaitStep] = {}
+        self._context = context
+        self._replay = replay
+
+    def record_step(self, key: Key, began_s: float) -> None:
+        replay = self._replay
+        saving = SaveStep(
+            replay.ref(key)._replace(depth=NO_PROGRESS),
+            state=FAILED,
+            error=CANCELLED_TEXT,
+            duration_ms=elapsed_ms(began_s),
+        )
+        self.unsaved[key] = saving._replace(position=replay.new_position(), is_cancelled=True)
+
+    def record_wait(self, key: Key, opening: AwaitStep) -> None:
+        """Record that the task's code has cancelled a wait.
+
+        opening: the request that opens the wait, which may not have reached the broker.
+        """
+        if key.kind == CALL:
+            self._replay.warn(
+                "call_not_cancelled",
+                f"the wait for {key} was cancelled (by cancel(), a timeout, or a TaskGroup in which another"
+                " branch failed), but the child runs on, and its work is kept if this task completes; if it"
+                " must stop, give it an id with .options(task_id=...) and cancel that in a step",
+            )
+        self.unsaved[key] = opening._replace(position=self._replay.new_position(), is_cancelled=True)
+
+    def save(self, *, only_signals: bool = False) -> Exchange[None]:
+        for key in [key for key in list(self.unsaved) if key.kind == SIGNAL or not only_signals]:
+            if (message := self.unsaved.get(key)) is None:  # another branch has saved it meanwhile
+                continue
+            # An attempt that has been stopped cannot save this, but must still save its steps.
+            step = yield BestEffort(request(message), is_repeated=True)
+            self.unsaved.pop(key, None)
+            if step is not None:
+                self._replay.unread_signals = step.unread_signals
+            elif key.kind == SIGNAL and not self._context.cancelled:
+                self._replay.warn(
+                    "wait_not_cancelled",
+                    f"the broker did not accept that the wait for {key} was cancelled, which needs cluster"
+                    " version 4, so that wait may still take a signal",
+                )

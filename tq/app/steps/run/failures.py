@@ -1,0 +1,298 @@
+"""Saves the step failures that a task has handled, so that later runs take the same branch.
+
+A failure counts as handled once the task begins another step or wait. If its exception leaves the task after
+all, the saved failure is withdrawn and the retry calls the step again.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, field
+
+from tq.app.control import UNSERIALIZABLE_ATTRIBUTE, Fatal, RetryLater, Snooze, handled_by, is_final
+from tq.app.steps.concurrency.failure_tracker import (
+    BranchRunner,
+    FailureTracker,
+    Raised,
+    contexts,
+    members,
+    origins,
+)
+from tq.app.steps.deadlines import elapsed_ms
+from tq.app.steps.exchanges import Exchange, request
+from tq.app.steps.keys import Key, listed
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved.exceptions import pack_exception, safe_text, summary, unpack_exception
+from tq.app.values.classes import ValueTypes
+from tq.app.values.encryption import encrypt
+from tq.errors import TqError, Unsupported
+from tq.limits import STEP_BYTES_MAX
+from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
+
+_UNSAVED_RESULT = "_tq_is_unsaved_result"
+
+
+@dataclass(eq=False)
+class _Failure:
+    """An exception that a step has raised in this run, or that was replayed.
+
+    problem: why it cannot be saved, if so.
+    emitted_count: how many values the run had emitted outside steps by then.
+    inner: saved failures inside this step that it passed on. They share its fate.
+    """
+
+    key: Key
+    raised: Raised
+    value: bytes = b""
+    function: str = ""
+    text: str = ""
+    problem: str = ""
+    began_s: float = 0.0
+    position: int = 0
+    emitted_count: int = 0
+    has_outside_values: bool = False
+    lost_attributes: list[str] = field(default_factory=list)
+    inner: list[_Failure] = field(default_factory=list)
+
+
+class Failures:
+    """The step failures of one run. The caller runs one of its exchanges at a time."""
+
+    def __init__(self, replay: Replay, tracker: FailureTracker) -> None:
+        self.unsaved: dict[Key, _Failure] = {}
+        self.has_withdrawn = False
+        self._saved: dict[Key, _Failure] = {}
+        self._first_raised: dict[int, _Failure] = {}
+        self._last_raised: dict[int, _Failure] = {}
+        """The earliest and the latest failure of each exception object, by its id."""
+        self._unsaved_results: dict[Key, TqError] = {}
+        self._repeated_results: dict[Key, TqError] = {}
+        """Those whose steps a retry would call again."""
+        self._replay = replay
+        self._tracker = tracker
+
+    def record(
+        self,
+        key: Key,
+        error: BaseException,
+        function: str,
+        types: ValueTypes,
+        replay_as: Exception,
+        began_s: float,
+        position: int,
+        emitted_count: int,
+    ) -> None:
+        """Remember that a step has raised, until it is known whether the task handles the exception.
+
+        replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
+        """
+        failure = _Failure(key, self._tracker.raised(error), function=function, began_s=began_s)
+        failure.position, failure.emitted_count = position, emitted_count
+        encryption = self._replay.values.encryption
+        message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
+        failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
+        try:
+            # Serialized now, because the handler may change the exception.
+            packed, failure.lost_attributes = pack_exception(replay_as, types)
+            failure.value = encrypt(packed, encryption, "it", bytes_max=STEP_BYTES_MAX)
+        except Exception as problem:  # noqa: BLE001  it must not replace the step's exception
+            failure.problem = f"its {type(replay_as).__name__} cannot be saved ({safe_text(problem)})"
+        self._forget_inside(key)
+        failure.inner = [each for each in self._saved_in(error) if each.key.name.startswith(key.scope)]
+        self._last_raised[id(error)] = self.unsaved[key] = failure
+        self._first_raised.setdefault(id(error), failure)
+
+    def note_outside_values(self, key: Key) -> None:
+        """Note that code outside steps emitted values while only this step, which has failed, was running."""
+        if (failure := self.unsaved.get(key)) is not None:
+            failure.has_outside_values = True
+
+    def mark_unsaved_result(self, key: Key, error: TqError) -> None:
+        """Note that a step has succeeded, and raises `error` only because its result cannot be saved."""
+        self._unsaved_results[key] = self._repeated_results[key] = error
+        vars(error)[_UNSAVED_RESULT] = True  # it is saved with the error
+
+    def find_unsaved_result(self, error: BaseException) -> BaseException | None:
+        """Return such an error if `error`, which has left the task, would make a retry repeat its step."""
+        causes = [each for handled in contexts(error) for each in origins(handled)]
+        marked = [each for each in causes if vars(each).keys() & {_UNSAVED_RESULT, UNSERIALIZABLE_ATTRIBUTE}]
+        return next(filter(is_final, [*self._repeated_results.values(), *marked]), None)
+
+    def check_not_fallback(self) -> None:
+        """Raise such an error again, if a step or call is about to begin in an `except` block for it."""
+        for handled in contexts(sys.exception()):
+            for error in origins(handled):
+                if _UNSAVED_RESULT in vars(error):
+                    raise error
+
+    def check_caught(self) -> None:
+        """Warn of the exceptions that the task has gone on from, although they were not a step's failure."""
+        for key, error in list(self._unsaved_results.items()):
+            self._replay.warn(
+                "step_result_not_saved",
+                f"{key} succeeded, but the task caught the error about its result ({error.text}) and went"
+                " on as if it had failed; return a value that can be saved",
+            )
+        for failure in list(self._last_raised.values()):
+            if isinstance(outcome := failure.raised.error, Snooze | RetryLater | Fatal):
+                name = type(outcome).__name__
+                self._replay.warn(
+                    "outcome_caught",
+                    f"{failure.key} raised {name}, and the task caught it and went on, so it has no effect;"
+                    f" put `except {name}: raise` before `except Exception`",
+                )
+
+    def note_returned(self, key: Key) -> None:
+        self._forget_inside(key)
+        self._note_not_repeated(key)
+
+    def _note_not_repeated(self, key: Key) -> None:
+        for each in list(self._repeated_results):
+            if each == key or each.name.startswith(key.scope):
+                self._repeated_results.pop(each, None)
+
+    def _forget_inside(self, key: Key) -> None:
+        """Drop the unsaved failures inside a step that has ended. Its own outcome covers them."""
+        for each in list(self.unsaved):
+            if each.name.startswith(key.scope):
+                self.unsaved.pop(each, None)
+
+    def replay(self, key: Key, step: Step, types: ValueTypes) -> Exception:
+        """Return the exception that an earlier run saved."""
+        error: Exception = self._replay.values.read(key, step, types, unpack_exception)
+        self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._tracker.raised(error))
+        return error
+
+    def save(self, scope: str = "") -> Exchange[None]:
+        """Save the failures in `scope` that the task has gone on from."""
+        return self._save_all(
+            [each for each in list(self.unsaved.values()) if each.key.name.startswith(scope)]
+        )
+
+    def save_before_values(self, emitted_count: int) -> Exchange[None]:
+        """Save the failures that values have followed, so that a replay comes to those values too."""
+        return self._save_all(
+            [each for each in list(self.unsaved.values()) if each.emitted_count < emitted_count]
+        )
+
+    def _save_all(self, failures: list[_Failure]) -> Exchange[None]:
+        for failure in failures:
+            if not failure.problem:
+                try:
+                    yield from self._save(failure)
+                except Unsupported:
+                    failure.problem = "saving a failure needs cluster version 3"
+            self.unsaved.pop(failure.key, None)
+            if failure.problem:
+                self._replay.warn(
+                    "step_failure_not_saved",
+                    f"{failure.key} failed and the task went on to later steps, but {failure.problem}; the"
+                    " step will run again in the next run, which may take another branch",
+                )
+
+    def _save(self, failure: _Failure) -> Exchange[None]:
+        key = failure.key
+        saving = SaveStep(self._replay.new_ref(key), failure.value, failure.function, FAILED, failure.text)
+        yield request(saving._replace(duration_ms=elapsed_ms(failure.began_s), position=failure.position))
+        if self._replay.stored(key) not in self._replay.saved:
+            self._replay.on_saved(saving.step)
+        self._saved[key] = failure
+        self._note_not_repeated(key)
+        for each in failure.inner:
+            yield from self._withdraw(each)
+        if failure.has_outside_values:
+            self._replay.warn(
+                "values_not_taken_back",
+                f"{key} failed, but readers keep the values that were emitted outside it meanwhile; if they"
+                " are its output, emit them inside the step",
+            )
+        if failure.lost_attributes:
+            self._replay.warn(
+                "step_failure_incomplete",
+                f"{key}: later runs get its {type(failure.raised.error).__name__} without the attributes"
+                f" that cannot be serialized ({', '.join(failure.lost_attributes):.200}); read them inside"
+                " the step",
+            )
+
+    def withdraw(self, error: BaseException, handler: BranchRunner) -> Exchange[None]:
+        """Let the retry call the steps whose exceptions left the task as `error`, or were dropped."""
+        self.unsaved.clear()
+        raised = self._saved_in(error)
+        for outcome in members(error):
+            raised += [each for each in self._retried_by(outcome, handler) if each not in raised]
+        if not raised:
+            self._warn_if_kept(error)
+        for failure in raised:
+            yield from self._withdraw(failure)
+        for failure in list(self._saved.values()):
+            if failure.raised.has_ended_its_branch() and not self._tracker.is_handled(
+                failure.raised, handler
+            ):
+                yield from self._withdraw(failure)
+        for failure in raised:
+            if between := self._saved_since(failure, handler, raised):
+                self._replay.warn(
+                    "step_failure_raised_again",
+                    f"{failure.key} will run again in a retry, because its exception left the task; saved"
+                    f" since it failed, and neither undone nor repeated: {listed(between)}; to undo work when"
+                    " a task fails, use ctx.compensate",
+                )
+
+    def _retried_by(self, outcome: BaseException, handler: BranchRunner) -> list[_Failure]:
+        """Return the saved failures that the code was handling when it raised a Snooze or RetryLater.
+
+        A failure further out is kept if a step has completed since, because that step is its fallback.
+        """
+        raiser = self._first_raised.get(id(outcome))
+        found: list[_Failure] = []
+        is_innermost = True
+        for handled in contexts(handled_by(outcome)):
+            failures = self._saved_in(handled)
+            found += [
+                each
+                for each in failures
+                if (raiser is None or each.key.name.startswith(raiser.key.scope))
+                and (is_innermost or not self._saved_since(each, handler, found))
+            ]
+            is_innermost &= not failures and id(handled) not in self._last_raised
+        return found
+
+    def _saved_since(self, failure: _Failure, handler: BranchRunner, withdrawn: list[_Failure]) -> list[Key]:
+        """Return the steps that have handled a failure, and that a retry will not call again."""
+        failed = {self._replay.stored(each.key) for each in withdrawn}
+        failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
+        later = map(self._replay.stored, self._tracker.handlers(failure.raised, handler))
+        return [key for key in later if key in self._replay.reached and key not in failed]
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._saved or self.unsaved)
+
+    def _withdraw(self, failure: _Failure) -> Exchange[None]:
+        yield request(SaveStep(self._replay.fingerprinted_ref(failure.key), state=WAITING))
+        self._saved.pop(failure.key, None)
+        self.has_withdrawn = True
+
+    def _saved_in(self, error: BaseException) -> list[_Failure]:
+        """Return the saved failures that `error` is, contains or was raised from."""
+        found = {id(each) for each in origins(error)} if self._saved else set()
+        return [
+            failure
+            for failure in list(self._saved.values())
+            if not found.isdisjoint(map(id, members(failure.raised.error))) and not self._is_reused(failure)
+        ]
+
+    def _is_reused(self, failure: _Failure) -> bool:
+        """Whether an unrelated step has raised the same exception object since."""
+        last = self._last_raised.get(id(failure.raised.error), failure).key
+        return last != failure.key and not failure.key.name.startswith(last.scope)
+
+    def _warn_if_kept(self, error: BaseException) -> None:
+        """Explain a retry that will get nowhere: a new exception in the `except` block of a saved one."""
+        if error.__context__ is not None and id(error) not in self._last_raised:
+            for failure in self._saved_in(error.__context__):
+                self._replay.warn(
+                    "step_failure_kept",
+                    f"{type(error).__name__} was raised while handling the saved failure of {failure.key}, so"
+                    " the next run gets it too; to call the step again, use `raise ... from error`",
+                )

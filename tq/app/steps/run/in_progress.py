@@ -1,0 +1,141 @@
+"""Lets the steps in progress finish once the handler has returned or raised.
+
+`gather` passes on the first exception while its other branches run on. If the attempt were settled then,
+their steps would have their effects without being saved, possibly after the compensations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator, Sequence
+
+from tq.app.control import Stopped
+from tq.app.running import RunningTask
+from tq.app.steps.concurrency.failure_tracker import BranchRunner, current_runner
+from tq.app.steps.concurrency.sequencer import QUIET_ITERATIONS
+from tq.app.steps.keys import Key, listed
+from tq.app.steps.run.replay import Replay
+from tq.messages.workflows import CALL, STEP
+
+POLL_SECONDS = 0.01
+SPINS_MAX = 3 * QUIET_ITERATIONS
+"""Iterations of the event loop before it polls, which are enough for a wait to give up."""
+UNWIND_SECONDS = 0.2
+"""The wait ends this long before the attempt's timeout, so that the handler's own outcome is settled."""
+
+
+class StepsInProgress:
+    """Tracks the steps and waits of a run that have begun and not ended.
+
+    runners: who runs each step or wait.
+    has_returned: the handler has ended with a result. is_final: the task has failed.
+    """
+
+    def __init__(self, context: RunningTask, replay: Replay) -> None:
+        self.runners: dict[Key, BranchRunner] = {}
+        self.has_handler_ended = self.has_returned = self.is_final = False
+        self._context = context
+        self._replay = replay
+        self._step_ended: threading.Event | None = None
+        self._saving: set[Key] = set()
+        self._lock = threading.Lock()
+
+    def enter(self, key: Key, runner: BranchRunner) -> None:
+        """Call before `check_not_ended`, so that the handler's thread either sees the step or stops it."""
+        self.runners[key] = runner
+
+    def check_not_ended(self, key: Key, enclosing: Sequence[Key]) -> None:
+        """Once the handler has ended, allow only what is inside a step in progress."""
+        if not self.has_handler_ended or any(each in self.runners for each in enclosing):
+            return
+        text = f"{key} is not started, because the task has ended"
+        if self.has_returned and key.kind in (STEP, CALL):
+            self._replay.warn("step_not_started", f"{text}; await every branch before returning")
+        raise (
+            Stopped(text) if isinstance(current_runner(), threading.Thread) else asyncio.CancelledError(text)
+        )
+
+    def mark_saving(self, key: Key) -> None:
+        """Tell the worker that stopping the handler would lose work, until `leave`."""
+        with self._lock:
+            self._saving.add(key)
+            self._context.mark_in_step(True)
+
+    def leave(self, key: Key) -> None:
+        self.runners.pop(key, None)
+        if key in self._saving:
+            with self._lock:
+                self._saving.discard(key)
+                self._context.mark_in_step(bool(self._saving))
+        if self._step_ended is not None:
+            self._step_ended.set()
+
+    def end_handler(self, *, has_returned: bool, is_final: bool) -> bool:
+        """Return False if the handler had ended already."""
+        if self.has_handler_ended:
+            return False
+        self.has_handler_ended, self.has_returned, self.is_final = True, has_returned, is_final
+        return True
+
+    def wait(self) -> None:
+        """Wait for other threads. They cannot be stopped."""
+        if self._active_runners():
+            self._step_ended = threading.Event()
+            for seconds in self._pauses(is_async=False):
+                self._step_ended.wait(seconds)
+                self._step_ended.clear()
+            self._warn_of_unfinished()
+
+    async def await_branches(self) -> None:
+        """Wait for other asyncio tasks and threads. If the attempt is stopped, the former are cancelled."""
+        task = asyncio.current_task()
+        try:
+            if not (task is not None and task.cancelling() and self._context.cancelled):
+                for seconds in self._pauses(is_async=True):
+                    await asyncio.sleep(seconds)
+                self._warn_of_unfinished()
+        finally:
+            loop = asyncio.get_running_loop()
+            runners = self._active_runners()
+            left = {each for each in runners if isinstance(each, asyncio.Task) and each.get_loop() is loop}
+            for each in left:
+                if not each.cancelling():
+                    each.cancel()
+        if left:
+            await asyncio.wait(left, timeout=UNWIND_SECONDS / 2)
+
+    def _pauses(self, *, is_async: bool) -> Iterator[float]:
+        """Yield pauses until no step has been in progress for a while, so that a compensation can follow one.
+
+        It measures real time, because the clock of `tq_app` stands still.
+        """
+        turns, spins, quiet_pause, deadline_ms, ends = 0, 0, 0.0, None, 0.0
+        while turns < QUIET_ITERATIONS:
+            if deadline_ms != self._context.deadline_ms:  # a step may extend it
+                deadline_ms = self._context.deadline_ms
+                ends = time.monotonic() + self._context.remaining - UNWIND_SECONDS
+            if time.monotonic() >= ends:
+                return
+            runners = self._active_runners()
+            if runners and (not is_async or any(isinstance(each, threading.Thread) for each in runners)):
+                quiet_pause = POLL_SECONDS
+            turns, spins = 0 if runners else turns + 1, spins + 1
+            yield POLL_SECONDS if runners and spins > SPINS_MAX else quiet_pause
+
+    def _active_runners(self) -> list[BranchRunner]:
+        """Return those that can still finish. A sync handler may leave tasks on a stopped loop."""
+        return [
+            each
+            for each in list(self.runners.values())
+            if isinstance(each, threading.Thread) or each.get_loop().is_running()
+        ]
+
+    def _warn_of_unfinished(self) -> None:
+        if keys := list(self.runners):
+            self._replay.warn(
+                "step_not_finished",
+                f"the task ended, and its time ran out before {listed(keys)} did, so that work is not saved;"
+                " await or cancel every branch",
+            )

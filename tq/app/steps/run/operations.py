@@ -1,0 +1,588 @@
+"""One use of `ctx.step`, `ctx.sleep` or a relative, in blocking or in async code.
+
+The logic of each is written once, as a coroutine that awaits the methods of its operation. Those of a
+blocking operation never yield, so `complete` runs such a coroutine without an event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from typing import Any, TypeVar
+
+from tq.app.asyncio_internals import check_soon, is_under_timeout, is_under_wait
+from tq.app.control import mark_final
+from tq.app.running import RunningTask
+from tq.app.steps.concurrency.failure_tracker import BranchRunner
+from tq.app.steps.concurrency.sequencer import (
+    ARRIVED,
+    BLOCKED,
+    PLACED,
+    REACTION_ITERATIONS,
+    STARTING,
+    Listener,
+    Sequencer,
+    Turn,
+)
+from tq.app.steps.concurrency.shared_names import ThreadOrder
+from tq.app.steps.exchanges import REQUEST_TRIES_MAX, BestEffort, Exchange, Exchanges, once, request
+from tq.app.steps.keys import SAVED_STEPS, Key
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.run.stuck_function import StuckFunctionWatch
+from tq.errors import BadRequest
+from tq.messages.answers import NewAnswer
+from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, STEP, AwaitStep, Step
+
+T = TypeVar("T")
+
+TIMER_SLACK_SECONDS = 1.0
+"""How much later than in the first run a timer may cancel a step."""
+WATCH_SECONDS, WATCH_SECONDS_MIN = 1.0, 0.005
+"""While steps keep a run going, its waits ask for their outcomes this often, and at their deadlines."""
+HOLD_POLL_SECONDS, STAND_BY_POLL_SECONDS_MAX = 0.005, 0.1
+WATCHERS_MAX = 5
+"""Up to this many waits also ask whenever a step returns. More than that ask less often."""
+
+
+class Shared:
+    """What the operations of one run share."""
+
+    def __init__(
+        self, context: RunningTask, replay: Replay, exchanges: Exchanges, stuck_watch: StuckFunctionWatch
+    ) -> None:
+        self.context = context
+        self.replay = replay
+        self.exchanges = exchanges
+        self.stuck_watch = stuck_watch
+        self.catching_up = threading.Lock()
+        self.thread_order = ThreadOrder()
+        self.has_called_step = False
+        self.after_new_step: set[BranchRunner] = set()
+        """The branches whose last step no earlier run had saved."""
+        self._sequencers: dict[asyncio.AbstractEventLoop, Sequencer] = {}
+
+    def sequencer(self, runner: BranchRunner | None = None) -> Sequencer:
+        """Return that of the running loop. runner: the current one, which saves a system call if known."""
+        loop = runner.get_loop() if isinstance(runner, asyncio.Task) else asyncio.get_running_loop()
+        return self._sequencers.get(loop) or self._sequencers.setdefault(
+            loop, Sequencer(self.context.handler_id, self.replay.warn, self.stuck_watch.on_branch_done)
+        )
+
+
+class Operation:
+    """One call of `ctx.step`, `ctx.sleep` or a similar method, made from blocking code.
+
+    Threads run in no fixed order, so their outcomes have no positions.
+
+    enclosing: the steps whose functions it is in, outermost first.
+    emitted_count: how many values the run had emitted outside steps when it began.
+    saved_position: that of the outcome that an earlier run saved for it, if any.
+    cancellation: what to tell the broker if the code cancels it. For a saved wait, its key is enough.
+    is_settled: its outcome or cancellation is known already, so a cancellation now is not to be saved.
+    was_called: this run has called its function.
+    is_wrapper: it is a new step around saved ones, so in a replay it keeps the position of the last of them.
+    answer: for a step that answers a message, gives what is saved with it.
+    follows_branch_error: another branch had just failed when it began; see `BranchErrors`.
+    saved_error: the broker's note on the step that this run has saved.
+    """
+
+    emitted_count = saved_position = 0
+    cancellation: AwaitStep | Key | None = None
+    is_settled = was_called = is_wrapper = follows_branch_error = False
+    answer: Callable[[], Exchange[NewAnswer]] | None = None
+    saved_error = ""
+
+    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], runner: BranchRunner) -> None:
+        self.key = key
+        self.enclosing = enclosing
+        self.runner = runner
+        self._shared = shared
+        self._claimed = key
+
+    def enter(self) -> None:
+        """Begin the operation. Raises CancelledError if its branch has been cancelled."""
+
+    def leave(self) -> None:
+        self._shared.thread_order.leave(self._claimed)
+
+    def claim_name(self) -> None:
+        """Reserve the operation's name for this thread.
+
+        Raises BadRequest if another thread is using the name.
+        """
+        self._shared.thread_order.enter(self._claimed)
+
+    async def run(self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
+        """Run an exchange with the broker, and return its result.
+
+        With either flag, a cancellation is deferred. See `Exchanges` for `is_save`.
+        """
+        return self._shared.exchanges.run(self.key, exchange, is_save=is_save)
+
+    async def download(self, step: Step) -> Step:
+        """Return a step with its offloaded values. Call during its turn, so outcomes keep their order."""
+        reading = self._shared.replay.values.download(self.key, step.value or b"")
+        return step._replace(value=await self.run(reading, must_finish=True))
+
+    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = SAVED_STEPS) -> None:
+        """Run an exchange that may be repeated, while no other branch runs one."""
+        with self._shared.catching_up:
+            self._shared.exchanges.run(key, exchange())
+
+    async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
+        self.claim_name()
+        try:
+            value = function(*args, **kwargs)
+        except StopIteration as error:
+            raise _StopIterationError(error) from None
+        finally:
+            self.leave()
+        if inspect.iscoroutine(value):
+            value.close()
+            raise mark_final(BadRequest(f"step {self.key.name!r} is async; use `await ctx.astep(...)`"))
+        return value
+
+    async def pause(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251  there is no event loop
+
+    async def hold(self, is_over: Callable[[], bool], *, must_finish: bool) -> None:
+        """Wait for a condition or the attempt's cancellation. Only earlier saved outcomes come meanwhile."""
+        while not (is_over() or self._shared.context.cancelled):
+            await self.pause(HOLD_POLL_SECONDS)
+
+    async def stand_by(self, is_over: Callable[[], bool]) -> None:
+        """Wait for a condition. Other branches go on meanwhile, and none of their waits ends the run."""
+        for seconds in _growing_pauses():
+            self._shared.context.check_cancelled()
+            if is_over():
+                return
+            await self.pause(seconds)
+
+    def is_stalled(self) -> bool:
+        """Whether it is known that no other branch can get any further while this one stands by."""
+        return False
+
+    def monotonic_ms(self) -> int:
+        """The clock that `pause` follows. That of `tq_app` stands still."""
+        return round(time.monotonic() * 1000)
+
+    def note_new_work(self) -> None:
+        """Note that no earlier run has gone on from its outcome."""
+        self._shared.after_new_step.add(self.runner)
+
+    @property
+    def follows_new_step(self) -> bool:
+        return self.runner in self._shared.after_new_step
+
+    @property
+    def is_in_function(self) -> bool:
+        """Whether it is in the task's own function, and not in a branch."""
+        return id(self.runner) == self._shared.context.handler_id
+
+    @property
+    def is_side_message(self) -> bool:
+        """Whether it receives or answers a message, outside steps and beside other branches."""
+        is_message = self.answer is not None or self.key.kind == SIGNAL
+        return is_message and not self.enclosing and not (self.is_in_function and self.is_alone)
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether its exception ends a branch that `asyncio.wait` waits for, and so is not passed on."""
+        return False
+
+    # Turns; see `Sequencer`
+
+    @property
+    def is_alone(self) -> bool:
+        return True
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether the replay has gone past its saved outcome, so its branch is late."""
+        return 0 < self.saved_position < self._shared.replay.furthest_position
+
+    def place(self, position: int = 0) -> int:
+        """Queue a step's outcome at its saved position or, by default, at a new one. Return that."""
+        return 0
+
+    async def await_place(self) -> None:
+        """Wait for the turn of that outcome. A cancellation is deferred."""
+
+    async def receive(self, step: Step) -> None:
+        """Wait for the turn of a wait's outcome, and save its position."""
+
+    async def await_position(self, position: int) -> None:
+        """Take the turn after the saved outcome at this position, so that no later one is handed over."""
+
+    async def await_start(self) -> None:
+        """Wait until the outcomes that the run has are handed over, since one may cancel this step."""
+
+    async def await_cancel(self, step: Step) -> None:
+        """Replay a cancellation. Return if the code does not cancel the operation this time."""
+
+    async def await_quiet(self) -> None:
+        """Wait until no other branch can get any further."""
+
+    async def watch(self, step: Step) -> bool:
+        """Like `await_quiet`, but return True earlier if a wait should ask for its outcome again."""
+        return False
+
+    async def may_stay_warm(self) -> bool:
+        """Whether it is in the task's own function, and nothing there is known to interrupt it."""
+        return self.is_in_function and not self.enclosing
+
+    def listen(self, signals: Sequence[str]) -> None:
+        """Call before asking the broker for one of these signals."""
+
+    def note_signal(self, step: Step) -> None:
+        """Call when this wait has got a signal. Another may hold an earlier one, which must come first."""
+
+    async def await_watchers(self) -> None:
+        """Let the waits that have ended while this step ran go first."""
+
+    async def await_reactions(self) -> None:
+        """Let other branches begin, or notice a cancellation or an error. No outcome comes meanwhile."""
+
+    def raise_cancel(self) -> None:
+        """Raise a cancellation that was deferred, if any."""
+
+    def warn_of_timeout(self) -> None:
+        """Call before waiting for the run to end."""
+
+
+def _growing_pauses() -> Iterator[float]:
+    seconds = HOLD_POLL_SECONDS
+    while True:
+        yield seconds
+        seconds = min(2 * seconds, STAND_BY_POLL_SECONDS_MAX)
+
+
+class _StopIterationError(Exception):
+    """Carries a step's StopIteration, which cannot leave a coroutine."""
+
+
+def unwrapped(error: Exception) -> Exception:
+    return error.args[0] if isinstance(error, _StopIterationError) else error
+
+
+def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run the coroutine of a blocking operation."""
+    try:
+        coroutine.send(None)
+    except StopIteration as finished:
+        return finished.value  # type: ignore[no-any-return]
+    except _StopIterationError as carrier:
+        error = unwrapped(carrier)
+    else:
+        raise AssertionError("a blocking operation never yields")
+    raise error
+
+
+def carried(error: Exception) -> Exception:
+    """Return what a blocking operation raises in order to raise `error`."""
+    return _StopIterationError(error) if isinstance(error, StopIteration) else error
+
+
+class AsyncOperation(Operation):
+    """One call of `ctx.astep`, `ctx.asleep` or a similar method, made from an asyncio task.
+
+    Work that has finished always reaches the code, so that its compensation can be registered. A cancellation
+    that arrives meanwhile is deferred to the task's next await or step.
+    """
+
+    runner: asyncio.Task[Any]
+    _turn: Turn | None = None
+    _number = 0
+    _was_quiet = False
+
+    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], runner: BranchRunner) -> None:
+        super().__init__(shared, key, enclosing, runner)
+        self._sequencer = shared.sequencer(runner)
+        self._cancels: list[asyncio.CancelledError] = []
+
+    def enter(self) -> None:
+        sequencer = self._sequencer
+        if id(self.runner) != sequencer.handler_id:
+            sequencer.add_branch(self.runner)
+        if sequencer.owed_cancels and sequencer.take_owed_cancel(self.runner):
+            self._cancels.append(asyncio.CancelledError())
+            if self.key.kind != COMPENSATION:
+                self.raise_cancel()
+        if sequencer.has_had_branches:
+            self._number = next(sequencer.numbers)
+            sequencer.order.enter(self.key, self.runner)
+            if self.key.kind != COMPENSATION and self._shared.replay.is_unsaved(self.key):
+                self.follows_branch_error = sequencer.errors.may_stop_caller()
+
+    def leave(self) -> None:
+        if self._turn is not None:
+            self._end_turn()
+        if self._sequencer.listeners:
+            self._sequencer.listeners.pop(self, None)
+        if self._sequencer.has_had_branches:
+            self._sequencer.order.leave(self._claimed)
+            if self.runner in self._sequencer.branches:
+                self._sequencer.errors.between_operations.add(self.runner)
+        if self._sequencer.busy_blocks:  # a long replay calls no function
+            self._sequencer.note_work()
+        if self._cancels:
+            self._sequencer.owe_cancel(self.runner)
+
+    def claim_name(self) -> None:
+        """Do nothing, because `enter` has already claimed the name."""
+
+    async def run(self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
+        if not (is_save or must_finish):
+            self.raise_cancel()
+        # The save of a step holds back only the outcomes after its own.
+        change = int(self._turn is None or self._turn.has_come)
+        self._sequencer.requests += change
+        try:
+            cancels = self._cancels if is_save or must_finish else None
+            return await self._shared.exchanges.arun(self.key, exchange, cancels, is_save=is_save)
+        finally:
+            self._end_request(change)
+
+    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = SAVED_STEPS) -> None:
+        self._sequencer.requests += 1
+        try:
+            while True:
+                try:
+                    async with self._sequencer.catching_up:
+                        return await self._shared.exchanges.arun(key, exchange())
+                except asyncio.CancelledError as cancel:
+                    self._defer(cancel)
+        finally:
+            self._end_request(1)
+
+    async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
+        if self._cancels:
+            self._cancels.clear()
+            self._sequencer.owe_cancel(self.runner)
+        self._sequencer.working.add(self.key)
+        try:
+            value = function(*args, **kwargs)
+            return await value if inspect.isawaitable(value) else value
+        finally:
+            self._sequencer.working.discard(self.key)
+            self._sequencer.note_work()
+
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def hold(self, is_over: Callable[[], bool], *, must_finish: bool) -> None:
+        if is_over():
+            return
+        replay, had_turn = self._shared.replay, self._turn is not None
+        position = self.saved_position or replay.first_new_position
+        replay.furthest_position = max(position, replay.furthest_position)
+        turn = self._enqueue((PLACED, position - 1, 1))  # after the turn before it
+        turn.is_held = True
+        while not turn.has_come:
+            try:
+                if turn.is_held and not (is_over() or self._shared.context.cancelled):
+                    await asyncio.sleep(HOLD_POLL_SECONDS)
+                else:
+                    turn.is_held = False
+                    self._sequencer.postpone()
+                    await self._sequencer.wait(turn)
+            except asyncio.CancelledError as cancel:
+                if not must_finish:
+                    raise
+                self._defer(cancel)
+        if not had_turn:
+            self._end_turn()
+
+    async def stand_by(self, is_over: Callable[[], bool]) -> None:
+        self._sequencer.standing_by[self.key] = self.runner, self.enclosing
+        try:
+            await super().stand_by(is_over)
+        finally:
+            del self._sequencer.standing_by[self.key]
+            self._sequencer.note_work()
+
+    def is_stalled(self) -> bool:
+        return self._sequencer.is_stalled()
+
+    @property
+    def is_watched(self) -> bool:
+        return is_under_wait(self.runner)
+
+    def monotonic_ms(self) -> int:
+        return round(asyncio.get_running_loop().time() * 1000)
+
+    @property
+    def is_alone(self) -> bool:
+        return not self._sequencer.branches
+
+    def place(self, position: int = 0) -> int:
+        replay = self._shared.replay
+        if not (position or self._sequencer.has_had_branches or replay.has_positions):
+            return 0  # the code implies the order
+        is_next = self.is_alone and (not position or replay.is_next(position))
+        position = position or replay.new_position()
+        self._enqueue((PLACED, position), is_next=is_next)
+        return position
+
+    async def await_place(self) -> None:
+        if (turn := self._turn) is None:
+            return
+        while not turn.has_come:
+            try:
+                await self._sequencer.wait(turn)
+            except asyncio.CancelledError as cancel:
+                self._defer(cancel)
+        if turn.rank[0] == PLACED:
+            self._shared.replay.pass_position(turn.rank[1])
+
+    async def receive(self, step: Step) -> None:
+        replay, is_work = self._shared.replay, step.kind == CALL
+        if step.position:
+            self.is_settled = True
+            self.place(step.position)
+        elif self.is_alone:  # the code implies the order
+            if not is_work:
+                self.raise_cancel()
+            return
+        else:
+            self._enqueue((ARRIVED, step.ended_ms, step.arrival, self._number))
+        await (self.await_place() if is_work else self._await_turn())
+        replay.pass_position(position := step.position or replay.new_position())
+        if not step.position:
+            receipt = request(AwaitStep(replay.ref(self.key), step.kind, position=position))
+            # A cancelled attempt cannot save this, but must still get the result of a child.
+            await self.run(
+                once(BestEffort(receipt, is_repeated=True) if is_work else receipt), must_finish=is_work
+            )
+
+    async def await_position(self, position: int) -> None:
+        self._enqueue((PLACED, position, 1))
+        await self._await_turn()
+
+    async def await_start(self) -> None:
+        if self._shared.replay.has_backlog:
+            self._enqueue((STARTING,))
+            await self._await_turn()
+            self._end_turn()
+        elif self._cancels:
+            self.raise_cancel()
+
+    async def await_cancel(self, step: Step) -> None:
+        self.is_settled = True
+        self._enqueue((PLACED, step.position))
+        await self._await_turn()
+        # No outcome has led to the cancellation, so a timer has, unless this run takes another course.
+        if step.kind == STEP and not (self._shared.has_called_step or self._sequencer.has_step_to_start):
+            seconds = (step.ended_ms - step.created_ms) / 1000 + TIMER_SLACK_SECONDS
+            await asyncio.sleep(min(seconds, self._shared.context.remaining / 2))
+        self._end_turn()
+        if self._sequencer.is_other_block_busy():  # its branch is late, and may yet cancel this
+            await self.stand_by(lambda: not self._sequencer.is_other_block_busy())
+            self._enqueue((STARTING,))
+            await self._await_turn()
+            self._end_turn()
+        self.is_settled = False
+
+    async def await_quiet(self) -> None:
+        if not self._was_quiet:
+            self._enqueue((BLOCKED,))
+            await self._await_turn()
+            self._end_turn()
+            self._was_quiet = True
+
+    async def watch(self, step: Step) -> bool:
+        sequencer = self._sequencer
+        if self.is_alone or self._was_quiet:
+            return False
+        self.warn_of_timeout()
+        turn = self._enqueue((BLOCKED,))
+        sequencer.add_watcher(self, turn, step.created_ms)
+        seconds = WATCH_SECONDS * max(1, len(sequencer.watchers) / WATCHERS_MAX)
+        if step.due_ms and (left_ms := step.due_ms - self._shared.context.clock.now_ms()) > 0:
+            seconds = min(seconds, max(left_ms / 1000, WATCH_SECONDS_MIN))
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def on_due() -> None:
+            nonlocal timer
+            if sequencer.is_every_step_blocked():  # the run is about to end, however busy the loop is
+                timer = loop.call_later(WATCH_SECONDS, on_due)
+            else:
+                sequencer.wake(turn)
+
+        timer = loop.call_later(seconds, on_due)
+        try:
+            await self._await_turn()
+        finally:
+            timer.cancel()
+            self._was_quiet = sequencer.watchers.pop(turn.number, None) is not None
+        self._end_turn()
+        return not self._was_quiet
+
+    async def may_stay_warm(self) -> bool:
+        return await super().may_stay_warm() and not await is_under_timeout()
+
+    def listen(self, signals: Sequence[str]) -> None:
+        self._sequencer.listeners[self] = Listener(signals)
+
+    def note_signal(self, step: Step) -> None:
+        del self._sequencer.listeners[self]
+        self._sequencer.wake_listeners(step.signal or step.name, step.created_ms)
+
+    async def await_watchers(self) -> None:
+        if 0 < len(self._sequencer.watchers) <= WATCHERS_MAX:
+            for turn in list(self._sequencer.watchers.values()):
+                self._sequencer.wake(turn)
+            self._enqueue((STARTING,))
+            await self.await_place()
+
+    async def await_reactions(self) -> None:
+        self._sequencer.requests += 1
+        for _ in range(REACTION_ITERATIONS):
+            try:
+                await asyncio.sleep(0)
+            except asyncio.CancelledError as cancel:
+                self._cancels.append(cancel)
+        self._end_request(1)
+
+    def warn_of_timeout(self) -> None:
+        if self._was_quiet:
+            return
+        text = (
+            f"an asyncio timeout around {self.key} cannot fire, because a wait ends the run; pass timeout= to"
+            " the call or the wait for a signal instead"
+        )
+        check_soon(lambda _: self._shared.replay.warn("wait_inside_timeout", text))
+
+    def _enqueue(self, rank: tuple[int, ...], *, is_next: bool = False) -> Turn:
+        self._end_turn()
+        self._turn = self._sequencer.enqueue(rank, self.runner, self.enclosing, is_next=is_next)
+        return self._turn
+
+    async def _await_turn(self) -> None:
+        assert self._turn is not None, "it is in the queue"
+        self.raise_cancel()
+        await self._sequencer.wait(self._turn)
+
+    def _end_request(self, count: int) -> None:
+        self._sequencer.requests -= count
+        if self._sequencer.turns:
+            self._sequencer.postpone()
+
+    def _end_turn(self) -> None:
+        if self._turn is not None:
+            self._sequencer.end(self._turn)
+            self._turn = None
+
+    def _defer(self, cancel: asyncio.CancelledError) -> None:
+        if len(self._cancels) == REQUEST_TRIES_MAX:
+            raise cancel
+        self._cancels.append(cancel)
+
+    def raise_cancel(self) -> None:
+        if self._cancels:
+            cancel, self._cancels = self._cancels[0], []
+            raise cancel

@@ -1,0 +1,265 @@
+"""Tracks how far one run has followed the saved history, and what it has added."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+
+from tq.app.running import RunningTask
+from tq.app.steps.exchanges import Exchange
+from tq.app.steps.keys import Key
+from tq.app.steps.run_log import RunLog
+from tq.app.steps.saved.fingerprints import NO_FINGERPRINT, PATCH_ANSWER, StepFingerprint
+from tq.app.steps.saved.history import SavedHistory, is_withdrawn
+from tq.app.steps.saved.names import Names, scopes_of
+from tq.app.steps.saved.values import SavedValues
+from tq.app.values.stored import ValueOwner
+from tq.limits import FAILED_STEPS_MAX, STEPS_MAX
+from tq.messages.workflows import COMPENSATION, NO_PROGRESS, Step, StepRef
+
+CONFIRMED_PATCHES_MAX = 64
+"""Answers of `ctx.patched` that one step makes final. The next steps take any others."""
+
+
+class Replay:
+    """Tracks the progress of one run. Its threads and asyncio tasks may share it.
+
+    history: what earlier runs saved, once `is_loaded`. saved: short for `history.steps`.
+    reached: the steps that this run has come to, in order and under their saved names.
+    fingerprints: those of the saved steps and of the new ones, under their saved names.
+    unconfirmed_patches: this run's true answers of `ctx.patched` after which no step has been saved yet.
+    count: about how many steps the task has. added: how many of them this run has saved.
+    unread_signals: how many signals the task has not asked for, as of the broker's last reply.
+    last_position: that of the outcome that the code got last.
+    furthest_position: the highest that the code has got, or at which an operation was held back.
+    """
+
+    def __init__(self, context: RunningTask, app: ValueOwner) -> None:
+        self.warn = RunLog(context).warn
+        self.values = SavedValues(context, app, self.warn)
+        self.history = SavedHistory(context.delivery)
+        self.saved = self.history.steps
+        self.is_loaded = not context.delivery.saved_steps
+        self.reached: dict[Key, None] = {}
+        self.names = Names(self.saved, self.reached)
+        self.stored = self.names.stored
+        self.fingerprints: dict[Key, StepFingerprint] = {}
+        self.unconfirmed_patches: list[int] = []
+        self.count = self.added = self.unread_signals = 0
+        self.last_position = self.furthest_position = self._highest_position = 0
+        self._context = context
+        self._task_id, self._token = context.delivery.task_id, context.delivery.token
+        self._replayed = 0
+        """How many of the saved steps this run has passed."""
+        self._not_reached: set[Key] = set()
+        self._skipped_scopes: set[str] = set()
+        self._unsaved: dict[str, None] = {}
+        """The names of the steps that this run has started and not saved."""
+
+    # Naming
+
+    def number(self, kind: int, name: str, outer: Key | None = None) -> Key:
+        """Count a use of a name. Raises BadRequest if it is invalid, before the step has any effect."""
+        key = self.names.number(kind, name, outer)
+        while self._skipped_scopes and self._is_taken(key, outer):
+            key = self.names.number(kind, name, outer)
+        return key
+
+    def _is_taken(self, key: Key, outer: Key | None) -> bool:
+        """Whether a name with a slash is also the full name of a step inside one that this run has skipped.
+
+        The scopes around it do not count: a call or signal that was skipped may have the same name as one.
+        """
+        around = len(outer.scope) if outer else 0
+        scopes = self._scopes_of(key) if self.fingerprint(key).slashes else ()
+        return any(len(scope) > around and scope in self._skipped_scopes for scope in scopes)
+
+    def fingerprint(self, stored: Key) -> StepFingerprint:
+        return self.fingerprints.get(stored, NO_FINGERPRINT)
+
+    def ref(self, key: Key) -> StepRef:
+        return StepRef(self._task_id, self._token, *self.stored(key)[1:])
+
+    def fingerprinted_ref(self, key: Key) -> StepRef:
+        return self.ref(key)._replace(signature=self.fingerprint(self.stored(key)).pack())
+
+    def new_ref(self, key: Key, emitted_before: bytes = b"", *, is_side_message: bool = False) -> StepRef:
+        """Like `fingerprinted_ref`, for a step that is about to be saved. See `Operation.is_side_message`."""
+        self.added += 1
+        self.count += 1
+        if self.count == STEPS_MAX // 2:
+            self.warn(
+                "many_steps",
+                f"the task has {self.count:,} of the {STEPS_MAX:,} steps that it may have, and every run"
+                " replays them all; call ctx.continue_as_new in a long loop",
+            )
+        depth = self._replayed + self.added if self._replayed < len(self.saved) else 0
+        if is_side_message and self.history.failed_steps and not self._context.has_progressed:
+            depth = NO_PROGRESS  # otherwise each message would give the failing step its retries again
+        stored = self.stored(key)
+        fingerprint = self.fingerprints.get(stored)
+        if fingerprint is not None and self.saved:
+            fingerprint.moved_steps = self.names.moved_into(key)
+        if fingerprint is not None and self.unconfirmed_patches and key.kind != COMPENSATION:
+            fingerprint.confirmed_patches = (
+                *fingerprint.confirmed_patches,
+                *self.unconfirmed_patches[-CONFIRMED_PATCHES_MAX:],
+            )
+        packed = b"" if fingerprint is None else fingerprint.pack()
+        return StepRef(
+            self._task_id, self._token, stored.name, stored.occurrence, depth, emitted_before, packed
+        )
+
+    def on_saved(self, ref: StepRef) -> None:
+        self._unsaved.pop(ref.name, None)
+        if self.unconfirmed_patches and ref.signature:
+            follows = StepFingerprint.unpack(ref.signature).confirmed_patches
+            self.unconfirmed_patches = [each for each in self.unconfirmed_patches if each not in follows]
+        has_recovered = ref.depth > 0 and ref.name in self.history.failed_steps
+        if not ref.depth or ref.depth > self.history.highest_depth or has_recovered:
+            self._context.mark_progress()
+
+    def failed_steps(self) -> tuple[str, ...]:
+        """Return the `SettleItem.failed_steps` of this attempt, should it fail now. Thread-safe."""
+        return tuple(self._unsaved)[:FAILED_STEPS_MAX]
+
+    # Replaying
+
+    def load(self) -> Exchange[None]:
+        history = self.history
+        rows = [] if self.is_loaded else (yield from history.read())
+        if self.is_loaded:  # another branch may have been faster
+            return
+        history.fill(rows)
+        self.fingerprints.update(history.fingerprints)
+        for key, fingerprint in history.fingerprints.items():
+            if fingerprint.aliases:
+                self.names.add_aliases(key, fingerprint)
+        self._not_reached.update(self.saved)
+        self.count = len(self.saved)
+        self.unread_signals = len(rows) - len(self.saved)
+        self._replayed += len(history.patch_answers)  # code without those calls gets as deep
+        self._highest_position = max(history.positions, default=0)
+        self.is_loaded = True
+
+    def reach(self, key: Key) -> Step | None:
+        """Note that the run has come to a step, and return it if it is saved."""
+        key = self.stored(key)
+        self.reached[key] = None
+        step = self.saved.get(key)
+        if step is not None:
+            self._not_reached.discard(key)
+            if key not in self.history.patch_answers:
+                self._replayed += 1
+        return step
+
+    def is_unsaved(self, key: Key) -> bool:
+        """Whether no earlier run has saved this step's outcome, or opened this wait."""
+        step = self.saved.get(self.stored(key)) if self.saved else None
+        return step is None or is_withdrawn(step)
+
+    def start(self, key: Key) -> None:
+        """Note that the run calls a step's function."""
+        stored = self.stored(key)
+        self.reached[stored] = None
+        self._not_reached.discard(stored)
+        self._unsaved[stored.name] = None
+
+    def skip_inside(self, key: Key) -> None:
+        """Note that this run has no reason to reach the steps inside a step."""
+        if not self.history.has_inner_steps:
+            return
+        counts_inside, aliases_inside = self.history.counts_inside, self.history.aliases_inside
+        moved_steps = [Key(*each) for each in self.fingerprint(self.stored(key)).moved_steps]
+        if not (counts_inside or aliases_inside or moved_steps):
+            return
+        moved_scopes = {each.scope for each in moved_steps}
+        scopes = moved_scopes | {each.scope for each in self.names.alternative_keys(key)}
+        self.names.moved_from.update(moved_scopes)
+        self.names.take(moved_steps)
+        self.names.take(alias for scope in scopes for alias in aliases_inside.get(scope, ()))
+        self._skipped_scopes.update(scopes)
+        self._replayed += sum(counts_inside[scope] for scope in scopes)
+
+    def skipped_with(self, key: Key) -> Callable[[Key], bool]:
+        """Return a test for the saved steps that a run skips with this one: itself, and those inside it."""
+        moved_steps = [Key(*each) for each in self.fingerprint(self.stored(key)).moved_steps]
+        scopes = {each.scope for each in (*self.names.alternative_keys(key), *moved_steps)}
+        return lambda other: other.scope in scopes or not scopes.isdisjoint(self._scopes_of(other))
+
+    def has_steps_inside(self, key: Key) -> bool:
+        return bool(self.history.counts_inside) and any(
+            self.history.counts_inside[each.scope] for each in self.names.alternative_keys(key)
+        )
+
+    def has_passed(self, key: Key) -> bool:
+        """Whether the run has come to a saved step, to one around it, or to one that was inside it."""
+        return key in self.reached or self._is_skipped(key) or key.scope in self.names.moved_from
+
+    def inside(self, keys: Sequence[Key]) -> list[Key]:
+        """Return the saved steps that are inside these."""
+        scopes = {each.scope for key in keys for each in self.names.alternative_keys(key)}
+        return [key for key in self.saved if not scopes.isdisjoint(self._scopes_of(key))] if scopes else []
+
+    def _is_skipped(self, key: Key) -> bool:
+        return not self._skipped_scopes.isdisjoint(self._scopes_of(key))
+
+    def _scopes_of(self, key: Key) -> list[str]:
+        return scopes_of(key.name, self.fingerprint(key).slashes)
+
+    @property
+    def has_reached_all(self) -> bool:
+        """Whether the run has come to every saved step, so that it does not matter which are required."""
+        return not self._not_reached
+
+    @property
+    def is_as_deep(self) -> bool:
+        """Whether the run has replayed as many steps as the one that got furthest."""
+        return self._replayed >= self.history.highest_depth
+
+    @property
+    def is_certainly_as_deep(self) -> bool:
+        """The broker adds the step of a `compensate=`, so the depth of the other runs may not include it."""
+        return self._replayed >= min(
+            self.history.highest_depth + self.history.added_by_broker, len(self.saved)
+        )
+
+    def unreached(self) -> list[Key]:
+        """Return the saved steps that this run has not come to, oldest first."""
+        return [
+            key
+            for key, step in self.saved.items()
+            if not is_withdrawn(step)
+            and not (self.fingerprint(key).flags & PATCH_ANSWER or self.has_passed(key))
+        ]
+
+    def new_steps(self) -> list[Key]:
+        """Return the steps that this run has come to, and that no earlier run saved."""
+        return [key for key in list(self.reached) if key not in self.saved]
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the run may still get a saved outcome or a waiting signal."""
+        return self.unread_signals > 0 or self._replayed < len(self.saved)
+
+    # The order of outcomes; see `Sequencer`
+
+    @property
+    def has_positions(self) -> bool:
+        return self._highest_position > 0
+
+    @property
+    def first_new_position(self) -> int:
+        return self.history.positions[-1] + 1 if self.history.positions else 1
+
+    def pass_position(self, position: int) -> None:
+        self.last_position, self.furthest_position = position, max(position, self.furthest_position)
+
+    def new_position(self) -> int:
+        self._highest_position += 1
+        return self._highest_position
+
+    def is_next(self, position: int) -> bool:
+        """Whether no saved outcome lies between the last one that the code got and this position."""
+        positions = self.history.positions
+        return bisect_right(positions, self.last_position) >= bisect_right(positions, position - 1)

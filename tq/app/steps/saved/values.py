@@ -1,0 +1,93 @@
+"""Converts the values of steps between Python objects and the bytes that the broker stores."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from tq.app.control import ReplayFailed
+from tq.app.running import RunningTask
+from tq.app.steps.exchanges import EndRun, Exchange
+from tq.app.steps.keys import Key
+from tq.app.steps.saved.transfers import transfer
+from tq.app.values.classes import UNKNOWN_FIELDS, ValueTypes
+from tq.app.values.encryption import decrypt
+from tq.app.values.serialization import pack_step_value, unpack_result
+from tq.app.values.stored import ValueOwner, from_stored, is_large, size_limit, to_stored
+from tq.errors import BadRequest
+from tq.limits import STEP_BYTES_MAX
+from tq.messages.workflows import Step
+from tq.payloads import OFFLOADED_PREFIX
+
+
+class SavedValues:
+    """Serializes, encrypts and offloads the values of one run, and reads them back.
+
+    encryption, offload: the App's keys and object store. bytes_max: the limit of one value.
+    """
+
+    def __init__(self, context: RunningTask, app: ValueOwner, warn: Callable[[str, str], None]) -> None:
+        self.encryption = app.encryption
+        self.offload = app.offload
+        self.bytes_max = size_limit(app, STEP_BYTES_MAX)
+        self._offloader = app._offloader
+        self._context = context
+        self._warn = warn
+
+    def pack(self, value: object, types: ValueTypes, what: str) -> tuple[bytes, bytes]:
+        """Return a value as serialized and as stored. The second is empty if it needs `upload`."""
+        plain = pack_step_value(value, types, what, self.bytes_max)
+        if self.offload is None and self.encryption is None:
+            return plain, plain
+        return plain, b"" if is_large(plain, self) else to_stored(plain, self, what, bytes_max=STEP_BYTES_MAX)
+
+    def upload(self, key: Key, value: bytes) -> Exchange[bytes]:
+        """Offload a large value, and return its reference."""
+        return transfer(key, partial(to_stored, value, self, "the value", self._context))
+
+    def download(self, key: Key, value: bytes) -> Exchange[bytes]:
+        """Return a value that has references as it was serialized."""
+
+        def restore() -> bytes:
+            try:
+                return from_stored(value, self, self._context)
+            except BadRequest as error:
+                raise unreadable(key, error) from None
+
+        return transfer(key, restore)
+
+    def decode(
+        self, key: Key, value: bytes, types: ValueTypes, unpack: Callable[[bytes, ValueTypes], Any]
+    ) -> Any:
+        """Decode a saved value, and warn of fields that its classes no longer have. Raises BadRequest."""
+        problems: list[str] = []
+        collecting = UNKNOWN_FIELDS.set(problems)
+        try:
+            return unpack(decrypt(value, self.encryption), types) if value else None
+        finally:
+            UNKNOWN_FIELDS.reset(collecting)
+            for problem in problems:
+                self._warn("step_value_changed", f"{key}: {problem}")
+
+    def read(
+        self,
+        key: Key,
+        step: Step,
+        types: ValueTypes,
+        unpack: Callable[[bytes, ValueTypes], Any] = unpack_result,
+    ) -> Any:
+        """Like `decode`, but parks the task, because another worker's code may be able to read the value."""
+        try:
+            return self.decode(key, step.value or b"", types, unpack)
+        except BadRequest as error:
+            raise unreadable(key, error) from None
+
+
+def may_be_offloaded(step: Step) -> bool:
+    """Whether the step's value needs `download`. On bytes, `find` is twice as fast as `in`."""
+    return step.value is not None and step.value.find(OFFLOADED_PREFIX) >= 0
+
+
+def unreadable(key: Key, error: BadRequest) -> EndRun:
+    return EndRun(ReplayFailed(f"this worker cannot read the saved {key}: {error.text}"))
