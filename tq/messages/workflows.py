@@ -96,7 +96,7 @@ class StepRef(NamedTuple):
     failures if no run has got as far before, or if it is one of `SettleItem.failed_steps`. 0 stands for all
     saved steps, and -1 never resets it.
     emitted_before: which items the task has emitted outside steps since its previous step; see `SaveStep`.
-    signature: what a later run compares its own code with. The broker does not interpret the bytes.
+    signature: the step's fingerprint, which a later run compares its code with. The broker does not read it.
     """
 
     task_id: Uuid

@@ -65,7 +65,7 @@ function compare(run: Run, saved: Step, name: string, verb: Verb): void {
   const text = `this code ${now} the message ${show(name)}, which an earlier run ${before}`;
   if (run.replay.handledRetried.has(saved))
     run.attempt.warn("answer_ignored", `${text}; the caller keeps the first answer`);
-  else run.fit.refuseAnswer(text);
+  else run.checker.refuseAnswer(text);
 }
 
 /** It is serialized before anything is saved, so that the code can give another answer if this fails. */
@@ -88,8 +88,8 @@ async function save(
   content: NewAnswer,
 ): Promise<void> {
   const { link, replay } = run;
-  const isLate = received.wasUnanswerable && run.fit.isBehind;
-  if (!isLate) await run.fit.admit(op);
+  const isLate = received.wasUnanswerable && run.checker.hasUnreplayedSteps;
+  if (!isLate) await run.checker.admit(op);
   await run.prepare();
   const position = isLate ? AT_ONCE : replay.newPosition();
   const saving = async (): Promise<Step> => {

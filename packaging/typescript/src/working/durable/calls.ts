@@ -22,7 +22,7 @@ import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
 import { AT_ONCE } from "./sequencer.js";
-import { checksum, identityOf, signatureOf } from "./signatures.js";
+import { checksum, identityOf, fingerprintOf } from "./fingerprints.js";
 
 const NO_TIMEOUT = -1;
 
@@ -31,7 +31,7 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     if (typeof work !== "function")
       throw new BadRequest(`its second argument must be a function, not ${show(work)}`);
     if (op.saved) return replayStep(run, op, op.saved);
-    await run.fit.admit(op);
+    await run.checker.admit(op);
     await run.prepare();
     await run.sequencer.start();
     if (run.attempt.stopped) throw run.attempt.stopped;
@@ -41,7 +41,7 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
     const requeued = await excuseResult(run.attempt, op);
     if (requeued) throw new EndRun(requeued);
-    run.fit.checkInside(op);
+    run.checker.checkInside(op);
     const position = run.replay.newPosition();
     const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs));
     run.replay.unsaved.delete(op.name);
@@ -137,7 +137,7 @@ export function waitForSignal(run: Run, name: string, options: SignalOptions = {
         return failing(new TimeoutError(`the signal '${name}' did not arrive in time`));
       const value = await run.link.restore(step);
       const received = readable(() => decodeResult(value, false, `the ${op.toString()}`));
-      if (step.isAsked && !run.fit.isBehind) {
+      if (step.isAsked && !run.checker.hasUnreplayedSteps) {
         run.attempt.warn(
           "message_not_answered",
           `a caller waits for an answer to ${show(name)}, which waitForSignal cannot give; use ctx.receive`,
@@ -164,8 +164,8 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
     const [children, isRaw] = [new Children(run.link), hasRawResult(rootOf(child, "its second argument"))];
     const { compensate } = options;
     const identity = identityOf(child, "the child");
-    if (op.saved && (signatureOf(op.saved).child ?? identity).join() !== identity.join())
-      run.fit.refuse(
+    if (op.saved && (fingerprintOf(op.saved).child ?? identity).join() !== identity.join())
+      run.checker.refuse(
         "step_arguments_changed",
         `${op.toString()} was saved for another task or input, so it would get the result of other work`,
       );
@@ -215,7 +215,7 @@ export function patched(run: Run, name: string): Promise<unknown> {
     const isFinal =
       op.saved && (!stepValue(op, op.saved.value) || replay.followed.has(key) || !op.saved.signature.length);
     const isNew =
-      op.saved && isFinal ? stepValue(op, op.saved.value) === true : !(await run.fit.hasPassed(op));
+      op.saved && isFinal ? stepValue(op, op.saved.value) === true : !(await run.checker.hasPassed(op));
     const save = (): Promise<unknown> => {
       const step = { ...replay.newRef(op, { isOptional: true }), depth: NO_PROGRESS };
       return run.link.save("SaveStep", { step, value: pack(isNew, "the answer", STEP_BYTES_MAX) });
@@ -236,8 +236,8 @@ export function continueAsNew(run: Run, input: unknown): Promise<unknown> {
     if (op.outer) throw new BadRequest("call ctx.continueAsNew outside steps");
     const payload = packCall(input, delivery.taskType, run.link.valueBytesMax);
     if (definition.schema) await checkInput(definition.schema, unpackCall(payload).input, delivery.taskType);
-    await run.fit.admit(op);
-    run.fit.checkNoSignalDropped();
+    await run.checker.admit(op);
+    run.checker.checkNoSignalDropped();
     await run.prepare();
     const value = await run.link.transfers.store(run.attempt, payload, true);
     await run.link.ask("SaveStep", {

@@ -12,7 +12,7 @@ import { Children } from "./children.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
-import { checksum, type Identity, identityOf, signatureOf } from "./signatures.js";
+import { checksum, type Identity, identityOf, fingerprintOf } from "./fingerprints.js";
 
 /** `op` is that of `ctx.compensate`, which follows `previous`, or a saved call of `child` that had no `compensate`. */
 interface Wanted {
@@ -43,7 +43,7 @@ export class Compensations {
     const isSame = (step: Step): boolean =>
       step.kind === op.kind &&
       step.name === op.name &&
-      signatureOf(step).undo?.join() === wanted.identity.join();
+      fingerprintOf(step).undo?.join() === wanted.identity.join();
     if (this.#claim(isSame)) return undefined;
     const isDoubtful = replay.unclaimed.size > 0 || (replay.hasCodeChanged && replay.required.size > 0);
     // Another branch may have gone on, as by retrying a step, while this one still replays. If required steps are
@@ -97,7 +97,7 @@ export class Compensations {
     const { replay } = this;
     const children = new Children(this.link);
     if (op.kind === StepKind.CALL && op.saved) {
-      const signature = pack({ ...signatureOf(op.saved), undo: identity }, "the signature", Infinity);
+      const signature = pack({ ...fingerprintOf(op.saved), undo: identity }, "the signature", Infinity);
       return children.compensateCall({ ...replay.ref(op), depth: NO_PROGRESS, signature }, child, undo);
     }
     while (replay.has(op)) op.occurrence = replay.number(op.kind, op.name);
@@ -114,7 +114,7 @@ export class Compensations {
  * moved into or out of its call. A shared task type is not enough, because a deploy may have removed the saved one.
  */
 function standsFor(saved: Step, { op, identity, previous }: Wanted): boolean {
-  const { undo, after } = signatureOf(saved);
+  const { undo, after } = fingerprintOf(saved);
   // Release 0.4.0 saved no signature. It matched by name, and added no compensation to a saved call.
   if (!undo) return op.kind === StepKind.CALL || saved.name === op.name;
   const hasSameTask = undo[0] === identity[0];

@@ -16,7 +16,7 @@ import { timeoutMsOf } from "./calls.js";
 import { EndRun } from "./link.js";
 import { Operation } from "./operation.js";
 import type { Run } from "./run.js";
-import { signatureOf } from "./signatures.js";
+import { fingerprintOf } from "./fingerprints.js";
 
 const { Cause, StepKind, StepState } = constants;
 
@@ -83,7 +83,9 @@ function wait(run: Run, op: Operation, signals: unknown, options: ReceiveOptions
     },
     // Code that is about to be parked must not change the wait.
     update: () =>
-      run.attempt.definition.isStrict && run.fit.isBehind && run.isAlone(op) ? undefined : terms(),
+      run.attempt.definition.isStrict && run.checker.hasUnreplayedSteps && run.isAlone(op)
+        ? undefined
+        : terms(),
     async read(step) {
       const outcome = await outcomeOf(run, op, step, schemas);
       return () => outcome;
@@ -120,7 +122,7 @@ async function outcomeOf(
   const [{ signalId, isAsked }, name] = [step, step.signal || step.name];
   if (!signalId) throw new Unsupported("ctx.receive needs a broker of tq 0.6.0 or later");
   if (!schemas.has(name))
-    run.fit.refuse(
+    run.checker.refuse(
       "replay_mismatch",
       `the ${op.toString()} has received ${show(name)}, which this code does not name`,
     );
@@ -146,7 +148,7 @@ async function outcomeOf(
     await reject(run, op, reason);
     return new Skipped(step.dueMs);
   }
-  const wasUnanswerable = !!op.saved && !signatureOf(op.saved).canAnswer;
+  const wasUnanswerable = !!op.saved && !fingerprintOf(op.saved).canAnswer;
   return toMessage(run, { signalId, name, value, isAsked, wasUnanswerable });
 }
 

@@ -14,7 +14,7 @@ export const currentStep = new AsyncLocalStorage<Operation>();
 export class Operation {
   /** What an earlier run saved of it. */
   saved: Step | undefined;
-  /** See `Signature.isDirect`. */
+  /** See `Fingerprint.isDirect`. */
   isDirect = false;
   /** The code that began it had not yielded since the handler started or since it got an outcome. */
   isFirstReaction = false;

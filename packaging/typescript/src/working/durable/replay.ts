@@ -6,7 +6,7 @@ import { pack } from "../../values/pack.js";
 import type { Attempt } from "../attempt.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
-import { checksum, type Signature, signatureOf } from "./signatures.js";
+import { checksum, type Fingerprint, fingerprintOf } from "./fingerprints.js";
 
 type Key = Pick<Step, "kind" | "name" | "occurrence">;
 
@@ -104,7 +104,7 @@ export class Replay {
     let isAfter = false;
     for (const step of this.#saved.values()) {
       // A signal is listed when it arrives, which may be long before its wait begins.
-      const isLaterWait = step.kind === StepKind.SIGNAL && !!signatureOf(step).failures;
+      const isLaterWait = step.kind === StepKind.SIGNAL && !!fingerprintOf(step).failures;
       if ((isAfter || isLaterWait) && this.required.has(step)) return true;
       isAfter ||= step === failure;
     }
@@ -168,7 +168,7 @@ export class Replay {
   }
 
   /** For an operation that is about to be saved. It is progress if it takes the task deeper than before. */
-  newRef(op: Operation, facts: Signature = {}): StepRef {
+  newRef(op: Operation, facts: Fingerprint = {}): StepRef {
     const depth = this.#saved.size - this.#unreached.size + ++this.#added;
     if (this.count === STEPS_MAX / 2) {
       const text = `the task has half of the ${STEPS_MAX} steps that it may have, and every run replays them all`;
@@ -178,7 +178,7 @@ export class Replay {
       facts.isOptional || op.kind === StepKind.COMPENSATION
         ? []
         : this.unfollowed.splice(0).slice(-FOLLOWS_MAX);
-    const signature: Signature = {
+    const fingerprint: Fingerprint = {
       isDirect: op.isDirect,
       failures: this.#failed.size || undefined,
       lastFailures: this.#failed.size ? [...this.#failed].slice(-LAST_FAILURES_MAX) : undefined,
@@ -186,7 +186,7 @@ export class Replay {
       follows: follows.length ? follows : undefined,
       ...facts,
     };
-    const ref = { ...this.ref(op), signature: pack(signature, "the signature", Infinity) };
+    const ref = { ...this.ref(op), signature: pack(fingerprint, "the signature", Infinity) };
     const isMessage = op.isAnswer || (op.kind === StepKind.SIGNAL && !op.outer);
     // Otherwise each message would give the failing step its retries again.
     if (isMessage && this.hasBranches && this.isRetryingStep) return { ...ref, depth: NO_PROGRESS };
@@ -203,14 +203,14 @@ export class Replay {
   }
 
   #add(step: Step, allFailed: Set<string>): void {
-    const signature = signatureOf(step);
-    if (this.#isRequired(step, signature, allFailed)) this.required.add(step);
-    else if (signature.failures) this.handledRetried.add(step);
-    if (step.kind === StepKind.COMPENSATION || signature.undo) this.unclaimed.add(step);
+    const fingerprint = fingerprintOf(step);
+    if (this.#isRequired(step, fingerprint, allFailed)) this.required.add(step);
+    else if (fingerprint.failures) this.handledRetried.add(step);
+    if (step.kind === StepKind.COMPENSATION || fingerprint.undo) this.unclaimed.add(step);
     if (isFailure(step)) this.#failed.add(checksumOf(step));
-    for (const answer of signature.follows ?? []) this.followed.add(answer);
-    this.harmlessFailures = Math.max(this.harmlessFailures, signature.replayed ?? 0);
-    if (!signature.isOptional) this.#unreached.add(step);
+    for (const answer of fingerprint.follows ?? []) this.followed.add(answer);
+    this.harmlessFailures = Math.max(this.harmlessFailures, fingerprint.replayed ?? 0);
+    if (!fingerprint.isOptional) this.#unreached.add(step);
     if (step.kind === StepKind.STEP)
       this.#retriedUntilMs = Math.max(
         this.#retriedUntilMs,
@@ -229,7 +229,7 @@ export class Replay {
   /** One that may have handled a failure is not, once that failure has been withdrawn for a retry. */
   #isRequired(
     step: Step,
-    { isOptional, failures = 0, lastFailures }: Signature,
+    { isOptional, failures = 0, lastFailures }: Fingerprint,
     allFailed: Set<string>,
   ): boolean {
     const isWithdrawn = step.isCancelled || (step.kind === StepKind.STEP && step.state === StepState.WAITING);

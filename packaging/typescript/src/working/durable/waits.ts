@@ -5,7 +5,7 @@ import { Cause, StepKind, StepState } from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
 import { deferred, onAbort, pause } from "../../waiting.js";
 import { markFinal, Stopped } from "../outcomes.js";
-import type { Fit } from "./fit.js";
+import type { ReplayChecker } from "./checker.js";
 import { EndRun, ForHandler, type Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
@@ -42,7 +42,7 @@ export interface WaitOwner {
   /** Whether nothing else is open, so that the code alone implies the order of outcomes. */
   isAlone(op: Operation): boolean;
   onOutcome(): void;
-  readonly fit: Fit;
+  readonly checker: ReplayChecker;
 }
 
 class OpenWait {
@@ -178,7 +178,7 @@ export class Waits {
     const { op } = wait;
     let step = op.saved;
     if (!step) {
-      await this.owner.fit.admit(op);
+      await this.owner.checker.admit(op);
       step = await sequencer.hold(Promise.all(earlier).then(() => wait.open()));
     } else if (step.state === StepState.WAITING || step.state === StepState.FAILED) {
       const mayUpdate = step.state === StepState.WAITING && wait.update !== undefined;
@@ -212,7 +212,7 @@ export class Waits {
   /** A withdrawal is an outcome too, with a position. */
   async #withdraw(open: OpenWait): Promise<void> {
     const { owner } = this;
-    if (open.wait.op.saved && owner.fit.isBehind) {
+    if (open.wait.op.saved && owner.checker.hasUnreplayedSteps) {
       // If a `finally` block has aborted it because of a bug, a rollback needs the wait as it was.
       await this.sequencer.start();
       if (owner.hasThrownEarly) return;

@@ -16,7 +16,7 @@ import { EndRun } from "./link.js";
 import { nameOf, type Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
 import type { Sequencer } from "./sequencer.js";
-import { signatureOf } from "./signatures.js";
+import { fingerprintOf } from "./fingerprints.js";
 
 /** How long a strict run waits for branches that are busy outside steps. At most a quarter of its timeout. */
 const CATCH_UP_MS = 5_000;
@@ -24,7 +24,7 @@ const ADVICE = 'declare the change with ctx.patched; replay: "strict" would park
 const RELEASE_ADVICE =
   "the task is not parked, because tq sees no change in this package; give each deploy a release, as in TQ_RELEASE";
 
-export class Fit {
+export class ReplayChecker {
   /** Why the run must not go on, once that is decided. Its task is parked, unless `#isMisled`. */
   mismatch = "";
   /** The run has done something new although it is behind, so it is not compared any further. */
@@ -45,13 +45,13 @@ export class Fit {
     this.#isStrict = attempt.definition.isStrict;
   }
 
-  get isBehind(): boolean {
+  get hasUnreplayedSteps(): boolean {
     return this.replay.required.size > 0 && !this.hasDiverged;
   }
 
   /** Await this before an operation that was not saved has any effect. It never settles if the task is parked. */
   admit(op: Operation): Promise<void> | undefined {
-    if (!this.isBehind || this.replay.firstRequiredInside(op)) return undefined;
+    if (!this.hasUnreplayedSteps || this.replay.firstRequiredInside(op)) return undefined;
     return this.#standBy(op, this.#standing);
   }
 
@@ -87,7 +87,7 @@ export class Fit {
       if (!isBusy) this.#release(this.#patches, [patch]); // its answer may let the others catch up
       return 0;
     }
-    if (!this.isBehind || (ending && ending.cause !== Cause.DONE)) return 0;
+    if (!this.hasUnreplayedSteps || (ending && ending.cause !== Cause.DONE)) return 0;
     if (this.attempt.stopped || (isBusy && !this.#isStrict)) this.#release(this.#standing);
     if (this.attempt.stopped || isBusy) return 0;
     const missed = this.#missed();
@@ -123,7 +123,7 @@ export class Fit {
 
   /** Call before a step's result is saved, since no later run comes to the steps inside it then. */
   checkInside(op: Operation): void {
-    const left = this.isBehind && this.replay.firstRequiredInside(op);
+    const left = this.hasUnreplayedSteps && this.replay.firstRequiredInside(op);
     if (!left) return;
     const text = `${op.toString()} returns without reaching the saved ${nameOf(left)}`;
     if (this.replay.hasCodeChanged) this.refuse("step_not_reached", text);
@@ -141,7 +141,7 @@ export class Fit {
 
   /** Call when the handler has returned, or a wait has ended the run. */
   checkEnd(verb: "returns" | "waits"): void {
-    const missed = this.isBehind && this.#missed();
+    const missed = this.hasUnreplayedSteps && this.#missed();
     if (missed)
       this.#reportDetour(
         "step_not_reached",
@@ -194,12 +194,12 @@ export class Fit {
   #missed(): Step | undefined {
     const required = [...this.replay.required];
     const first = required.find(({ kind }) => kind !== StepKind.SIGNAL) ?? required[0]; // signals are listed as they arrive
-    return first && (this.replay.hasCodeChanged || signatureOf(first).isDirect) ? first : undefined;
+    return first && (this.replay.hasCodeChanged || fingerprintOf(first).isDirect) ? first : undefined;
   }
 
   /** A warning must not delay the run. */
   #patienceMs(missed: Step): number {
-    if (!this.#isStrict || (this.replay.hasCodeChanged && signatureOf(missed).isDirect)) return 0;
+    if (!this.#isStrict || (this.replay.hasCodeChanged && fingerprintOf(missed).isDirect)) return 0;
     this.#catchUpUntilMs ||= performance.now() + Math.min(CATCH_UP_MS, this.attempt.delivery.timeoutMs / 4);
     return this.#catchUpUntilMs - performance.now();
   }

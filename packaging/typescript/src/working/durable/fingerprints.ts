@@ -8,7 +8,7 @@ import { callsOf, rootOf } from "../../sending/workflows.js";
 import { unpack } from "../../values/unpack.js";
 
 /** A step of release 0.4.0 has none of these. */
-export interface Signature {
+export interface Fingerprint {
   /** It began as soon as the handler started or got an outcome, so a replay needs no time to come to it. */
   isDirect?: boolean;
   /** A later run need not reach it. */
@@ -38,8 +38,8 @@ export type Identity = [types: string, inputs: string];
 const [CALLS_MAX, INPUT_BYTES_MAX] = [100, 64 * 1024];
 const CHECKSUM_CHARS = 8;
 
-export function signatureOf({ signature }: Step): Signature {
-  return signature.length ? (unpack(signature, "a step's signature") as Signature) : {};
+export function fingerprintOf({ signature }: Step): Fingerprint {
+  return signature.length ? (unpack(signature, "a step's signature") as Fingerprint) : {};
 }
 
 export function identityOf(workflow: unknown, what: string): Identity {
