@@ -26,7 +26,6 @@ from tq.worker.app_metrics import AppMetrics
 from tq.worker.attempt import DONE, RELEASED, RunningAttempt
 from tq.worker.batches.collector import BatchCollector
 from tq.worker.code_identity import source_digest
-from tq.worker.command_hooks import watch_commands
 from tq.worker.concurrency.advice import ConcurrencyAdvisor
 from tq.worker.concurrency.resources import Resources
 from tq.worker.concurrency.tuner import SlotTuner
@@ -46,8 +45,9 @@ from tq.worker.framework_view import FrameworkView
 from tq.worker.link.connection import ConnectOptions, WorkerIdentity
 from tq.worker.link.session_group import SessionGroup
 from tq.worker.link.worker_session import SessionContext, WorkerSession
-from tq.worker.process_trees import finish_endings
 from tq.worker.slots.consumer import Consumer
+from tq.worker.subprocesses.patches import watch_commands
+from tq.worker.subprocesses.process_trees import finish_endings
 from tq.worker.worker_options import WorkerOptions
 
 log = get_logger("worker")

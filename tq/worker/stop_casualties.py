@@ -9,7 +9,7 @@ A failure is put down to the stop only if all of these hold:
 
 A command may die before the worker's handler has run, so the verdict waits for 2 and 3, for at most SPREAD_S.
 It waits as long after a SIGKILL during a drain, which may be about to reach the worker too.
-`executors/child_process` does the same for the death of a child process, and `commands` for a step.
+`executors/child_process` does the same for the death of a child process, and `subprocesses` for a step.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tq.task import DRAIN_KILLS_MAX
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import ERROR, FATAL, LEASE_LOST, RELEASED, AttemptResult, truncate_error
 from tq.worker.batches.envelope import pack_results, unpack_batch, unpack_results
-from tq.worker.commands import commands_of
+from tq.worker.subprocesses.tracking import commands_of
 
 log = get_logger("worker")
 

@@ -12,7 +12,7 @@ JOBS = """
     from subprocess import PIPE
     from tq import current
     from tq.app.control import Stopped
-    from tq.worker.commands import end_commands
+    from tq.worker.subprocesses.tracking import end_commands
 
     WAIT = "until [ -e go ]; do sleep 0.02; done"
 

@@ -20,7 +20,6 @@ from tq.app.control import Stopped
 from tq.app.resources.waits import with_awaited_resource
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
-from tq.worker.commands import end_commands, has_raised_stopped
 from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.diagnostics.stacks import thread_stack
@@ -34,6 +33,7 @@ from tq.worker.executors.interrupt import (
 from tq.worker.executors.mailbox import ResultMailbox
 from tq.worker.invoke import invoke_sync
 from tq.worker.slots.prefetch_buffer import PrefetchBuffer
+from tq.worker.subprocesses.tracking import end_commands, has_raised_stopped
 
 log = get_logger("worker")
 

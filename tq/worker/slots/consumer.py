@@ -19,7 +19,6 @@ from tq.app.definition import Registry
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
 from tq.worker.attempt import CANCELLED, DONE, LEASE_LOST, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
-from tq.worker.commands import pool_calls_of
 from tq.worker.concurrency.forgiveness import forgive
 from tq.worker.executors.base import Executor
 from tq.worker.executors.mailbox import ResultMailbox
@@ -30,6 +29,7 @@ from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
 from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
 from tq.worker.slots.scheduler import SlotScheduler
 from tq.worker.slots.warm_runs import WARM_EXECUTORS, WarmRun, WarmRuns
+from tq.worker.subprocesses.tracking import pool_calls_of
 from tq.worker.worker_options import WorkerOptions
 
 SWEEP_S = 0.1

@@ -1,4 +1,4 @@
-"""Wraps the standard library's ways of starting a process, so that `commands` learns of each.
+"""Wraps the standard library's ways of starting a process, so that `tracking` learns of each.
 
 A command that a resource starts as it opens serves other tasks too, so it belongs to no attempt. One that a
 thread pool starts belongs to the attempt that submitted the call.
@@ -25,7 +25,7 @@ from weakref import finalize, ref
 
 from tq.app.context import CURRENT
 from tq.app.resources.waits import is_in_generator
-from tq.worker.commands import Owner, end_or_leave, is_stopped, record, record_pool_call
+from tq.worker.subprocesses.tracking import Owner, end_or_leave, is_stopped, record, record_pool_call
 
 _RECORD = "_tq_command"
 _SUBMITTER: ContextVar[Owner | None] = ContextVar("tq_submitter", default=None)

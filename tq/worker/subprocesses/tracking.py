@@ -1,6 +1,6 @@
 """Records the subprocesses that each attempt starts and how they end, and kills those of a stopped attempt.
 
-A `Command` is a subprocess that `subprocess`, asyncio or `os.system` starts; see `command_hooks`. An attempt
+A `Command` is a subprocess that `subprocess`, asyncio or `os.system` starts; see `patches`. An attempt
 that starts none pays nothing. When an attempt is stopped:
 
 1. Its running subprocesses are killed, and so is one that `Popen` is starting.
@@ -30,7 +30,7 @@ from tq.app.control import Stopped
 from tq.ids import to_text
 from tq.telemetry.logs import get_logger
 from tq.worker import signals
-from tq.worker.process_trees import GRACE_S, GRACE_S_MIN, end_process_trees
+from tq.worker.subprocesses.process_trees import GRACE_S, GRACE_S_MIN, end_process_trees
 
 if TYPE_CHECKING:
     from tq.app.steps.keys import Key
