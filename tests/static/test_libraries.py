@@ -84,7 +84,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/worker/metrics.py",
         "tq/worker/app_metrics.py",
     ),
-    "psutil": ("tq/worker/",),
+    "psutil": ("tq/worker/", "tq/host/"),
     "redis": ("tq/integrations/rustq/redis_storage.py", "tq/broker/stackduck/stores/"),
     "rich": ("tq/admin/",),
     "rocksdict": (
@@ -96,7 +96,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "starlette": ("tq/broker/api/rest/",),
     "typer": ("tq/admin/",),
     "uvicorn": ("tq/broker/api/rest/",),
-    "uvloop": ("tq/broker/main.py", "tq/worker/loops.py"),
+    "uvloop": ("tq/host/posix.py",),
     "watchfiles": ("tq/worker/supervision/dev.py",),
     "websockets": ("tq/broker/api/rest/websocket.py",),
     "yaml": ("tq/config/", "tq/admin/output/printer.py"),

@@ -19,6 +19,7 @@ from tq import ids
 from tq.app.connection import ConnectionSettings
 from tq.clock import SystemClock
 from tq.errors import BrokerUnavailable, TqError
+from tq.host import new_worker_loop
 from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
 from tq.messages import Abort, Delivery, Drain, Reply
 from tq.version import VERSION
@@ -29,7 +30,6 @@ from tq.worker.link.connection import WorkerIdentity
 from tq.worker.link.result_sender import LeaseKey, Requester
 from tq.worker.link.session_prefetch import SessionPrefetch
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
-from tq.worker.loops import new_event_loop
 
 __all__ = ["FLUSH_SECONDS", "LeaseKey", "Session", "SessionListener"]
 
@@ -84,7 +84,7 @@ class Session:
             any_type=True,
         )
         self._listener = listener
-        self._loop = new_event_loop()
+        self._loop = new_worker_loop()
         self._settled = asyncio.Event()
         context = SessionContext(connect_options(dialing), self._loop, SystemClock(), random.Random(), self)
         self._session = WorkerSession(identity, context, self)

@@ -11,8 +11,8 @@ import pytest
 
 from tq.app import asyncio_internals
 from tq.app.asyncio_internals import TASKS_MAX, check_soon, has_expired, self_check
+from tq.host import new_worker_loop
 from tq.worker.diagnostics.stacks import BRANCHES_MAX, FRAMES_MAX, task_stack, thread_stack
-from tq.worker.loops import new_event_loop
 
 
 class Gate:
@@ -30,7 +30,7 @@ class Gate:
         self.opened.wait()
 
 
-@pytest.fixture(params=[asyncio.SelectorEventLoop, new_event_loop], ids=["asyncio", "uvloop"])
+@pytest.fixture(params=[asyncio.SelectorEventLoop, new_worker_loop], ids=["asyncio", "uvloop"])
 def runner(request):
     with closing(asyncio.Runner(loop_factory=request.param)) as runner:
         yield runner

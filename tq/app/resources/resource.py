@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -12,6 +11,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakSet
 
+from tq import host
 from tq.app.control import Snooze
 from tq.app.resources.spec import ResourceSpec
 from tq.app.resources.table import Holder, State, Value
@@ -360,10 +360,7 @@ def _watch_process(resources: AppResources) -> None:
     if not _HAS_PROCESS_HOOKS.is_set():
         _HAS_PROCESS_HOOKS.set()
         atexit.register(lambda: _close_sync(TABLE.opened))
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(
-                before=LOCK.acquire, after_in_parent=LOCK.release, after_in_child=_disown_after_fork
-            )
+        host.at_fork(before=LOCK.acquire, after_in_parent=LOCK.release, after_in_child=_disown_after_fork)
 
 
 def _close_sync(values: list[Value]) -> None:

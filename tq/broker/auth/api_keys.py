@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
-import sys
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
@@ -28,6 +26,7 @@ import bcrypt
 from tq.broker.auth.permissions import BUSY_RETRY_MS, AuthCallback, Principal
 from tq.credentials import masked_repr
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
+from tq.host import lower_thread_priority
 from tq.telemetry.logs import get_logger
 
 THREADS = 1
@@ -95,7 +94,9 @@ class KeyCheckQueue:
             self._waiting_count -= 1
             self._running += 1
             if self._threads is None:
-                self._threads = ThreadPoolExecutor(THREADS, "key-check", initializer=_lower_thread_priority)
+                self._threads = ThreadPoolExecutor(
+                    THREADS, "key-check", initializer=lower_thread_priority, initargs=(NICENESS,)
+                )
             self._threads.submit(self._verify, check)
 
     def _verify(self, check: KeyCheck) -> None:
@@ -126,13 +127,6 @@ def _matches(token: bytes, key_hash: bytes) -> bool:
             "a configured key hash is not a bcrypt hash; generate one with tq-admin hash-key",
         )
         return False
-
-
-def _lower_thread_priority() -> None:
-    """Only Linux has per-thread priorities."""
-    if sys.platform == "linux":
-        with suppress(OSError):
-            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
 
 
 TOKEN_BYTES_MAX = 72

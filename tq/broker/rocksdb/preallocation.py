@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from tq import host
 from tq.broker.rocksdb.files import has_database, wal_files
 from tq.broker.rocksdb.sync_marker import read_sync_marker
 from tq.broker.rocksdb.wal_reader import HEAD_BYTES, has_later_record, is_intact, parse_batch_header, records
@@ -29,15 +30,15 @@ def preallocate_wal(directory: str) -> None:
     """Extend the active WAL to PREALLOCATED_BYTES, unless it is empty or larger, or disk space is short.
 
     Call it on the writing thread, with everything synced. Each write must be synced before the next, so that
-    only the last one can be torn. Does nothing without `posix_fallocate` (macOS).
+    only the last one can be torn. Does nothing without `posix_fallocate` (macOS and Windows).
     """
     _, log = wal_files(directory)[-1]
     size = log.stat().st_size
-    can_grow = 0 < size < PREALLOCATED_BYTES and hasattr(os, "posix_fallocate")
+    can_grow = 0 < size < PREALLOCATED_BYTES and host.can_preallocate()
     if can_grow and shutil.disk_usage(directory).free >= FREE_BYTES_MIN:
         try:
             with open(log, "r+b") as file:
-                os.posix_fallocate(file.fileno(), 0, PREALLOCATED_BYTES)
+                host.preallocate(file.fileno(), PREALLOCATED_BYTES)
         except OSError:
             # Continue without preallocation, and return any partial allocation to a full disk.
             os.truncate(log, size)

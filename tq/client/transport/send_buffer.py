@@ -6,11 +6,11 @@ Uses TCP_INFO on Linux. On other systems it never reports progress.
 from __future__ import annotations
 
 import socket
-import sys
 from struct import Struct
 from typing import Protocol
 
-_TCP_INFO: int | None = getattr(socket, "TCP_INFO", None) if sys.platform == "linux" else None
+from tq.host import LINUX_TCP_INFO
+
 _PROGRESS = Struct("=120xQ16xI")
 """Of `struct tcp_info` in linux/tcp.h: tcpi_bytes_acked and tcpi_notsent_bytes."""
 
@@ -42,10 +42,10 @@ class SendBufferProbe:
 
 def _progress(sock: Socket | None) -> tuple[int, int]:
     """Return (acknowledged bytes, unsent bytes)."""
-    if _TCP_INFO is None or sock is None:
+    if LINUX_TCP_INFO is None or sock is None:
         return 0, 0
     try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _PROGRESS.size)
+        info = sock.getsockopt(socket.IPPROTO_TCP, LINUX_TCP_INFO, _PROGRESS.size)
     except OSError:
         return 0, 0
     if len(info) < _PROGRESS.size:

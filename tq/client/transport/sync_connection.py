@@ -16,7 +16,6 @@ arrives, it wakes a follower to take over. A single-threaded caller therefore do
 
 from __future__ import annotations
 
-import select
 import socket
 import ssl
 import threading
@@ -24,9 +23,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from math import inf
-from types import BuiltinFunctionType, TracebackType
+from types import TracebackType
 
 from tq.client.routing import Address, parse_address
 from tq.client.tls import explained, hung_up, newest_context, unanswered
@@ -34,6 +32,7 @@ from tq.client.transport.inflight import InflightRequests, TaskWatch
 from tq.client.transport.send_buffer import SendBufferProbe
 from tq.credentials import check_sendable
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
+from tq.host import READABLE, WRITABLE, input_probe, wait_for_socket
 from tq.messages import Ping, Push, Reply, Request
 from tq.protocol.events import Welcomed
 from tq.task import TaskView
@@ -48,10 +47,7 @@ READ_BYTES = 64 * 1024
 """Size of one recv. At twice this size, the allocator makes a system call per read."""
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_READ, _WRITE = getattr(select, "POLLIN", 1), getattr(select, "POLLOUT", 4)
-_READ_WRITE = _READ | _WRITE
-SELECT_SECONDS_MAX = 0.25
-"""Longest select on Windows, where Ctrl-C does not interrupt one."""
+_READ_WRITE = READABLE | WRITABLE
 
 
 class ThreadWaiter:
@@ -110,15 +106,6 @@ def dial(target: Address, tls: ssl.SSLContext | None, timeout_s: float) -> socke
     return sock
 
 
-def _input_probe(sock: socket.socket) -> Callable[[], object]:
-    """Return a test of whether a read could find data or a disconnect. A read that fails costs far more."""
-    if not isinstance(getattr(select, "poll", None), BuiltinFunctionType):
-        return lambda: True  # Windows has no poll, and gevent's switches greenlets
-    poll = select.poll()
-    poll.register(sock, _READ)
-    return partial(poll.poll, 0)
-
-
 class ClientConnection:
     """Create it with `open`. Thread-safe; does not reconnect."""
 
@@ -138,7 +125,7 @@ class ClientConnection:
         self._quiet_since = time.monotonic()
         self._pinged_at: float | None = None
         self._send_probe = SendBufferProbe()
-        self._has_input = _input_probe(sock)
+        self._has_input = input_probe(sock)
 
     @classmethod
     def open(
@@ -187,7 +174,7 @@ class ClientConnection:
                 self._expect()
                 seconds = self._lead_if_alone(waiter)
             if seconds > 0:
-                self._poll(_READ, seconds)
+                self._poll(READABLE, seconds)
             return self._wait(waiter)
         except BaseException:
             self._leave(waiter)
@@ -328,7 +315,7 @@ class ClientConnection:
                     else:
                         waiter.prepare_sleep()
                 if self._leader is waiter:
-                    self._poll(_READ_WRITE if is_blocked else _READ, seconds)
+                    self._poll(_READ_WRITE if is_blocked else READABLE, seconds)
                 elif is_blocked:
                     self._help_write(waiter.deadline)
                 else:
@@ -381,20 +368,13 @@ class ClientConnection:
 
     def _help_write(self, deadline: float) -> None:
         """Flush a follower's unsent data; the leader may be polling only for reads."""
-        self._poll(_WRITE, min(deadline - time.monotonic(), POLL_SECONDS_MAX))
+        self._poll(WRITABLE, min(deadline - time.monotonic(), POLL_SECONDS_MAX))
         with self._mutex, self._step:
             self._write()
 
     def _poll(self, events: int, seconds: float) -> None:
         """The caller must be in `_present` or own the connection, so that the socket stays open."""
-        if not hasattr(select, "poll"):
-            readers, writers = ([self._sock] if events & event else [] for event in (_READ, _WRITE))
-            select.select(readers, writers, [self._sock], min(max(seconds, 0.0) + 0.001, SELECT_SECONDS_MAX))
-            return
-        poll = select.poll()
-        poll.register(self._sock, events)
-        # Round up: waking early would spin until the deadline.
-        poll.poll(max(seconds, 0.0) * 1000 + 1)
+        wait_for_socket(self._sock, events, seconds)
 
     # ------------------------------------------------------------ socket I/O (mutex held)
 
@@ -504,7 +484,7 @@ class ClientConnection:
             now = time.monotonic()
             if now >= deadline:
                 raise unanswered(self.address)
-            self._poll(_READ_WRITE if self._out else _READ, deadline - now)
+            self._poll(_READ_WRITE if self._out else READABLE, deadline - now)
             with self._mutex, self._step:
                 self._write()
                 self._read()

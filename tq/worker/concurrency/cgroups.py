@@ -7,11 +7,12 @@ unreadable mean no limit, so this also works on systems without cgroups.
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from tq import host
 
 UNLIMITED_BYTES = 2**60
 """v1 reports no limit as a number close to 2**63."""
@@ -96,7 +97,7 @@ class ControlGroup:
 
 def usable_cores(group: ControlGroup | None = None) -> int:
     """Count the cores that this process may run on. A fractional CPU quota is rounded up."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = host.count_allowed_cores()
     quota = (group or ControlGroup()).cpu_quota()
     return cores if quota is None else min(cores, math.ceil(quota.cores))
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 import subprocess
 import sys
 import threading
@@ -22,6 +21,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, TypeAlias
 
+from tq import host
 from tq.app.context import CURRENT, TaskContext
 from tq.worker.diagnostics.relay_link import RelayLink
 
@@ -55,7 +55,7 @@ def note_own_streams() -> None:
 
 def capture_commands(keep: Keep) -> None:
     """Call once. uvloop does not use Popen, so asyncio's functions are wrapped too."""
-    if hasattr(socket, "send_fds"):  # Windows cannot pass descriptors
+    if host.CAN_SEND_DESCRIPTORS:
         _Capture.pid = os.getpid()
         subprocess.Popen.__init__ = _wrap(subprocess.Popen.__init__, keep)  # type: ignore[method-assign]
         for name in ("create_subprocess_exec", "create_subprocess_shell"):

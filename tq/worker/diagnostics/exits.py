@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import struct
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 
 from tq.worker.concurrency.cgroups import ControlGroup
 
 SAMPLES_KEPT = 10
 """An out-of-memory kill is counted before its victim has exited, so the latest sample may include it."""
-
-_PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3
-_PIDFD_INFO = struct.Struct("Q52xi")
-"""The mask and the exit status in Linux's `struct pidfd_info`."""
-_STATE, _EXIT_STATUS = 0, 49
-"""Positions in /proc/PID/stat, after the command."""
 
 
 class OomWatch:
@@ -53,23 +44,3 @@ def describe_exit(code: int, oom: OomWatch | None = None) -> str:
     if (is_oom := None if oom is None else oom.has_killed()) is None:
         return f"{text}; was it out of memory?"
     return f"{text}: out of memory" if is_oom else f"{text}, and not by the kernel's OOM killer"
-
-
-def find_return_code(pid: int, pidfd: int | None) -> int | None:
-    """Return the code of a dead process that is not the caller's child, if Linux still has it.
-
-    /proc has it until the process is reaped. From Linux 6.15, a pidfd has it afterwards.
-    """
-    if pidfd is not None:
-        import fcntl  # Windows lacks it, and `tq.testing` imports this module
-
-        with suppress(OSError):
-            info = fcntl.ioctl(pidfd, _PIDFD_GET_INFO, _PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0))
-            mask, status = _PIDFD_INFO.unpack(info)
-            if mask & _PIDFD_INFO_EXIT:
-                return os.waitstatus_to_exitcode(status)
-    with suppress(OSError, IndexError, ValueError), open(f"/proc/{pid}/stat", "rb") as file:
-        fields = file.read().rpartition(b")")[2].split()
-        if fields[_STATE] == b"Z":
-            return os.waitstatus_to_exitcode(int(fields[_EXIT_STATUS]))
-    return None

@@ -23,6 +23,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from tq import host
 from tq.app.control import Stopped
 from tq.app.resources.waits import is_in_generator
 from tq.app.thread_frames import frames_of_thread
@@ -50,9 +51,7 @@ class ThreadInterrupter:
 
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
-        # The clock id is safe to query after the thread exits; the thread id is not.
-        get_clock_id = getattr(time, "pthread_getcpuclockid", None)
-        self._clock_id = get_clock_id(self._thread_id) if get_clock_id else None
+        self._read_cpu_ns = host.thread_cpu_clock()
         self._last_ns = 0
         self.interrupted: object = None
         """The attempt in which Stopped was last raised, unless Python discarded it."""
@@ -115,10 +114,10 @@ class ThreadInterrupter:
 
     def _has_run(self) -> bool:
         """Whether the thread has used CPU time since the last call. False once it has exited."""
-        if self._clock_id is None:
-            return True  # macOS has no such clock; Stopped then stays pending while the thread is blocked
+        if self._read_cpu_ns is None:
+            return True  # without such a clock, Stopped stays pending while the thread is blocked
         try:
-            now_ns = time.clock_gettime_ns(self._clock_id)
+            now_ns = self._read_cpu_ns()
         except OSError:
             return False
         before_ns, self._last_ns = self._last_ns, now_ns

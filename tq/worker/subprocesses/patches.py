@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 from weakref import finalize, ref
 
+from tq import host
 from tq.app.context import CURRENT
 from tq.app.resources.waits import is_in_generator
 from tq.worker.subprocesses.tracking import Owner, end_or_leave, is_stopped, record, record_pool_call
@@ -101,7 +102,8 @@ def _watch_popen() -> None:
         is_clean_up = owner is not None and is_stopped(owner.context)
         start(self, *args, **options)
         if owner is not None:
-            command = vars(self)[_RECORD] = record(owner, [self.pid].copy)
+            pids = [] if host.detaches_unseen(options) else [self.pid]
+            command = vars(self)[_RECORD] = record(owner, pids.copy)
             if self.stdin is not None:
                 stdin = ref(self.stdin)
                 command.is_stdin_open = lambda: (pipe := stdin()) is not None and not pipe.closed
@@ -212,7 +214,7 @@ def _watch_signal_methods(
 
 def _watch_multiprocessing() -> None:
     """Its processes are recorded and never ended, because a pool may serve other tasks too."""
-    popen: Any = popen_fork.Popen  # the base class of every start method
+    popen = vars(popen_fork)["Popen"]  # the base class of every start method, except on Windows
     start = popen.__init__
 
     @wraps(start)
@@ -247,7 +249,7 @@ def _watch_system() -> None:
         try:
             status = system(command)
         finally:
-            started.note_exit(os.waitstatus_to_exitcode(status) if status >= 0 else 1)
+            started.note_exit(host.system_return_code(status))
         started.check_not_cut_short()
         return status
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 import time
@@ -10,6 +9,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 import psutil
+
+from tq import host
 
 GRACE_S = 4.0
 """The time between SIGTERM and SIGKILL. It is over before the first retry of the default backoff."""
@@ -36,7 +37,7 @@ def end_process_trees(find_roots: Callable[[], list[int]], grace_s: float = GRAC
                 _send(signal.SIGTERM, processes)
                 time.sleep(GRACE_S_MIN)
                 is_due.wait(grace_s - GRACE_S_MIN)
-                _send(signal.SIGKILL, _with_descendants(processes))
+                _send(host.KILL_SIGNAL, _with_descendants(processes))
         finally:
             del _endings[thread]
 
@@ -46,7 +47,7 @@ def end_process_trees(find_roots: Callable[[], list[int]], grace_s: float = GRAC
         thread.start()
     except RuntimeError:  # thread limit reached
         del _endings[thread]
-        _send(signal.SIGKILL, _with_descendants(_processes(find_roots())))
+        _send(host.KILL_SIGNAL, _with_descendants(_processes(find_roots())))
 
 
 def finish_endings() -> None:
@@ -82,5 +83,5 @@ def _send(number: int, processes: list[psutil.Process]) -> None:
     """psutil refuses to signal a process whose id has been reused."""
     for process in processes:
         with suppress(psutil.Error, OSError):
-            if os.getpgid(process.pid) == os.getpgrp():
+            if host.is_in_own_group(process.pid):
                 process.send_signal(number)

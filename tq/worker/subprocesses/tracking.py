@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import _thread
 import gc
-import os
 import signal
 import sys
 import threading
@@ -25,6 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
+from tq import host
 from tq.app.context import CURRENT, TaskContext
 from tq.app.control import Stopped
 from tq.ids import to_text
@@ -78,8 +78,8 @@ class Command:
     @property
     def fatal_signal(self) -> int:
         """The stop signal or SIGKILL that it died of, if that came from outside its task. Otherwise 0."""
-        number = 0 if self.is_signalled_by_task else signals.signal_behind(self.return_code or 0)
-        return number if number in signals.STOP_SIGNALS or number == signal.SIGKILL else 0
+        number = 0 if self.is_signalled_by_task else host.signal_behind(self.return_code or 0)
+        return number if number in signals.STOP_SIGNALS or number == host.KILL_SIGNAL else 0
 
     @property
     def has_failed(self) -> bool:
@@ -89,12 +89,7 @@ class Command:
         """Whether it has exited with 0 or at the task's wish, even if nothing has waited for it."""
         if self.return_code is not None or self.is_signalled_by_task:
             return not self.has_failed
-        with suppress(ChildProcessError, AttributeError):  # macOS lacks `waitid`
-            exits = [
-                os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) for pid in self.find_pids()
-            ]
-            return all(each is not None and not each.si_status for each in exits)
-        return True
+        return host.have_children_succeeded(self.find_pids())
 
     def stopped_by(self, context: TaskContext, used_at: float) -> int | None:
         """Return the signal that has reached it and stops the worker, or 0. None while that is still open.
@@ -106,7 +101,7 @@ class Command:
         for number in [self.fatal_signal] if self.fatal_signal else signals.spread_signals():
             if context.draining and signals.has_arrived(number, self.started_at, ended_at):
                 return number
-            may_follow = context.draining if number == signal.SIGKILL else signals.is_taken(number)
+            may_follow = context.draining if number == host.KILL_SIGNAL else signals.is_taken(number)
             is_open |= may_follow and time.monotonic() < ended_at + signals.SPREAD_S
         return None if is_open and context.remaining > DEADLINE_MARGIN_S else 0
 
@@ -222,7 +217,7 @@ def _claim_pids(commands: list[Command]) -> list[int]:
     for command in commands:
         for pid in command.find_pids() if command.return_code is None else ():
             with suppress(ChildProcessError, ProcessLookupError):
-                if _is_running_child(pid) and os.getpgid(pid) == os.getpgrp():
+                if host.is_running_child(pid) and host.is_in_own_group(pid):
                     command.is_ended_by_worker = True
                     pids.append(pid)
     if pids:
@@ -231,11 +226,6 @@ def _claim_pids(commands: list[Command]) -> list[int]:
         )
         log.info("subprocesses_killed", text, pids=pids)
     return pids
-
-
-def _is_running_child(pid: int) -> bool:
-    """Raises ChildProcessError if it has been reaped, after which another process may have its id."""
-    return not hasattr(os, "waitid") or not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
 
 
 def record(owner: Owner, find_pids: Callable[[], list[int]]) -> Command:

@@ -7,25 +7,20 @@ for. This process starts nothing but the worker, so it may reap every child.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import socket
-import sys
 from contextlib import suppress
 from typing import NoReturn
 
+from tq import host
 from tq.worker.signals import ALL_SIGNALS, OWNED_SIGNALS
 from tq.worker.supervision.parent_link import CRASH_REPORT_WAIT_S, STOP_NOW
-
-_PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 
 
 def adopts_orphans() -> bool:
     """Whether this is a container's first process or a subreaper."""
-    is_subreaper = ctypes.c_int(0)
-    _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(is_subreaper))
-    return os.getpid() == 1 or bool(is_subreaper.value)
+    return os.getpid() == 1 or host.is_subreaper()
 
 
 def is_single_threaded() -> bool:
@@ -39,7 +34,7 @@ def fork_under_init() -> socket.socket:
     """Fork, and return in the child with its link. The parent becomes its init process and never returns."""
     handled = {*ALL_SIGNALS, signal.SIGABRT, signal.SIGCHLD}
     ours, theirs = socket.socketpair()
-    _prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+    host.become_subreaper()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     on_child_exit = signal.signal(signal.SIGCHLD, lambda number, frame: None)  # an ignored one is discarded
     if pid := os.fork():
@@ -94,9 +89,3 @@ def _exit_like(code: int) -> NoReturn:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
         signal.raise_signal(-code)
     os._exit(code if code >= 0 else 128 - code)
-
-
-def _prctl(option: int, argument: object) -> None:
-    if sys.platform == "linux":
-        unused = ctypes.c_ulong(0)
-        ctypes.CDLL(None).prctl(option, argument, unused, unused, unused)

@@ -14,7 +14,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -27,6 +26,7 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
+from tq.host import unsent_bytes
 from tq.messages import Deliver, Push, Reply, Request, Settle, Submitted, TaskEnded
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol.connection import Connection, Role
@@ -530,16 +530,10 @@ class TcpConnection(asyncio.Protocol):
 
 
 def _kernel_unsent_bytes(transport: asyncio.Transport) -> int:
-    """Return the bytes in the socket's send queue, or 0 where the system does not report them."""
     try:
-        import fcntl  # Windows has neither, and `tq.testing` runs this server there
-        import termios
-
-        socket = transport.get_extra_info("socket")
-        queue = b"" if socket is None else fcntl.ioctl(socket.fileno(), termios.TIOCOUTQ, bytes(4))
-    except (ImportError, OSError, ValueError):
+        return unsent_bytes(transport.get_extra_info("socket"))
+    except (OSError, ValueError):  # the connection has closed
         return 0
-    return int.from_bytes(queue, sys.byteorder)
 
 
 def _address_of(transport: asyncio.Transport) -> tuple[str, str]:

@@ -32,8 +32,9 @@ import msgpack
 from tq.broker.metrics.samples import no_time
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.interfaces import SnapshotInfo
-from tq.broker.rocksdb.files import sync_directory, sync_file, write_durably
+from tq.broker.rocksdb.files import sync_directory, write_durably
 from tq.errors import StoreDamaged
+from tq.host import sync_file
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("raft")

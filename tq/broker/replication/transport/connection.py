@@ -22,6 +22,7 @@ from tq.broker.replication.transport.handshake import (
 )
 from tq.broker.replication.transport.security import PeerSecurity
 from tq.errors import AuthenticationFailed, ProtocolError, TqError
+from tq.host import set_keepalive
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("raft")
@@ -257,10 +258,4 @@ def _tune(sock: socket.socket | None) -> None:
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    # macOS calls the idle time TCP_KEEPALIVE and has no TCP_USER_TIMEOUT.
-    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
-    options = {idle: 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": USER_TIMEOUT_MS}
-    for name, value in options.items():
-        if hasattr(socket, name):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    set_keepalive(sock, interval_s=1, probes=3, user_timeout_ms=USER_TIMEOUT_MS)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import socket
 import time
 from functools import cached_property
@@ -14,6 +13,7 @@ from celery.worker import state
 from kombu.asynchronous.timer import Timer
 from kombu.serialization import prepare_accept_content
 
+from tq.host import resource_usage
 from tq.integrations.celery.tq_worker.events import Events
 from tq.worker.framework import RunningWorker, WorkerFlags
 
@@ -66,7 +66,7 @@ class Node:
         """There is nothing to reset, because each task reads its limit as it starts."""
 
     def stats(self) -> dict[str, Any]:
-        conf, usage = self.app.conf, resource.getrusage(resource.RUSAGE_SELF)
+        conf = self.app.conf
         with self.app.connection_for_read() as connection:
             broker = {name: value for name, value in connection.info().items() if name != "password"}
         return {
@@ -85,5 +85,5 @@ class Node:
             },
             "broker": broker,
             "prefetch_count": self.concurrency + self.worker.prefetch_limit,
-            "rusage": {name: getattr(usage, f"ru_{name}") for name in _RUSAGE_FIELDS},
+            "rusage": resource_usage(_RUSAGE_FIELDS),
         }

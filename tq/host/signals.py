@@ -1,0 +1,33 @@
+"""Which signals the system has."""
+
+from __future__ import annotations
+
+import signal
+
+
+def signals_named(*names: str) -> tuple[signal.Signals, ...]:
+    """Return those of the signals that exist here."""
+    return tuple(signal.Signals[name] for name in names if hasattr(signal, name))
+
+
+def _private_signal(below_last: int, *fallbacks: str) -> int:
+    """Prefer a real-time signal, because applications and Celery use SIGUSR1 and SIGUSR2."""
+    if hasattr(signal, "SIGRTMAX"):
+        return int(signal.SIGRTMAX) - below_last
+    return next(iter(signals_named(*fallbacks)), 0)
+
+
+HAS_SIGNALS = hasattr(signal, "SIGKILL")
+"""Whether a process can handle a signal from another one. On Windows, any such signal kills it."""
+KILL_SIGNAL = signals_named("SIGKILL", "SIGTERM")[0]
+HANGUP_SIGNALS = signals_named("SIGHUP")
+STACK_SIGNAL = _private_signal(3, "SIGURG")
+"""Asks another process for its stacks. It is 0 on Windows."""
+WAKE_SIGNAL = _private_signal(4, "SIGVTALRM", "SIGINT")
+"""Ends a sleep of a child's main thread. On Windows only SIGINT does, and Ctrl-C does not reach a child."""
+
+
+def ignore_hangups() -> None:
+    """Ignore SIGHUP until a handler is installed, even across an exec."""
+    for number in HANGUP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
