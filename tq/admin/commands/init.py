@@ -15,6 +15,7 @@ from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.admin.output.model import Grid, KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import failure, local_options, print_message
+from tq.host import refusal
 from tq.json_views import Document
 
 if TYPE_CHECKING:
@@ -48,6 +49,8 @@ def init(
     DIR/cluster.yaml. Existing secrets are never overwritten.
     """
     options = local_options(context, "init", "bcrypt", "cryptography")
+    if text := refusal("init", "run it in WSL or on Linux, where file modes protect the cluster's keys"):
+        raise failure(text)
     hosts = _parse_option("--nodes", nodes, parse_hosts)
     proxy_hosts = _parse_option("--proxies", proxies, parse_proxies)
     from tq.admin.deployment.directory import initialize
