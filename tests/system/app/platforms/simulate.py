@@ -12,8 +12,6 @@ import sys
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 LIBRARIES = (
     *("psutil", "celery.apps.worker", "celery.backends.base", "kombu.transport.virtual", "django.db.models"),
     *("sqlalchemy.orm", "typer", "rich.console", "getpass", "pdb"),
@@ -60,6 +58,12 @@ def hide_linux_files(event, arguments):
             raise FileNotFoundError(arguments[0])
 
 
+def leave_linux():
+    importlib.import_module("psutil")
+    remove(LINUX_ONLY)
+    sys.addaudithook(hide_linux_files)
+
+
 def become_windows():
     socket.socketpair = partial(socket.socketpair, socket.AF_UNIX)  # Windows has an emulation
     remove(POSIX_ONLY)
@@ -70,12 +74,13 @@ def become_windows():
 
 
 if __name__ == "__main__":
+    import pytest
+
     for library in LIBRARIES:
         importlib.import_module(library)
     for name in [name for name in sys.modules if name.partition(".")[0] == "tq"]:  # kombu's entry point
         del sys.modules[name]
-    remove(LINUX_ONLY)
-    sys.addaudithook(hide_linux_files)
+    leave_linux()
     if sys.argv[1] == "windows":
         become_windows()
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
