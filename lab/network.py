@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
-from lab.ports import ReservedPort
+from lab.ports import IS_LINUX, LOOPBACK, ReservedPort
 
 Direction: TypeAlias = tuple[str, str]
 """(from, to): one direction between two nodes, or between a node and CLIENTS."""
@@ -83,7 +83,7 @@ class Direct:
         self._ports: list[ReservedPort] = []
         self._addresses: dict[str, NodeAddress] = {}
         for number, node in enumerate(nodes, start=1):
-            host = f"127.0.3.{number}"
+            host = f"127.0.3.{number}" if IS_LINUX else LOOPBACK
             raft_port = self._reserve(host)
             self._addresses[node] = NodeAddress(
                 host,

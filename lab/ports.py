@@ -6,14 +6,18 @@ A port that is looked up and released can be taken by a parallel test before the
 from __future__ import annotations
 
 import socket
+import sys
 
 LOOPBACK = "127.0.0.1"
+IS_LINUX = sys.platform == "linux"
+"""macOS has only one loopback address, and does not let two sockets bind the same address and port."""
 
 
 class ReservedPort:
     """A port that the kernel will not assign to another socket until `close`.
 
     A server can bind it explicitly with SO_REUSEADDR. While none listens, connections are refused.
+    Outside Linux, the port is released at once.
     """
 
     def __init__(self, host: str = LOOPBACK) -> None:
@@ -23,6 +27,8 @@ class ReservedPort:
         self._socket.bind((host, 0))
         self.number: int = self._socket.getsockname()[1]
         self.address = f"{host}:{self.number}"
+        if not IS_LINUX:
+            self.close()
 
     def close(self) -> None:
         """Release the port. Idempotent."""

@@ -79,6 +79,13 @@ def _share_tls_contexts():
         yield
 
 
+@pytest.fixture(scope="session")
+def linux():
+    """Skip a test that needs /proc, several loopback addresses or a system call of Linux."""
+    if sys.platform != "linux":
+        pytest.skip("needs Linux")
+
+
 @pytest.fixture(autouse=True)
 def _restore_gc_threshold():
     """Undo the collector tuning of an in-process broker."""

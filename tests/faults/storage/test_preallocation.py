@@ -24,6 +24,8 @@ SYNCED = 40
 SECTOR_BYTES = 512
 """The unit of atomic disk writes."""
 PAGE_BYTES = 4096
+pytestmark = pytest.mark.usefixtures("linux")
+
 PREALLOCATED_BYTES = 1024**2
 """Less than a broker's, because each crash image is copied and searched."""
 

@@ -35,6 +35,7 @@ def failing_reads(store):
         os.close(directory)
 
 
+@pytest.mark.usefixtures("linux")
 async def test_a_read_that_fails_is_in_the_log_the_metrics_and_health(tmp_path, monkeypatch):
     with logged() as log:
         async with running(tmp_path) as broker, AsyncClient(broker.addresses["tcp"]) as client:

@@ -73,6 +73,7 @@ def test_v1_limit_of_a_hidden_ancestor_applies(tmp_path, own):
 
 
 @pytest.mark.parametrize("files", [{}, V1_UNLIMITED, {"proc/self/cgroup": "garbage"}])
+@pytest.mark.usefixtures("linux")
 def test_without_limits_the_cores_are_those_of_the_affinity(tmp_path, files):
     group = group_of(tmp_path, files)
     assert (group.memory(), group.cpu_quota()) == ([], None)

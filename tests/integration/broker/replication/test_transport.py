@@ -261,6 +261,7 @@ async def test_mutual_tls_accepts_only_certificates_of_the_cluster_ca(tmp_path: 
         await each.close()
 
 
+@pytest.mark.usefixtures("linux")
 async def test_peers_connect_despite_idle_connections_on_their_ports() -> None:
     callbacks_a, callbacks_b = RecordingCallbacks(), RecordingCallbacks()
     a, b = transport("a", callbacks_a), transport("b", callbacks_b)

@@ -24,6 +24,7 @@ def unsupported(descriptor, offset, size):
 
 
 @pytest.mark.parametrize("fallocate", [as_zfs, unsupported, None])
+@pytest.mark.usefixtures("linux")
 async def test_the_files_are_written_if_no_space_is_reserved(tmp_path, monkeypatch, fallocate):
     usage = shutil.disk_usage(tmp_path)._replace(free=4 * RESERVE)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
@@ -41,6 +42,7 @@ async def test_the_files_are_written_if_no_space_is_reserved(tmp_path, monkeypat
     assert len(zlib.compress(first.read_bytes())) >= 2 * MIB
 
 
+@pytest.mark.usefixtures("linux")
 def test_sparse_files_are_not_reported_as_released_space(tmp_path, monkeypatch):
     usage = shutil.disk_usage(tmp_path)._replace(free=MIB)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
