@@ -20,6 +20,7 @@ pytestmark = [
 FREE_THREADED = "3.14t"
 ADVICE = (
     f"The tq broker needs Python {PYTHONS[0]} to {PYTHONS[-1]} and no free-threaded build. "
+    f"Get one with uv venv --seed --python {PYTHONS[-1]} and install again. "
     f"Applications and workers can use any Python from {PYTHONS[0]} with pip install ./packaging/sdk"
 )
 PINNED = ("--constraint", ROOT / "constraints.txt")
