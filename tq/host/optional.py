@@ -62,6 +62,8 @@ def create_anonymous_file(label: str) -> int:
 
 # This process
 
+CAN_FORK = hasattr(os, "fork")
+
 
 def at_fork(**hooks: Callable[[], object]) -> None:
     """Register the hooks of `os.register_at_fork`, if processes can fork."""

@@ -24,6 +24,7 @@ from tq.broker.storage import ballast, rebuild
 from tq.broker.storage.data_dir import STORE_NAME, read_marker
 from tq.clock import Clock
 from tq.errors import TqError
+from tq.host import allocated_bytes
 from tq.messages import Cluster, GetCluster, Health, Member
 from tq.telemetry.logs import get_logger
 
@@ -193,7 +194,7 @@ def _space_of(directory: Path, names: Iterable[str]) -> int:
     """What deleting these would free. A file that is also linked into a backup keeps its space."""
     roots = [directory / name for name in names]
     statuses = _statuses(path for root in roots for path in (root, *root.rglob("*")))
-    return sum(ballast.allocated_bytes(status) for status in statuses if status.st_nlink == 1)
+    return sum(allocated_bytes(status) for status in statuses if status.st_nlink == 1)
 
 
 def _statuses(paths: Iterable[Path]) -> list[os.stat_result]:

@@ -18,7 +18,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
-from multiprocessing import popen_fork
 from pathlib import Path
 from typing import Any
 from weakref import finalize, ref
@@ -45,7 +44,8 @@ def watch_commands() -> None:
         _watch_popen()
         _watch_asyncio()
         _watch_system()
-        _watch_multiprocessing()
+        if host.CAN_FORK:
+            _watch_multiprocessing()
         _watch_thread_pools()
     _Watch.pid = os.getpid()
 
@@ -214,7 +214,10 @@ def _watch_signal_methods(
 
 def _watch_multiprocessing() -> None:
     """Its processes are recorded and never ended, because a pool may serve other tasks too."""
-    popen = vars(popen_fork)["Popen"]  # the base class of every start method, except on Windows
+    from multiprocessing import popen_fork  # deferred: Windows cannot import it
+
+    # The base class of every start method.
+    popen: Any = popen_fork.Popen  # type: ignore[attr-defined, unused-ignore]
     start = popen.__init__
 
     @wraps(start)
