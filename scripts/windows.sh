@@ -6,9 +6,11 @@ checkout=$PWD uv=$(realpath "$2")
 cd "$1"
 rm -rf venv wheel
 
+# Without mountmgr.sys, each stat saves a call to another process.
+# With Wine's own msvcp140, RocksDB stalls when it opens or closes, so Microsoft's is taken from Python's directory.
 cat >run <<END
 #!/bin/sh
-export WINEPREFIX='$PWD/.wine' WINEDEBUG=-all WINEDLLOVERRIDES='mscoree,mshtml=;winedbg.exe,winemenubuilder.exe=d'
+export WINEPREFIX='$PWD/.wine' WINEDEBUG=-all WINEDLLOVERRIDES='mscoree,mshtml=;winedbg.exe,winemenubuilder.exe,mountmgr.sys=d;msvcp140=n'
 export WINEPATH='Z:$PWD/venv/Scripts;Z:$PWD/python;Z:$PWD/python/Library/bin'
 unset DISPLAY PYTHONDONTWRITEBYTECODE
 exec wine "\$@"

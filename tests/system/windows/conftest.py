@@ -1,7 +1,6 @@
 """Wine's server, and the broker that the tests share."""
 
 import os
-import signal
 import subprocess
 
 import pytest
@@ -22,13 +21,13 @@ def _wine():
     drive.symlink_to("/")
     quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
     subprocess.run(["wineserver", "--wait"], env=env, check=True)  # for that of the installation
-    with subprocess.Popen(["wineserver", "--foreground", "--persistent"], env=env, **quiet) as server:
-        try:
-            subprocess.run([RUN, "cmd", "/c", "exit"], check=True, start_new_session=True, **quiet)
-            yield
-        finally:
-            server.send_signal(signal.SIGINT)  # it ends the processes that it serves
-            drive.unlink()
+    subprocess.run(["wineserver", "--persistent"], env=env, check=True, **quiet)
+    try:
+        subprocess.run([RUN, "cmd", "/c", "exit"], check=True, start_new_session=True, **quiet)
+        yield
+    finally:
+        subprocess.run(["wineserver", "--kill"], env=env, check=False)  # only the server of this prefix
+        drive.unlink()
 
 
 @pytest.fixture(scope="package")

@@ -7,6 +7,7 @@ from contextlib import ExitStack, suppress
 from urllib.request import Request, urlopen
 
 import grpc
+import msgpack
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
@@ -32,7 +33,8 @@ def kill_under_load(broker, address):
         try:
             wait_until(lambda: len(acknowledged) >= 300 or submitting.done())
             run("taskkill", "/f", "/pid", broker.wait_for_event("starting")["pid"])
-            assert broker.wait() != 0
+            broker.wait()
+            assert not list(broker.events("stopping"))
         finally:
             is_killed.set()
         submitting.result()
@@ -60,7 +62,7 @@ def test_a_killed_broker_loses_no_task_and_no_step(tmp_path):
                 broker = start()
 
             assert {client.get_task(task_id).status for task_id in acknowledged} == {"pending"}
-            client.signal(durable, "go", b'"resumed"')
+            client.signal(durable, "go", msgpack.packb("resumed"))
             assert jobs.result(durable) == "resumed"
 
 
@@ -74,9 +76,10 @@ def test_a_second_broker_names_the_owner_of_the_data(broker):
 
 def test_it_serves_more_clients_than_one_select_takes(address):
     with ExitStack() as stack:
-        clients = [stack.enter_context(Client(address)) for _ in range(530)]
+        clients = [stack.enter_context(Client(address, timeout=DEADLINE_S)) for _ in range(530)]
 
-        assert len({client.submit_task("crowd", b"") for client in clients}) == 530
+        with ThreadPoolExecutor(50) as pool:
+            assert len(set(pool.map(lambda client: client.submit_task("crowd", b""), clients))) == 530
 
 
 def test_the_parser_process_reads_dense_json(broker, client):

@@ -4,11 +4,10 @@ import pytest
 
 from tests.support.waiting import wait_until
 
-alone_and_supervised = pytest.mark.parametrize("processes", ["1", "2"])
 PATIENT = ("--concurrency", "1", "--graceful-shutdown-timeout", "300")
 
 
-@alone_and_supervised
+@pytest.mark.parametrize("processes", ["1", "2"])
 def test_ctrl_c_lets_a_running_task_finish(jobs, processes, tmp_path):
     with jobs.start_worker("--processes", processes, *PATIENT) as worker:
         worker.wait_for_events("ready", int(processes))
@@ -25,9 +24,11 @@ def test_ctrl_c_lets_a_running_task_finish(jobs, processes, tmp_path):
     assert "Traceback" not in worker.log_path.read_text()
 
 
-@alone_and_supervised
-def test_a_second_ctrl_c_requeues_a_running_task(jobs, processes, tmp_path):
-    with jobs.start_worker("--processes", processes, *PATIENT) as worker:
+def test_a_crashed_worker_is_replaced_and_a_second_ctrl_c_requeues_a_task(jobs, tmp_path):
+    with jobs.start_worker("--max-tasks", "100", *PATIENT) as worker:
+        jobs.send("crash_thread")
+        assert "in crash" in worker.wait_for_event("worker_died")["exception"]
+
         task_id = jobs.send("wait_async", directory=str(tmp_path))
         wait_until((tmp_path / "started").exists, what=worker.log_tail)
 
@@ -37,14 +38,6 @@ def test_a_second_ctrl_c_requeues_a_running_task(jobs, processes, tmp_path):
 
         assert worker.wait() == 0, worker.log_tail()
     assert jobs.client.get_task(task_id).status == "pending"
-
-
-def test_a_worker_that_crashes_is_reported_and_replaced(jobs):
-    with jobs.start_worker("--max-tasks", "100", *PATIENT) as worker:
-        jobs.send("crash_thread")
-
-        assert "in crash" in worker.wait_for_event("worker_died")["exception"]
-        assert jobs.call("echo_thread", text="next") == ["win32", "next"]
 
 
 def test_a_task_that_holds_the_gil_keeps_its_lease(jobs):

@@ -4,6 +4,8 @@ import json
 import os
 import subprocess
 
+import msgpack
+
 from lab.processes import Process
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -84,7 +86,7 @@ class Jobs:
         return self.client.submit_task(name, json.dumps(arguments).encode(), **options)
 
     def result(self, task_id):
-        return json.loads(self.client.wait_for_result(task_id, DEADLINE_S))
+        return msgpack.unpackb(self.client.wait_for_result(task_id, DEADLINE_S))
 
     def call(self, name, **arguments):
         return self.result(self.send(name, **arguments))

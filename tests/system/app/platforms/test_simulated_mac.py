@@ -1,7 +1,8 @@
 """`tq-worker --dev` runs without what macOS lacks, and with its limit of 256 open files."""
 
-import json
 from pathlib import Path
+
+import msgpack
 
 from lab.ports import ReservedPort
 from lab.processes import Process, program
@@ -43,6 +44,6 @@ def test_every_kind_of_task_runs_and_may_open_1024_files(tmp_path):
             with Client(port.address) as client:
                 for kind in ("async", "thread", "process", "durable"):
                     result = client.wait_for_result(client.submit_task(kind, b"{}"), DEADLINE_S)
-                    assert json.loads(result) == [1024, False]
+                    assert msgpack.unpackb(result) == [1024, False]
 
             assert dev.stop() == 0
