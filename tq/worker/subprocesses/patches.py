@@ -1,4 +1,4 @@
-"""Wraps the standard library's ways of starting a process, so that `commands` learns of each.
+"""Wraps the standard library's ways of starting a process, so that `tracking` learns of each.
 
 A command that a resource starts as it opens serves other tasks too, so it belongs to no attempt. One that a
 thread pool starts belongs to the attempt that submitted the call.
@@ -18,14 +18,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
-from multiprocessing import popen_fork
 from pathlib import Path
 from typing import Any
 from weakref import finalize, ref
 
+from tq import host
 from tq.app.context import CURRENT
 from tq.app.resources.waits import is_in_generator
-from tq.worker.commands import Owner, end_or_leave, is_stopped, record, record_pool_call
+from tq.worker.subprocesses.tracking import Owner, end_or_leave, is_stopped, record, record_pool_call
 
 _RECORD = "_tq_command"
 _SUBMITTER: ContextVar[Owner | None] = ContextVar("tq_submitter", default=None)
@@ -44,7 +44,8 @@ def watch_commands() -> None:
         _watch_popen()
         _watch_asyncio()
         _watch_system()
-        _watch_multiprocessing()
+        if host.CAN_FORK:
+            _watch_multiprocessing()
         _watch_thread_pools()
     _Watch.pid = os.getpid()
 
@@ -101,7 +102,8 @@ def _watch_popen() -> None:
         is_clean_up = owner is not None and is_stopped(owner.context)
         start(self, *args, **options)
         if owner is not None:
-            command = vars(self)[_RECORD] = record(owner, [self.pid].copy)
+            pids = [] if host.detaches_unseen(options) else [self.pid]
+            command = vars(self)[_RECORD] = record(owner, pids.copy)
             if self.stdin is not None:
                 stdin = ref(self.stdin)
                 command.is_stdin_open = lambda: (pipe := stdin()) is not None and not pipe.closed
@@ -212,7 +214,10 @@ def _watch_signal_methods(
 
 def _watch_multiprocessing() -> None:
     """Its processes are recorded and never ended, because a pool may serve other tasks too."""
-    popen: Any = popen_fork.Popen  # the base class of every start method
+    from multiprocessing import popen_fork  # deferred: Windows cannot import it
+
+    # The base class of every start method.
+    popen: Any = popen_fork.Popen  # type: ignore[attr-defined, unused-ignore]
     start = popen.__init__
 
     @wraps(start)
@@ -247,7 +252,7 @@ def _watch_system() -> None:
         try:
             status = system(command)
         finally:
-            started.note_exit(os.waitstatus_to_exitcode(status) if status >= 0 else 1)
+            started.note_exit(host.system_return_code(status))
         started.check_not_cut_short()
         return status
 
