@@ -12,6 +12,7 @@ from tq import App, BadRequest, DecryptionFailed, Priority, Task, TaskNotFound, 
 from tq.app.submitter import Prepared
 from tq.app.values.stored import from_stored, to_stored
 from tq.integrations.django import results
+from tq.integrations.django.app_backend import AppBackend
 from tq.integrations.django.project import app_for, app_path, project_app
 from tq.integrations.django.results import DjangoTask, TaskResult
 from tq.integrations.django.tasks_api import BaseTaskBackend, checked_task_class, result_missing, send_signal
@@ -20,7 +21,7 @@ from tq.integrations.django.transactions import after_commit, has_outbox, submit
 DEFAULT_OPTIONS: dict[str, Any] = {"URL": None, "ON_COMMIT": True, "MAX_RETRIES": 0, "TIMEOUT": "30d"}
 
 
-class Backend(BaseTaskBackend):
+class Backend(BaseTaskBackend, AppBackend):
     """Stores Django's tasks in tq. `tq-worker tq.integrations.django:app` runs them.
 
     URL: `tq://:KEY@host:port,host:port/NAMESPACE`. Defaults to TQ_BROKER_ADDR.

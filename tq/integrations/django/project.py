@@ -12,6 +12,7 @@ from django.utils.module_loading import import_string
 
 from tq import App, BadRequest, Encryption, Offload
 from tq.integrations.broker_url import parse_broker_url
+from tq.integrations.django.app_backend import AppBackend
 from tq.parameters import Parameters
 
 SHARED_APP_PATH = "tq.integrations.django:app"
@@ -93,11 +94,7 @@ def app_for(url: str | None) -> App:
 def _tq_backends() -> list[dict[str, Any]]:
     """Return the entries of TASKS that use tq, `default` first."""
     entries = sorted(getattr(settings, "TASKS", {}).items(), key=lambda entry: entry[0] != "default")
-    if not entries:
-        return []  # Django 5.2 may have no tasks framework to import
-    from tq.integrations.django.backend import Backend
-
-    return [params for _, params in entries if issubclass(import_string(params["BACKEND"]), Backend)]
+    return [params for _, params in entries if issubclass(import_string(params["BACKEND"]), AppBackend)]
 
 
 def _value_settings() -> dict[str, Any]:

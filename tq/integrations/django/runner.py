@@ -17,7 +17,7 @@ from tq.app.context import TaskContext
 from tq.app.control import mark_final
 from tq.app.outcomes import is_snooze
 from tq.integrations.django import results
-from tq.integrations.django.backend import Backend
+from tq.integrations.django.app_backend import AppBackend
 from tq.integrations.django.results import TaskResult
 from tq.integrations.django.tasks_api import base, loaded, normalize_json, send_signal
 from tq.worker.framework import Parameters, parameters_of
@@ -88,7 +88,7 @@ def _mark_running(result: TaskResult, context: TaskContext) -> None:
     """Fill in the attempt. Earlier ones cost a request, so only a task that takes its context gets them."""
     now, backend = timezone.now(), result.task.get_backend()
     started_at, errors, workers = now, [], [f"{socket.gethostname()}-{os.getpid()}"]
-    if result.task.takes_context and isinstance(backend, Backend):
+    if result.task.takes_context and isinstance(backend, AppBackend):
         with suppress(TqError):  # the API key may not allow reads
             info = backend.app.client.get_task(result.id, with_payload=True, call_timeout=HISTORY_TIMEOUT_S)
             stored = results.result_of(info, backend.app)

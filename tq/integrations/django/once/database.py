@@ -13,7 +13,7 @@ from django.db import Error, IntegrityError, connections, transaction
 
 from tq import in_task
 from tq.integrations.django.binary_columns import appended, split
-from tq.integrations.django.transactions import database_alias
+from tq.integrations.django.database_setting import database_alias
 from tq.integrations.once import ENDS_TRANSACTION, IN_TRANSACTION, RowExists, in_batches, misuse
 
 _ONCE_APP = "tq.integrations.django.once"

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from django.db import connections, transaction
 
+from tq.integrations.django.database_setting import database_alias
 from tq.integrations.django.outbox import storage
-from tq.integrations.django.transactions import database_alias
 from tq.integrations.outbox.databases import HAS_STATEMENT_LOG, READ_COMMITTED, sqlite_relay_lock
 
 

@@ -14,10 +14,10 @@ from django.db import Error, OperationalError, connections, reset_queries
 
 from tq import BadRequest
 from tq.integrations.django.connections import discard_connections
+from tq.integrations.django.database_setting import database_alias
 from tq.integrations.django.outbox import storage
 from tq.integrations.django.outbox.relay import PAUSE_S, Relay, log
 from tq.integrations.django.project import project_app
-from tq.integrations.django.transactions import database_alias
 from tq.integrations.outbox.databases import SCHEMAS_OF_TABLE
 from tq.integrations.outbox.relay import poll_interval_s
 

@@ -1,0 +1,15 @@
+"""Lets the modules that `backend` imports recognize a backend of tq."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from tq import App
+
+
+class AppBackend(ABC):
+    """A backend for Django's tasks that stores them through an App."""
+
+    @property
+    @abstractmethod
+    def app(self) -> App: ...
