@@ -27,6 +27,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from tq import host
 from tq.app.context import CURRENT, TaskContext
 from tq.app.control import Stopped
+from tq.app.steps.subprocess_checks import Killed, Subprocesses
 from tq.ids import to_text
 from tq.telemetry.logs import get_logger
 from tq.worker import signals
@@ -236,19 +237,19 @@ def record(owner: Owner, find_pids: Callable[[], list[int]]) -> Command:
         failed = [each for each in earlier if each.has_failed or each.is_ended_by_worker]
         _commands[context] = list(dict.fromkeys([*failed[-FAILED_KEPT_MAX:], *running, command]))
     if owner.steps and context.steps is not None:
-        context.steps.why_cut_short = partial(_why_cut_short, context)
+        context.steps.check_subprocesses = partial(_check_subprocesses, context)
     return command
 
 
-def _why_cut_short(context: TaskContext, step: Key, ended_at: float) -> str | None:
-    """See `Steps.why_cut_short`."""
+def _check_subprocesses(context: TaskContext, step: Key, ended_at: float) -> Subprocesses | Killed:
+    """See `Steps.check_subprocesses`."""
     commands = [each for each in commands_of(context) if step in each.steps]
     if any(each.is_ended_by_worker for each in commands):
-        return "the worker has ended its command"
+        return Killed("the worker has ended its command")
     numbers = [each.stopped_by(context, ended_at) for each in commands if not each.has_succeeded()]
     if number := next(filter(None, numbers), 0):
-        return f"its command died of the {signal.Signals(number).name} that stopped the worker"
-    return None if None in numbers else ""
+        return Killed(f"its command died of the {signal.Signals(number).name} that stopped the worker")
+    return Subprocesses.NOT_KNOWN_YET if None in numbers else Subprocesses.UNDISTURBED
 
 
 def record_pool_call(context: TaskContext, future: Future[Any]) -> None:

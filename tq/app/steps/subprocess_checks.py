@@ -1,0 +1,21 @@
+"""What the worker can say about the subprocesses of a step whose function has ended."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Subprocesses(Enum):
+    """The answers that give no reason to run the step again."""
+
+    UNDISTURBED = auto()
+    """The step's outcome may be saved."""
+    NOT_KNOWN_YET = auto()
+    """One has died of a signal that may be about to stop the worker too, so ask again."""
+
+
+class Killed(NamedTuple):
+    """A subprocess was killed along with its attempt, so the step's outcome must not be saved."""
+
+    reason: str
