@@ -180,7 +180,7 @@ function newKey(): string {
   if (asker !== undefined) {
     warnOnce(
       `${asker} asks another task without a key, so a retry or a replay sends the message again; ask inside a` +
-        " step, with a key such as `${ctx.taskId} add`",
+        " step, with { key: ctx.idempotencyKey }",
     );
   }
   return randomUUID();
