@@ -48,6 +48,8 @@ def test_a_cancel_kills_the_subprocess_of_the_task(jobs, kind, tmp_path):
 
 
 def test_a_child_that_cannot_unwind_is_killed(jobs):
+    jobs.call("echo_process", text="a child is ready")
+
     task_id = jobs.send("hold_gil_process", seconds=300, timeout=2)
 
     assert jobs.first_failure(task_id).cause == Cause.TIMEOUT

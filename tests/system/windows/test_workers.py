@@ -41,8 +41,9 @@ def test_a_crashed_worker_is_replaced_and_a_second_ctrl_c_requeues_a_task(jobs, 
 
 
 def test_a_task_that_holds_the_gil_keeps_its_lease(jobs):
-    with jobs.start_worker("--heartbeat-interval", "5", *PATIENT) as worker:
-        assert jobs.call("hold_gil_thread", seconds=15) == 1
+    """The heartbeats are far apart, because the lease keeper imports the client slowly under Wine."""
+    with jobs.start_worker("--heartbeat-interval", "20", *PATIENT) as worker:
+        assert jobs.call("hold_gil_thread", seconds=45) == 1
         assert "GIL" in worker.wait_for_event("worker_stalled")["message"]
 
 
