@@ -11,6 +11,7 @@ import math
 import re
 from base64 import b64encode
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import IntEnum
@@ -107,6 +108,7 @@ FAILURE_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, FAIL
 _ENCRYPTED_TEXT = re.compile(r"(?:\[encrypted:[\w-]{32,}\]\n\n)?\[encrypted:[\w-]{32,}[]…]?")
 _KEY_ID_BYTES_MAX = 128
 _REFERENCE_BYTES_MAX = 64
+_CLASS_BYTES_MAX = 1_024
 
 
 class Readable(NamedTuple):
@@ -347,3 +349,19 @@ def _split_call(document: object) -> tuple[str, object, object]:
 def _big_integer(value: object) -> msgpack.ExtType:
     """The only JSON value that msgpack cannot encode is an integer beyond 64 bits."""
     return msgpack.ExtType(SCALARS[int].code, str(value).encode())
+
+
+def without_class(value: bytes) -> bytes:
+    """Return the msgpack of an enum member's own value, which is what operators see of it."""
+    if value.startswith(b"\x92"):  # a list of two items
+        unpacker = msgpack.Unpacker(max_buffer_size=_CLASS_BYTES_MAX)
+        unpacker.feed(value[1:_CLASS_BYTES_MAX])
+        with suppress(ValueError, msgpack.UnpackException):
+            tag = unpacker.unpack()
+            if isinstance(tag, msgpack.ExtType) and tag.code == Tag.OBJECT:
+                return value[1 + unpacker.tell() :]
+    return value
+
+
+def pack_uuid(text: str) -> bytes:
+    return bytes(msgpack.packb(msgpack.ExtType(SCALARS[UUID].code, text.encode())))

@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from uuid import UUID
 
 import pytest
@@ -11,6 +11,11 @@ from tq import App, BadRequest, DecryptionFailed, Encryption, Offload, PayloadTo
 from tq.app.steps.primitives import publish_thread
 from tq.app.steps.primitives.run_values import RunValues
 from tq.limits import PUBLISHED_BYTES_MAX
+from tq.messages import SearchTasks
+
+
+class Stage(StrEnum):
+    PAID = "paid"
 
 
 @pytest.fixture
@@ -245,6 +250,22 @@ def test_a_direct_call_publishes_nothing_and_a_batch_cannot(tq_app, app):
     assert app.task(name="direct")(lambda: current().publish("a", object()))() is None
     with pytest.raises(TaskFailed, match="batch handler"):
         tq_app.finish(many.send(1))
+
+
+def test_a_search_finds_an_enum_member_and_a_uuid_as_they_are_shown(tq_app, app):
+    customer = UUID(int=7)
+    values = [Stage.PAID, customer, [1, "paid"], [customer, "paid"], ["x" * 2_000, "paid"], [{1: 2}, "paid"]]
+    show = app.task(name="show")(lambda index: current().publish("value", values[index]))
+    handles = [show.send(index) for index in range(len(values))]
+    tq_app.drain(raise_on_failure=True)
+
+    def found(text):
+        page = tq_app.client.call(SearchTasks(published=f"value={text}"))
+        return [str(UUID(bytes=task.task_id)) for task in page.tasks]
+
+    assert found("paid") == [handles[0].id]
+    assert found(customer) == [handles[1].id]
+    assert found("unpaid") == []
 
 
 def test_the_id_of_a_name_never_changes(app):

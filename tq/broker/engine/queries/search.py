@@ -35,6 +35,7 @@ from tq.errors import BadRequest, BrokerUnavailable
 from tq.limits import TEXT_CHARS_MAX
 from tq.messages import ListTasks, SearchMatch, SearchPage, SearchTasks
 from tq.parameters import Parameters
+from tq.payloads import pack_uuid, without_class
 from tq.task import COMPLETED, TaskView
 
 FIRST_INDEX_ROWS, INDEX_ROWS = 200, 1_000
@@ -304,15 +305,15 @@ class _Scan:
     def _has_published(self, seq: int) -> bool:
         name, equals, text = self._request.published.partition("=")
         value = self._store.get(KV_TABLE, published_key(seq, name))
-        return value is not None and (not equals or value in _values_spelled(text))
+        return value is not None and (not equals or without_class(value) in _values_spelled(text))
 
     def _metadata(self, seq: int) -> dict[str, str]:
         return unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
 
 
 def _values_spelled(text: str) -> set[bytes]:
-    """Return the msgpack of the string, and of any integer or boolean, that a text spells."""
-    values = {pack(text)}
+    """Return the msgpack of the string, and of any UUID, integer or boolean, that a text spells."""
+    values = {pack(text), pack_uuid(text)}
     if text.lower() in ("true", "false"):
         values.add(pack(text.lower() == "true"))
     with suppress(ValueError, OverflowError):
