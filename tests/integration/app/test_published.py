@@ -1,6 +1,7 @@
 """`ctx.publish` through replays, failures and deploys, and its limits. `tests/model` has the combinations."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from enum import IntEnum, StrEnum
 from uuid import UUID
@@ -165,6 +166,44 @@ def test_a_publish_does_not_park_a_plain_task_and_only_a_restart_removes_it(tq_a
     assert handle.read("run 0") == handle.read("run 1") == 1
     handle.retry(restart=True)
     assert [each.name for each in app.client.published.read_all(handle.id).values] == ["run 2"]
+
+
+def test_a_replay_keeps_what_a_pool_published_for_a_nested_step(tq_app, app):
+    def upload(ctx):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(ctx.publish, "sent", 5).result()
+
+    @app.task
+    def export():
+        ctx = current()
+        ctx.publish("sent", 0)
+        ctx.step("export", lambda: ctx.step("upload", upload, ctx))
+        ctx.sleep("pause", 1)
+
+    handle = export.send()
+    tq_app.finish(handle)
+    assert handle.read("sent") == 5
+
+
+def test_a_replay_keeps_what_a_pool_published_for_concurrent_steps(tq_app, app):
+    @app.task
+    async def export():
+        ctx = current()
+        both = asyncio.Barrier(2)
+
+        async def upload(name):
+            await both.wait()
+            await asyncio.get_running_loop().run_in_executor(None, ctx.publish, name, 5)
+            await both.wait()
+
+        for name in "ab":
+            ctx.publish(name, 0)
+        await asyncio.gather(*(ctx.astep(name, upload, name) for name in "ab"))
+        await ctx.asleep("pause", 1)
+
+    handle = export.send()
+    tq_app.finish(handle)
+    assert (handle.read("a"), handle.read("b")) == (5, 5)
 
 
 def test_a_cancelled_step_stores_only_what_it_published_before_it_was_stopped(tq_app, app):
