@@ -1,10 +1,11 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
+import { once } from "node:events";
 import { test } from "node:test";
 
 import { App, BadRequest, NoReply, PayloadTooLarge, TaskNotFound, TimeoutError } from "tq-sdk";
 
-import { reaches, serve } from "./serving.mjs";
+import { reaches, serve, until } from "./serving.mjs";
 
 const refusing = { "~standard": { version: 1, validate: () => ({ issues: [{ message: "no" }] }) } };
 
@@ -116,4 +117,18 @@ test("a name gives Python's id, and excludes unique keys and debounce", async ()
   assert.throws(() => app.external("cart", { unique: "all" }).named(7), /named cannot be combined/);
   assert.throws(() => order.named(7).s({}, { debounce: "1s" }), /named cannot be combined/);
   await assert.rejects(order.named(7).send({}, { uniqueKey: "k" }), /named cannot be combined/);
+});
+
+test("a step that is saved after a cancel keeps its values", async (t) => {
+  const { order, app } = serve(t, {
+    async order(_, ctx) {
+      await ctx.step("ship", async () => {
+        await Promise.all([once(ctx.signal, "abort"), app.handle(ctx.taskId).cancel({ force: true })]);
+        ctx.publish("parcel", 7);
+      });
+    },
+  });
+  const handle = await order.send();
+  await until(() => handle.read("parcel", { default: 0 }));
+  assert.equal(await handle.read("parcel"), 7);
 });

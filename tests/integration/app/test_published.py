@@ -206,14 +206,33 @@ def test_a_replay_keeps_what_a_pool_published_for_concurrent_steps(tq_app, app):
     assert (handle.read("a"), handle.read("b")) == (5, 5)
 
 
-def test_a_cancelled_step_stores_only_what_it_published_before_it_was_stopped(tq_app, app):
-    def work(ctx):
-        ctx.publish("stage", "working")
+def test_a_step_that_is_saved_after_a_cancel_keeps_its_values(tq_app, app):
+    def ship(ctx):
         handle.cancel(force=True)
-        ctx.publish("stage", f"stopped: {ctx.cancelled}")
+        ctx.publish("parcel", f"stopped: {ctx.cancelled}")
 
-    handle = app.task(name="work")(lambda: current().step("work", work, current())).send()
-    assert handle.read("stage") == "working"
+    @app.task
+    def order():
+        ctx = current()
+        ctx.step("ship", ship, ctx)
+        ctx.publish("stage", "shipped")
+
+    handle = order.send()
+    assert handle.read("stage", default=None) is None
+    handle.retry()
+    tq_app.finish(handle)
+    assert handle.read("parcel") == "stopped: True"
+
+
+def test_a_stopped_step_that_is_not_saved_publishes_nothing_more(tq_app, app, writes):
+    def ship(ctx):
+        ctx.mark_stopped("timed out")  # unlike a cancel, this leaves the lease
+        ctx.publish("parcel", 1)
+        raise ConnectionError
+
+    handle = app.task(name="order")(lambda: current().step("ship", ship, current())).send()
+    assert handle.read("parcel", default=None) is None
+    assert writes == []
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,8 @@ class Publisher:
             plain = pack_step_value(
                 value, with_class_of(value, self._types), "the value", PUBLISHED_BYTES_MAX
             )
-            self._values.assign(name, plain, [self._replay.stored(key) for key in enclosing])
+            steps = [self._replay.stored(key) for key in enclosing]
+            self._values.assign(name, plain, steps, needs_save=self._context.cancelled)
         except TqError as error:
             raise mark_final(type(error)(f"ctx.publish({name!r:.80}): {error.text}")) from error
         self.is_used = True
@@ -141,7 +142,7 @@ class Publisher:
             return
         if not self._values.has_index:
             yield from self._load_index()
-        self._values.release(None if is_all else set(map(self._replay.stored, saving)))
+        self._values.release(set(map(self._replay.stored, saving)), is_all=is_all)
         if (writing := self._values.request(precedes_save=bool(saving))) is not None:
             is_stopped = self._is_over and self._context.cancelled
             try:
@@ -185,7 +186,7 @@ class Publisher:
         if self._may_show_all():
             self._rounds_since_replay += 1
             if not self._replay.saved or self._rounds_since_replay > REACTION_ROUNDS:
-                self._values.release()
+                self._values.release((), is_all=True)
         return self._values.request()
 
     def on_reply(self, sent: Request, reply: Reply | TqError | None) -> None:

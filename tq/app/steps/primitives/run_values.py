@@ -24,6 +24,8 @@ class _Private(NamedTuple):
     stored: bytes
     steps: Sequence[Key]
     """The steps in which it was published, outermost first and under their saved names."""
+    needs_save: bool
+    """The run had been stopped, so callers see it only if one of those steps is saved."""
 
 
 class RunValues:
@@ -53,7 +55,7 @@ class RunValues:
                 self._index = {entry.name: entry for entry in entries}
                 self.has_index = True
 
-    def assign(self, name: str, plain: bytes, steps: Sequence[Key]) -> None:
+    def assign(self, name: str, plain: bytes, steps: Sequence[Key], *, needs_save: bool = False) -> None:
         """Raises PayloadTooLarge, and keeps the name's earlier value, if the run's values exceed a limit."""
         stored = encrypt(plain, self._encryption, "the value", bytes_max=PUBLISHED_BYTES_MAX)
         with self._lock:
@@ -64,7 +66,7 @@ class RunValues:
                     " all; store the data elsewhere and publish a reference"
                 )
             self._sizes = sizes
-            self._private[name] = _Private(plain, stored, steps)
+            self._private[name] = _Private(plain, stored, steps, needs_save)
 
     def pass_step(self, is_skipped: Callable[[Key], bool]) -> None:
         """Drop each private value that a step which the replay now skips has replaced."""
@@ -76,11 +78,11 @@ class RunValues:
                     del self._private[name]
                     self._sizes[name] = 0
 
-    def release(self, steps: Collection[Key] | None = None) -> None:
-        """Let callers see the values that were published in these steps or, by default, all."""
+    def release(self, saving: Collection[Key], *, is_all: bool) -> None:
+        """Let callers see the values of the steps about to be saved and, with `is_all`, the others."""
         with self._lock:
             for name, value in list(self._private.items()):
-                if steps is None or any(each in steps for each in value.steps):
+                if (is_all and not value.needs_save) or any(each in saving for each in value.steps):
                     self._release(name, value)
                     del self._private[name]
 

@@ -34,6 +34,8 @@ interface Change {
   value: Uint8Array;
   /** The innermost step in which it was published. */
   step: Operation | undefined;
+  /** The run had been stopped, so callers see it only if that step is saved. */
+  needsSave: boolean;
 }
 
 export class Publisher {
@@ -68,7 +70,8 @@ export class Publisher {
       if (sizes.length > PUBLISHED_NAMES_MAX || sizes.reduce((sum, size) => sum + size) > PUBLISHED_BYTES_MAX)
         throw new PayloadTooLarge(`${what}: ${LIMITS}; store the data elsewhere and publish a reference`);
       this.#sizes.set(name, value.length);
-      if (!this.#isUnsupported) this.#changes.set(name, { value, step });
+      const needsSave = !!this.link.attempt.stopped;
+      if (!this.#isUnsupported) this.#changes.set(name, { value, step, needsSave });
     } catch (error) {
       throw error instanceof BadRequest || error instanceof PayloadTooLarge ? markFinal(error) : error;
     }
@@ -124,7 +127,8 @@ export class Publisher {
     const index = (this.#index ??= await this.#loadIndex());
     const isAll = isComplete || this.hasCaughtUp();
     const due = [...this.#changes].filter(
-      ([, { step }]) => isAll || step?.ancestry.some((each) => saving.includes(each)),
+      ([, { step, needsSave }]) =>
+        (isAll && !needsSave) || step?.ancestry.some((each) => saving.includes(each)),
     );
     const values = due.flatMap(([name, change]) => this.#toWrite(name, change, index.get(name)) ?? []);
     if (values.length) {
