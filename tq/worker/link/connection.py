@@ -50,6 +50,8 @@ REGISTER_TIMEOUT_S = 10.0
 """Long enough for an election. After it, the worker tries another node."""
 MISSED_HEARTBEATS_MAX = 2
 """The connection is considered dead when a heartbeat gets no reply for this many intervals."""
+REDIRECT_DOUBLINGS_MAX = 4
+"""Followers name a dead leader until the election. Longer pauses could outlast the new one's grace period."""
 DEREGISTER_TIMEOUT_S = 2.0
 PING_S, PING_TIMEOUT_S = 1.5, 2.0
 """Ping interval and timeout when there are several nodes.
@@ -447,7 +449,7 @@ class BrokerConnection:
             self._rotation.redirect(address, error.leader)
             if (search_pause_s := self._rotation.search_pause_s(self._rng)) is not None:
                 return search_pause_s
-            self._redirects += 1
+            self._redirects = min(self._redirects + 1, REDIRECT_DOUBLINGS_MAX)
             # Follow the first redirect at once. Further ones may be two nodes pointing at each other.
             return 0.0 if self._redirects == 1 else back_off_s(self._redirects, self._rng)
         if isinstance(error, NotLeader):
