@@ -24,6 +24,8 @@ T = TypeVar("T")
 APPS = Path(__file__).with_name("apps")
 POLL_S = 0.2
 """Hundreds of scenarios poll at once."""
+BROKER_POLL_S = 1.0
+"""For the polls that cost a request."""
 PARKED = "parked"
 
 
@@ -115,19 +117,19 @@ class Site:
         with ThreadPoolExecutor(len(self.scenarios)) as threads:
             return list(threads.map(play, self.scenarios))
 
-    def wait(self, scenario: Scenario, what: str, condition: Callable[[], T]) -> T:
+    def wait(self, scenario: Scenario, what: str, condition: Callable[[], T], every: float = POLL_S) -> T:
         def check() -> T:
             self._check_open()
             return condition()
 
-        return wait_until(check, what=f"{what}, in {self.directory}, of {scenario}", every=POLL_S)
+        return wait_until(check, what=f"{what}, in {self.directory}, of {scenario}", every=every)
 
     def wait_for_record(self, scenario: Scenario, event: str) -> Any:
         """Return the first value of an event in the scenario's journal."""
         return self.wait(scenario, repr(event), lambda: self.journal(scenario).read(event))[0]
 
     def wait_for_fate(self, scenario: Scenario, handle: Any) -> str:
-        return self.wait(scenario, "the end of a task", lambda: fate_of(handle))
+        return self.wait(scenario, "the end of a task", lambda: fate_of(handle), BROKER_POLL_S)
 
     def wait_for_empty_queue(self, scenario: Scenario) -> None:
         """Once a task's attempt has stopped, the commit that ends one task submits whatever follows it."""
@@ -135,7 +137,7 @@ class Site:
         def is_empty() -> bool:
             return all(each.has_ended for each in self.client.list_tasks(queue=scenario.name).tasks)
 
-        self.wait(scenario, "the end of all tasks", is_empty)
+        self.wait(scenario, "the end of all tasks", is_empty, BROKER_POLL_S)
 
     def _check_open(self) -> None:
         if self._is_closed:
