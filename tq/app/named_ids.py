@@ -15,7 +15,10 @@ class NamedId(str):
 
 
 def named_id(task_type: str, key: object) -> NamedId:
-    """Raises BadRequest unless the key is a non-empty string, an integer or a UUID."""
+    """Return the id of the task that has this type and key.
+
+    Raises BadRequest unless the key is a non-empty string, an integer or a UUID.
+    """
     with suppress(ValueError):  # a lone surrogate, or an integer with thousands of digits
         if text := _text_of(key):
             return NamedId(uuid5(NAMESPACE_URL, f"tq:{task_type}\n{text}"))

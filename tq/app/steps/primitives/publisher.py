@@ -152,7 +152,10 @@ class Publisher:
             self.on_reply(writing, reply)
 
     def _load_index(self) -> Exchange[None]:
-        """Without saved steps, the index only saves writes, so the run can do without it."""
+        """Load the index of the stored values.
+
+        Without saved steps, the index only saves writes, so the run can do without it.
+        """
         entries = self._replay.history.published
         if entries is None:
             page = yield BestEffort(request(self._first_page()))

@@ -56,7 +56,10 @@ class RunValues:
                 self.has_index = True
 
     def assign(self, name: str, plain: bytes, steps: Sequence[Key], *, needs_save: bool = False) -> None:
-        """Raises PayloadTooLarge, and keeps the name's earlier value, if the run's values exceed a limit."""
+        """Give a name its value, in private.
+
+        Raises PayloadTooLarge, and keeps the name's earlier value, if the run's values exceed a limit.
+        """
         stored = encrypt(plain, self._encryption, "the value", bytes_max=PUBLISHED_BYTES_MAX)
         with self._lock:
             sizes = self._sizes | {name: len(stored)}
@@ -124,6 +127,9 @@ class RunValues:
 
 
 def _digest(plain: bytes, encryption: Encryption | None) -> bytes:
-    """It depends on the current key, so the broker cannot guess a value, and a new key rewrites the value."""
+    """Return the digest by which an unchanged value is recognized.
+
+    It depends on the current key, so the broker cannot guess a value, and a new key rewrites the value.
+    """
     keyed = encrypt(sha256(plain).digest(), encryption, "the digest", is_deterministic=True)
     return sha256(keyed).digest()[:PUBLISHED_DIGEST_BYTES]

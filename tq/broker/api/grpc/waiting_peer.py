@@ -9,7 +9,10 @@ from tq.errors import TqError
 
 
 class WaitingPeer(NullPeer):
-    """Its `ended` gets the reason if the broker stops, the key is revoked or the namespace is deleted."""
+    """Represents a gRPC call that waits for a task.
+
+    Its `ended` gets the reason if the broker stops, the key is revoked or the namespace is deleted.
+    """
 
     def __init__(self) -> None:
         self.ended: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
