@@ -160,6 +160,7 @@ def test_every_module_outside_the_broker_imports(python):
     exempt = (
         "tq.broker",
         "tq.proto.",
+        "tq.host.windows",
         "tq.admin.deployment",
         "tq.admin.key_hashes",
         "tq.integrations.django.",

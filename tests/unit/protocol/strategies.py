@@ -309,7 +309,10 @@ node_views = st.builds(
     numbers,
 )
 namespace_settings = st.builds(NamespaceSettings, *[st.integers(1, 1_000)] * 4, *[st.integers(-1, 1_000)] * 2)
+published_entries = st.builds(published.PublishedEntry, st.just("stage"), ids, names, numbers, numbers)
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
+    "Annotated[tuple[PublishedEntry, ...], Since(7)]": listed(published_entries),
+    "tuple[PublishedValue, ...]": listed(st.builds(published.PublishedValue, lines, blobs)),
     "NamespaceSettings": namespace_settings,
     "tuple[NamespaceView, ...]": listed(st.builds(NamespaceView, lines, namespace_settings, *[numbers] * 5)),
     "Annotated[tuple[_Rejection, ...], Since(3)]": listed(st.tuples(names, texts)),
@@ -489,7 +492,6 @@ different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)
 small = st.integers(0, 2)
-published_entries = st.builds(published.PublishedEntry, st.just("stage"), ids, names, numbers, numbers)
 new_values = st.builds(published.NewValue, published_entries, blobs)
 step_refs = st.builds(StepRef, ids, tokens, names, st.integers(1, 10_000), st.integers(-1, 10_000), blobs)
 error_handlers = st.none() | st.builds(ErrorHandler, plain_tasks, small)
