@@ -586,6 +586,7 @@ requests = st.one_of(
         *[st.integers(0, 2**47)] * 2,
         st.integers(1, 100),
         numbers,
+        published=st.sampled_from(("", "stage=paid")),
     ),
     st.builds(GetTimings, st.integers(1, 10_080)),
     st.builds(ListReleases, st.integers(1, 10_080)),
