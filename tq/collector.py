@@ -1,6 +1,7 @@
 """Keeps the garbage collector from scanning a program's own modules, which live until it exits.
 
-Those scans take about a fifth of the time that a program needs to start and to exit.
+Those scans take about a fifth of the time that a program needs to start and to exit. Only the broker and its
+offline tool use this, because the other programs may share their process with an application.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ TOOL_THRESHOLD = 100_000
 
 @contextmanager
 def importing_program() -> Iterator[None]:
-    """Pause the collector, and then exempt all objects from it. Use it before any application is loaded."""
+    """Pause the collector, and then exempt all objects from it."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
