@@ -1,13 +1,11 @@
 """Loses a whole cluster under load, and restores it from its continuous backup."""
 
 import json
-import os
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from threading import Event
-from unittest import mock
 from urllib.request import urlopen
 
 from lab.processes import program, start_worker
@@ -16,7 +14,6 @@ from tests.support.brokers import NAMES, SHORT_ELECTION_MS, define_cluster
 from tests.support.release import extract_release
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
-from tq.broker.backup.archive import Archive
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.offline.digests import digest_directory
 from tq.broker.tables import Table
@@ -82,7 +79,6 @@ def lose_and_restore(directory, url, env, outage, *, upgrades):
             if upgrades:
                 sections.update(backup)
                 _upgrade(brokers, acknowledged)
-            _wait_for_first_entries(brokers, url, env)
             _fail_over_and_interrupt(brokers, acknowledged, outage)
         worker.stop()
         replica = _kill_when_backed_up(brokers, directory, url, env)
@@ -125,15 +121,8 @@ def _upgrade(brokers, acknowledged):
     wait_until(lambda: brokers.members("n1")["n1"]["cluster_version"] == SUPPORTED_VERSION, every=0.1)
 
 
-def _wait_for_first_entries(brokers, url, env):
-    """A new cluster's first base backup can be empty. Until an entry follows it, a new leader begins anew."""
-    wait_until(lambda: _events(brokers, "backed_up"), every=0.1)
-    with mock.patch.dict(os.environ, env):
-        (generation,) = Archive(url).generations()
-        wait_until(lambda: generation.find_head().last_index, every=0.1)
-
-
 def _fail_over_and_interrupt(brokers, acknowledged, outage):
+    wait_until(lambda: _events(brokers, "backed_up"), every=0.1)
     with outage(brokers):
         _wait_for_writes(acknowledged)
         leader = brokers.wait_for_leader()

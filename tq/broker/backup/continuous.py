@@ -138,7 +138,7 @@ class ContinuousBackup:
         """Upload a standalone broker's last entries. Call it once `run` and the backend have stopped."""
         if self._writer is not None and self._source.is_standalone:
             with suppress(TqError, OSError):
-                await asyncio.wait_for(self._writer.upload_log(), FINISH_S)
+                await asyncio.wait_for(self._writer.finish(), FINISH_S)
             if self._source.backed_up_index < self._source.applied_index:
                 _log.warning("backup_failed", "the broker stops before its last entries are in the backup")
 
@@ -168,11 +168,11 @@ class ContinuousBackup:
         conflicts = Conflicts(self._archive, generation.number, self._source.log_time_ms)
         await conflicts.refresh(will_write=False)
         listing = await in_thread(generation.listing)
-        bases, is_whole = listing.bases, await in_thread(generation.can_restore, listing, head.last_index)
         writer = GenerationWriter(generation, head, self._source, conflicts)
-        if head.last_index and not is_whole:
-            writer.begin_anew("the backup store has lost objects")
-        self._writer, self._refusal, self._newest_base_ms = writer, "", bases[-1].time_ms if bases else 0
+        await writer.resume(listing)
+        self._writer = writer
+        self._refusal = ""
+        self._newest_base_ms = listing.bases[-1].time_ms if listing.bases else 0
         _log.info("backup_started", f"this node uploads generation {generation.number} of the backup")
         return writer
 

@@ -38,7 +38,28 @@ class GenerationWriter:
         self._head_lock = asyncio.Lock()
         self.needs_base = not head.last_index
         """The log cannot go on from what the store has."""
+        self._unfinished_base: tuple[Base, Manifest, int] | None = None
+        """A base backup whose files are all in the store, with its manifest and the log's checksum."""
         source.backed_up_index = head.last_index
+
+    async def resume(self, listing: Listing) -> None:
+        """Go on from the objects that an earlier writer has left, if no entry is missing from them."""
+        index = self._head.last_index
+        if not index and not listing.bases:
+            return
+        if not await in_thread(self.generation.can_restore, listing, index):
+            self.begin_anew("the backup store has lost objects")
+        elif not index and listing.bases[-1].last_index:
+            # Only the head has the checksum that shows whether this log continues that backup.
+            self.begin_anew("the first base backup was interrupted")
+        else:
+            self.needs_base = False
+
+    async def finish(self) -> None:
+        """Upload the last entries, after the other uploads were cancelled."""
+        if self.needs_base and self._unfinished_base is not None:
+            await self._finish_base(*self._unfinished_base)
+        await self.upload_log()
 
     async def upload_log(self) -> None:
         """Upload the entries that have been applied by now.
@@ -83,15 +104,20 @@ class GenerationWriter:
             crc = await self._source.crc_at(base.last_index)
             uploaded = await self._upload_files(base, directory, manifest, stored)
         await self._source.confirm_leadership()
-        await self.check_store()
-        await in_thread(self.generation.write_manifest, base, manifest)
-        if self.needs_base:
-            self._uploaded = base.last_index, crc or 0
-            await self._advance_head()
-            self.needs_base = False
+        self._unfinished_base = base, manifest, crc or 0
+        await self._finish_base(*self._unfinished_base)
         name = self.generation.path(base.name)
         _log.info("backed_up", f"wrote {name}", index=base.last_index, bytes=uploaded)
         return base
+
+    async def _finish_base(self, base: Base, manifest: Manifest, crc: int) -> None:
+        await self.check_store()
+        await in_thread(self.generation.write_manifest, base, manifest)
+        if self.needs_base:
+            self._uploaded = base.last_index, crc
+            await self._advance_head()
+            self.needs_base = False
+        self._unfinished_base = None
 
     async def _upload_files(
         self, base: Base, directory: Path, manifest: Manifest, stored: dict[str, str]
@@ -117,7 +143,9 @@ class GenerationWriter:
 
     async def _advance_head(self) -> None:
         """Shielded: the write outlives a cancel, and `check_store` must then expect the new head."""
-        await asyncio.shield(self._write_head(Head(self._source.members(), *self._uploaded)))
+        head = Head(self._source.members(), *self._uploaded)
+        if head != self._head:
+            await asyncio.shield(self._write_head(head))
 
     async def _write_head(self, head: Head) -> None:
         async with self._head_lock:

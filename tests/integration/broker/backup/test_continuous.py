@@ -2,7 +2,9 @@
 
 import asyncio
 import shutil
+import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,10 +20,12 @@ from tests.integration.broker.backup.running import (
 )
 from tests.support.admin import Admin
 from tests.support.logged import logged
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import AsyncClient
 from tq.broker.backup import continuous, source
 from tq.broker.backup.archive import Archive, Generation, ObjectDamaged
+from tq.broker.backup.layout import Base, Head
+from tq.broker.backup.writer import GenerationWriter
 from tq.broker.engine.commit import applier
 from tq.broker.replication.journal import cache
 from tq.telemetry.logs import iso_time
@@ -257,7 +261,6 @@ async def test_a_stop_during_an_upload_still_uploads_the_last_entries(tmp_path, 
         time.sleep(stalls_s.pop() if stalls_s else 0)
 
     monkeypatch.setattr(Generation, "write_head", write_then_stall)
-    monkeypatch.setattr(continuous, "FINISH_S", 60)
     async with backing_up(tmp_path, store) as broker:
         await uploaded(broker, store)
         stalls_s.append(1)
@@ -265,6 +268,37 @@ async def test_a_stop_during_an_upload_still_uploads_the_last_entries(tmp_path, 
         await async_wait_until(lambda: not stalls_s, every=0.02)
         sent.add(await broker.submit())
     assert await restored(store) == sent
+
+
+async def test_a_stop_just_after_the_first_base_backup_uploads_the_last_entries(tmp_path, store, monkeypatch):
+    write_manifest, finish = Generation.write_manifest, continuous.ContinuousBackup.finish
+    is_stopping = threading.Event()
+
+    def write_then_stall(*arguments):
+        write_manifest(*arguments)
+        is_stopping.wait(DEADLINE_S)
+
+    async def release_and_finish(backup):
+        is_stopping.set()
+        await finish(backup)
+
+    monkeypatch.setattr(Generation, "write_manifest", write_then_stall)
+    monkeypatch.setattr(continuous.ContinuousBackup, "finish", release_and_finish)
+    async with backing_up(tmp_path, store) as broker:
+        await async_wait_until(lambda: list(store.glob("*/bases/*.json")), every=0.02)
+        task_id = await broker.submit()
+    assert await restored(store) == {task_id}
+
+
+@pytest.mark.parametrize(("index", "has_gap"), [(0, False), (3, True)])
+async def test_the_next_leader_continues_an_empty_first_base_and_reports_any_other_gap(index, has_gap, store):
+    store.mkdir()
+    first = generation(store)
+    first.write_manifest(Base(index, time_ms=1), {"files": []})
+    writer = GenerationWriter(first, Head(["n1"]), source=SimpleNamespace(), conflicts=None)
+    with logged() as log:
+        await writer.resume(first.listing())
+    assert writer.needs_base == bool(log.lines("backup_gap")) == has_gap
 
 
 async def test_an_idle_broker_makes_no_requests(tmp_path, store, outage):
