@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeVar
 
-from tq.app.asyncio_internals import check_soon, is_under_timeout, is_under_wait
+from tq.app.asyncio_internals import check_soon, is_under_timeout, is_under_wait, may_hold_lock
 from tq.app.control import mark_final
 from tq.app.running import RunningTask
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
@@ -245,6 +245,10 @@ class Operation:
 
     async def await_reactions(self) -> None:
         """Let other branches begin, or notice a cancellation or an error. No outcome comes meanwhile."""
+
+    async def may_hold_lock(self) -> bool:
+        """Whether its branch may hold an async lock or semaphore. It takes one iteration of the loop."""
+        return False
 
     def raise_cancel(self) -> None:
         """Raise a cancellation that was deferred, if any."""
@@ -540,8 +544,18 @@ class AsyncOperation(Operation):
             await self.await_place()
 
     async def await_reactions(self) -> None:
+        await self._let_loop_run(REACTION_ITERATIONS)
+
+    async def may_hold_lock(self) -> bool:
+        found: list[bool] = []
+        handler_id = self._sequencer.handler_id
+        self.runner.get_loop().call_soon(lambda: found.append(may_hold_lock(self.runner, handler_id)))
+        await self._let_loop_run(1)
+        return any(found)
+
+    async def _let_loop_run(self, iterations: int) -> None:
         self._sequencer.requests += 1
-        for _ in range(REACTION_ITERATIONS):
+        for _ in range(iterations):
             try:
                 await asyncio.sleep(0)
             except asyncio.CancelledError as cancel:

@@ -23,6 +23,8 @@ export class Replay {
   readonly unsaved = new Set<string>();
   /** Whether the last attempt failed in a step, and this run has yet to save a step's outcome. */
   isRetryingStep = false;
+  /** Whether this run has saved anything that may have reset the count of failures. */
+  hasProgressed = false;
   /** Whether operations have been open side by side, in this run or an earlier one. */
   hasBranches = false;
   /** Whether the worker's code is not that of the run that got furthest. */
@@ -189,7 +191,9 @@ export class Replay {
     const ref = { ...this.ref(op), signature: pack(fingerprint, "the signature", Infinity) };
     const isMessage = op.isAnswer || (op.kind === StepKind.SIGNAL && !op.outer);
     // Otherwise each message would give the failing step its retries again.
-    if (isMessage && this.hasBranches && this.isRetryingStep) return { ...ref, depth: NO_PROGRESS };
+    const isBesideRetry = isMessage && this.hasBranches && this.isRetryingStep;
+    if (isBesideRetry || !op.isProgress) return { ...ref, depth: NO_PROGRESS };
+    this.hasProgressed = true;
     return { ...ref, depth: this.#unreached.size ? depth : 0 };
   }
 
