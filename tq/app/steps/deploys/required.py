@@ -34,12 +34,9 @@ from typing import NamedTuple
 
 from tq.app.steps.keys import Key
 from tq.app.steps.run.replay import Replay
-from tq.app.steps.saved.fingerprints import IN_BRANCH, IN_HANDLER, OPTIONAL, YIELDS, StepFingerprint
+from tq.app.steps.saved.fingerprints import IN_BRANCH, IN_HANDLER, OPTIONAL, StepFingerprint
 from tq.app.steps.saved.history import SavedHistory, is_withdrawn
 from tq.messages.workflows import COMPENSATION, SIGNAL, STEP, Step
-
-_WITHOUT_FACTS = (b"", StepFingerprint(YIELDS).pack())
-"""The fingerprints that say nothing about where a step began."""
 
 
 class Unreached:
@@ -109,7 +106,7 @@ def _required_keys(replay: Replay) -> Iterator[Key]:
         is_in_branch = _is_in_branch(step, fingerprint)
         is_in_handler = bool(fingerprint.flags & IN_HANDLER)
 
-        if key.kind == SIGNAL and (step.signature not in _WITHOUT_FACTS or last_retry_index):
+        if key.kind == SIGNAL and (step.signature or last_retry_index):
             # A signal's row has the index of its arrival, so it may lie before the step that failed. But
             # changed code must not drop a signal that was received after the last retry.
             is_after_retries = history.has_code_changed and fingerprint.last_retry_index == last_retry_index
@@ -165,7 +162,7 @@ def _is_branch_step_of_0_4_0(step: Step) -> bool:
 
     Only the outcomes of branches have positions. Any such step may have been in a handler.
     """
-    return step.signature in _WITHOUT_FACTS and step.position > 0
+    return not step.signature and step.position > 0
 
 
 def _window_of_0_4_0(step: Step) -> _RetryWindow:

@@ -22,11 +22,11 @@ from tq.app.steps.primitives.compensations import Compensations
 from tq.app.steps.primitives.publisher import Publisher
 from tq.app.steps.primitives.warm_waits import wait_warm
 from tq.app.steps.run.in_progress import StepsInProgress
-from tq.app.steps.run.operations import AsyncOperation, Operation
+from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.run.stream_events import StreamEvents
 from tq.app.steps.saved.exceptions import summary
-from tq.app.steps.saved.fingerprints import OPTIONAL, RECEIVES, YIELDS, StepFingerprint
+from tq.app.steps.saved.fingerprints import IN_HANDLER, OPTIONAL, RECEIVES, StepFingerprint
 from tq.app.steps.saved.values import may_be_offloaded, unreadable
 from tq.app.values.encryption import MissingKey
 from tq.app.values.serialization import is_msgpack, unpack_result
@@ -119,8 +119,6 @@ class Waits:
             await op.await_start()  # the other branches replay first
         await self.checker.check_new(op)
         await self.compensations.flush(op)
-        if isinstance(op, AsyncOperation) and op.key.kind != STEP:
-            fingerprint.flags |= YIELDS
         self._fingerprinter.complete(op, fingerprint)
         if self._replay.saved and not fingerprint.flags & OPTIONAL:
             self.publisher.note_new_work(op)
@@ -151,9 +149,9 @@ class Waits:
     async def let_branches_begin(self, op: Operation) -> None:
         """Call before `receive`. A replayed step does not yield, so the function may only seem to be alone.
 
-        Only the wait's own flag decides, because anything else in the history can change between runs.
+        Only the branches that began before this outcome count, so that every run decides alike.
         """
-        if op.is_alone and self._replay.fingerprint(self._replay.stored(op.key)).flags & YIELDS:
+        if self._replay.expects_branch() and op.is_alone:
             await op.await_reactions()
 
     async def receive(self, op: Operation, step: Step, *, is_new: bool) -> None:
@@ -162,6 +160,10 @@ class Waits:
             raise waiting_for(op.key)
         is_new = is_new or not (step.position or op.is_alone)
         await op.receive(step)
+        if op.is_in_function and not op.enclosing:
+            stored = self._replay.stored(op.key)
+            if not self._replay.fingerprint(stored).flags & (OPTIONAL | IN_HANDLER):
+                self._replay.last_wait = stored
         await self._stream.on_wait_ended(op, is_new=is_new)
 
     async def sleep(self, op: Operation, until: Deadline) -> None:

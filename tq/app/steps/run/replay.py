@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from zlib import crc32
 
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import Exchange
@@ -32,6 +33,7 @@ class Replay:
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
     last_position: that of the outcome that the code got last.
     furthest_position: the highest that the code has got, or at which an operation was held back.
+    last_wait: the latest wait or call that the task's own function has passed, and that every run passes.
     """
 
     def __init__(self, context: RunningTask, app: ValueOwner) -> None:
@@ -47,6 +49,9 @@ class Replay:
         self.unconfirmed_patches: list[int] = []
         self.count = self.added = self.unread_signals = 0
         self.last_position = self.furthest_position = self._highest_position = 0
+        self.last_wait: Key | tuple[()] = ()
+        self._waits_before_branches: set[int] = set()
+        """The `after_wait` of every operation of a branch."""
         self._context = context
         self._task_id, self._token = context.delivery.task_id, context.delivery.token
         self._replayed = 0
@@ -123,6 +128,21 @@ class Replay:
         """Return the `SettleItem.failed_steps` of this attempt, should it fail now. Thread-safe."""
         return tuple(self._unsaved)[:FAILED_STEPS_MAX]
 
+    # Branches between the function's waits
+
+    def note_branch(self) -> int:
+        """Note that a branch begins a new operation, and return its `StepFingerprint.after_wait`."""
+        checksum = self._last_wait_checksum()
+        self._waits_before_branches.add(checksum)
+        return checksum
+
+    def expects_branch(self) -> bool:
+        """Whether a branch has begun an operation since `last_wait`, in this run or an earlier one."""
+        return bool(self._waits_before_branches) and self._last_wait_checksum() in self._waits_before_branches
+
+    def _last_wait_checksum(self) -> int:
+        return crc32(ascii(tuple(self.last_wait)).encode())
+
     # Replaying
 
     def load(self) -> Exchange[None]:
@@ -135,6 +155,8 @@ class Replay:
         for key, fingerprint in history.fingerprints.items():
             if fingerprint.aliases:
                 self.names.add_aliases(key, fingerprint)
+            if fingerprint.after_wait:
+                self._waits_before_branches.add(fingerprint.after_wait)
         self._not_reached.update(self.saved)
         self.count = len(self.saved)
         self.unread_signals = len(rows) - len(self.saved)

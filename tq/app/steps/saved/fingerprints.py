@@ -25,8 +25,6 @@ DESCRIBED = 32
 """Its result was searched for facts, so a fact that is missing did not hold."""
 RECEIVES = 64
 """It is a wait of `ctx.receive`, so the code that opened it can answer."""
-YIELDS = 128
-"""It is a wait or call that lets new branches begin before its outcome. Those that 0.6.0 opened do not."""
 
 
 @dataclass(slots=True)
@@ -48,6 +46,7 @@ class StepFingerprint:
     task: about the task's own call, in the first step only; see `TaskFacts`.
     last_retry_index: for a signal that is awaited in an exception handler, the highest `retried_at_index` of
     any step by then.
+    after_wait: in an asyncio branch, a checksum of `Replay.last_wait` when it began. 0.6.0 did not save it.
     """
 
     flags: int = 0
@@ -63,6 +62,7 @@ class StepFingerprint:
     facts: Sequence[str] = ()
     task: Sequence[object] = ()
     last_retry_index: int = 0
+    after_wait: int = 0
 
     def pack(self) -> bytes:
         """Return nothing if no field is set. The last fields are left out if all do not fit."""
