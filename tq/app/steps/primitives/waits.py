@@ -128,7 +128,19 @@ class Waits:
     async def new_ref(self, op: Operation) -> StepRef:
         """Return the reference with which to open a wait or call."""
         emitted_before = await self._stream.on_wait_opening(op)
-        return self._replay.new_ref(op.key, emitted_before, is_side_message=op.is_side_message)
+        if self._replay.history.failed_steps:
+            await self.check_progress(op)
+        return self._replay.new_ref(op.key, emitted_before, is_progress=op.is_progress)
+
+    async def check_progress(self, op: Operation) -> None:
+        """Keep a message from renewing the retries of a step that another branch is trying again."""
+        if not op.is_message or self._context.has_progressed:
+            return
+        await op.await_reactions()  # that branch may not have begun yet
+        replay = self._replay
+        begun = {replay.stored(key).name for key in list(self._in_progress.runners) if key.kind == STEP}
+        is_retrying = bool(replay.retried) or not begun.isdisjoint(replay.history.failed_steps)
+        op.is_progress = not is_retrying or (op.is_in_function and op.is_alone)
 
     async def stay_warm(self, op: Operation, step: Step) -> Step:
         """Return the outcome of a wait that this run has just opened, if it comes within `keep_warm`."""

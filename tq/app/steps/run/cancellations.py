@@ -26,6 +26,7 @@ class Cancellations:
 
     def record_step(self, key: Key, began_s: float) -> None:
         replay = self._replay
+        replay.retried.discard(key)
         saving = SaveStep(
             replay.ref(key)._replace(depth=NO_PROGRESS),
             state=FAILED,

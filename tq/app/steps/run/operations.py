@@ -86,6 +86,7 @@ class Operation:
     is_wrapper: it is a new step around saved ones, so in a replay it keeps the position of the last of them.
     answer: for a step that answers a message, gives what is saved with it.
     follows_branch_error: another branch had just failed when it began; see `BranchErrors`.
+    is_progress: saving it may reset the task's count of failures.
     saved_error: the broker's note on the step that this run has saved.
     """
 
@@ -93,6 +94,7 @@ class Operation:
     cancellation: AwaitStep | Key | None = None
     is_settled = was_called = is_wrapper = follows_branch_error = False
     answer: Callable[[], Exchange[NewAnswer]] | None = None
+    is_progress = True
     saved_error = ""
 
     def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], runner: BranchRunner) -> None:
@@ -183,10 +185,9 @@ class Operation:
         return id(self.runner) == self._shared.context.handler_id
 
     @property
-    def is_side_message(self) -> bool:
-        """Whether it receives or answers a message, outside steps and beside other branches."""
-        is_message = self.answer is not None or self.key.kind == SIGNAL
-        return is_message and not self.enclosing and not (self.is_in_function and self.is_alone)
+    def is_message(self) -> bool:
+        """Whether it receives or answers a message outside steps."""
+        return (self.answer is not None or self.key.kind == SIGNAL) and not self.enclosing
 
     @property
     def is_watched(self) -> bool:

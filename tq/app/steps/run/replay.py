@@ -49,6 +49,8 @@ class Replay:
         self.unconfirmed_patches: list[int] = []
         self.count = self.added = self.unread_signals = 0
         self.last_position = self.furthest_position = self._highest_position = 0
+        self.retried: set[Key] = set()
+        """The steps that the last attempt failed in, and that this run has called again and not cancelled."""
         self.last_wait: Key | tuple[()] = ()
         self._waits_before_branches: set[int] = set()
         """The `after_wait` of every operation of a branch."""
@@ -88,8 +90,8 @@ class Replay:
     def fingerprinted_ref(self, key: Key) -> StepRef:
         return self.ref(key)._replace(signature=self.fingerprint(self.stored(key)).pack())
 
-    def new_ref(self, key: Key, emitted_before: bytes = b"", *, is_side_message: bool = False) -> StepRef:
-        """Like `fingerprinted_ref`, for a step that is about to be saved. See `Operation.is_side_message`."""
+    def new_ref(self, key: Key, emitted_before: bytes = b"", *, is_progress: bool = True) -> StepRef:
+        """Like `fingerprinted_ref`, for a step that is about to be saved."""
         self.added += 1
         self.count += 1
         if self.count == STEPS_MAX // 2:
@@ -99,8 +101,8 @@ class Replay:
                 " replays them all; call ctx.continue_as_new in a long loop",
             )
         depth = self._replayed + self.added if self._replayed < len(self.saved) else 0
-        if is_side_message and self.history.failed_steps and not self._context.has_progressed:
-            depth = NO_PROGRESS  # otherwise each message would give the failing step its retries again
+        if not is_progress:
+            depth = NO_PROGRESS
         stored = self.stored(key)
         fingerprint = self.fingerprints.get(stored)
         if fingerprint is not None and self.saved:
@@ -183,6 +185,8 @@ class Replay:
     def start(self, key: Key) -> None:
         """Note that the run calls a step's function."""
         stored = self.stored(key)
+        if stored.name in self.history.failed_steps:
+            self.retried.add(key)
         self.reached[stored] = None
         self._not_reached.discard(stored)
         self._unsaved[stored.name] = None

@@ -45,7 +45,7 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     const position = run.replay.newPosition();
     const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs));
     run.replay.unsaved.delete(op.name);
-    run.replay.isRetryingStep = false;
+    run.replay.failedSteps = [];
     run.mustYield = saved.mustYield;
     run.onOutcome();
     return stepValue(op, saved.value);

@@ -152,7 +152,7 @@ export class Failures {
     this.replay.unfollowed.push(...answers); // the failure may be withdrawn
     this.#saved.set(op, error);
     this.replay.setFailed(op, true);
-    if (!this.replay.has(op)) this.replay.isRetryingStep = false; // unless it was withdrawn before
+    if (!this.replay.has(op)) this.replay.failedSteps = []; // unless it was withdrawn before
     await this.link.save("SaveStep", {
       step,
       value,

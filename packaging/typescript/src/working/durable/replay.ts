@@ -21,8 +21,8 @@ export class Replay {
   lastReplayed: Operation | undefined;
   /** The names of the steps that this run has started and not saved. Saving one in a retry is progress. */
   readonly unsaved = new Set<string>();
-  /** Whether the last attempt failed in a step, and this run has yet to save a step's outcome. */
-  isRetryingStep = false;
+  /** The names of the steps that the last attempt failed in, until this run saves a step's outcome. */
+  failedSteps: string[] = [];
   /** Whether this run has saved anything that may have reset the count of failures. */
   hasProgressed = false;
   /** Whether operations have been open side by side, in this run or an earlier one. */
@@ -57,6 +57,8 @@ export class Replay {
   #highestPosition = 0;
   #highestDepth = 0;
   #added = 0;
+  /** Whether this run has come to one of `failedSteps`. */
+  #isRetrying = false;
 
   constructor(readonly attempt: Attempt) {}
 
@@ -70,7 +72,7 @@ export class Replay {
       this.hasCodeChanged = page.hasCodeChanged;
       this.hasBegun = page.hasBegun;
       this.published ??= page.published;
-      this.isRetryingStep = page.failedSteps.length > 0;
+      this.failedSteps = page.failedSteps;
       this.#highestDepth = page.depth;
     }
     const allFailed = new Set(steps.filter(isFailure).map(checksumOf));
@@ -142,6 +144,7 @@ export class Replay {
     // A step whose failure was withdrawn is called again.
     if (!step || (step.kind === StepKind.STEP && step.state === StepState.WAITING)) {
       this.hasAdvanced = true;
+      this.#isRetrying ||= op.kind === StepKind.STEP && this.failedSteps.includes(op.name);
       return undefined;
     }
     for (const inner of this.#inside.get(op.scope) ?? []) {
@@ -191,7 +194,7 @@ export class Replay {
     const ref = { ...this.ref(op), signature: pack(fingerprint, "the signature", Infinity) };
     const isMessage = op.isAnswer || (op.kind === StepKind.SIGNAL && !op.outer);
     // Otherwise each message would give the failing step its retries again.
-    const isBesideRetry = isMessage && this.hasBranches && this.isRetryingStep;
+    const isBesideRetry = isMessage && this.hasBranches && this.#isRetrying && this.failedSteps.length > 0;
     if (isBesideRetry || !op.isProgress) return { ...ref, depth: NO_PROGRESS };
     this.hasProgressed = true;
     return { ...ref, depth: this.#unreached.size ? depth : 0 };
