@@ -46,7 +46,7 @@ class Fingerprinter:
         if not op.is_in_function:
             fingerprint.flags |= IN_BRANCH
             if isinstance(op, AsyncOperation):
-                fingerprint.after_wait = replay.note_branch()
+                fingerprint.after_wait = replay.note_branch(op.last_wait)
         if IS_OPTIONAL.get():
             fingerprint.flags |= OPTIONAL
         if (handled := sys.exception()) is not None:

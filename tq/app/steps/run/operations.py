@@ -299,6 +299,8 @@ class AsyncOperation(Operation):
     """
 
     runner: asyncio.Task[Any]
+    last_wait: Key | None = None
+    """In a branch, `Replay.last_wait` when it began. A new step may start only after further outcomes."""
     _turn: Turn | None = None
     _number = 0
     _was_quiet = False
@@ -312,6 +314,7 @@ class AsyncOperation(Operation):
         sequencer = self._sequencer
         if id(self.runner) != sequencer.handler_id:
             sequencer.add_branch(self.runner)
+            self.last_wait = self._shared.replay.last_wait
         if sequencer.owed_cancels and sequencer.take_owed_cancel(self.runner):
             self._cancels.append(asyncio.CancelledError())
             if self.key.kind != COMPENSATION:

@@ -51,7 +51,7 @@ class Replay:
         self.last_position = self.furthest_position = self._highest_position = 0
         self.retried: set[Key] = set()
         """The steps that the last attempt failed in, and that this run has called again and not cancelled."""
-        self.last_wait: Key | tuple[()] = ()
+        self.last_wait: Key | None = None
         self._waits_before_branches: set[int] = set()
         """The `after_wait` of every operation of a branch."""
         self._context = context
@@ -132,18 +132,15 @@ class Replay:
 
     # Branches between the function's waits
 
-    def note_branch(self) -> int:
+    def note_branch(self, last_wait: Key | None) -> int:
         """Note that a branch begins a new operation, and return its `StepFingerprint.after_wait`."""
-        checksum = self._last_wait_checksum()
+        checksum = _checksum(last_wait)
         self._waits_before_branches.add(checksum)
         return checksum
 
     def expects_branch(self) -> bool:
         """Whether a branch has begun an operation since `last_wait`, in this run or an earlier one."""
-        return bool(self._waits_before_branches) and self._last_wait_checksum() in self._waits_before_branches
-
-    def _last_wait_checksum(self) -> int:
-        return crc32(ascii(tuple(self.last_wait)).encode())
+        return bool(self._waits_before_branches) and _checksum(self.last_wait) in self._waits_before_branches
 
     # Replaying
 
@@ -289,3 +286,7 @@ class Replay:
         """Whether no saved outcome lies between the last one that the code got and this position."""
         positions = self.history.positions
         return bisect_right(positions, self.last_position) >= bisect_right(positions, position - 1)
+
+
+def _checksum(wait: Key | None) -> int:
+    return crc32(ascii(tuple(wait or ())).encode())
