@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { Fatal } from "tq-sdk";
+
 import { resultOf, serve } from "./serving.mjs";
 
 /** Notes an effect, and throws the first time. */
@@ -91,4 +93,52 @@ test("a branch's messages count as progress once it has caught the failure", asy
   for (const item of "abc") await handle.signal("add", item);
   await handle.result();
   assert.equal(effects.at(-1), "c");
+});
+
+for (const [what, error, maxRetries] of [
+  ["is fatal", new Fatal("no"), 3],
+  ["has no retry left", new Error("no"), 2],
+]) {
+  test(`a clean-up that an error triggers runs if the error ${what}`, async (t) => {
+    const effects = [];
+    const { work } = serve(t, {
+      async work(_, ctx) {
+        const working = Promise.all([ctx.step("work", () => Promise.reject(error))]);
+        await Promise.all([working, working.catch(() => ctx.step("clean", () => effects.push("clean")))]);
+      },
+    });
+    await assert.rejects(resultOf(work, {}, { maxRetries }), { name: "TaskFailed" });
+    assert.deepEqual(effects, ["clean"]);
+  });
+}
+
+test("a first step that the handler begins just before it throws still runs", async (t) => {
+  const effects = [];
+  const { work } = serve(t, {
+    async work(_, ctx) {
+      await new Promise(setImmediate);
+      if (ctx.attempt > 1) return;
+      ctx.step("audit", () => effects.push("audit"));
+      throw new Error("not yet");
+    },
+  });
+  await resultOf(work);
+  assert.deepEqual(effects, ["audit"]);
+});
+
+test("a branch's messages count as progress if the retry skips the failed step", async (t) => {
+  const effects = [];
+  const { session } = serve(t, {
+    async session(_, ctx) {
+      ctx.waitForSignal("stop");
+      for (let count = 0; count < 3; count++) {
+        const { value } = await ctx.receive("next", ["add"]);
+        if (!effects.includes(value)) await ctx.step("add", () => flaky(effects, value));
+      }
+    },
+  });
+  const handle = await session.send({}, { maxRetries: 1 });
+  for (const item of "abc") await handle.signal("add", item);
+  await handle.result();
+  assert.equal(effects.join(""), "abc");
 });

@@ -47,3 +47,14 @@ test("a read between steps is fatal", async (t) => {
   const { bill } = serve(t, { bill: (_, ctx) => ctx.step("first", () => 1).then(() => ctx.idempotencyKey) });
   await assert.rejects(resultOf(bill), { message: /Fatal.*read it inside/ });
 });
+
+test("a program can keep a key of its own on the context", async (t) => {
+  const { pay } = serve(t, {
+    async pay(_, ctx) {
+      ctx.idempotencyKey = "mine";
+      await ctx.step("charge", () => 0);
+      return ctx.idempotencyKey;
+    },
+  });
+  assert.equal(await resultOf(pay), "mine");
+});

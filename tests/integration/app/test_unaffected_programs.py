@@ -1,0 +1,172 @@
+"""Programs of release 0.6.0 that lie just outside the corrections which `test_shared_state` covers."""
+
+import asyncio
+import inspect
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tq.app.context import TaskContext
+
+# Steps beside a failure
+
+
+@pytest.mark.parametrize("trigger", ["event", "queue", "wait", "new task"])
+def test_a_failing_branch_can_trigger_a_clean_up(deploys, effects, trigger):
+    async def code(ctx):
+        event, queue, tasks = asyncio.Event(), asyncio.Queue(), []
+        waits = {"event": event.wait, "queue": queue.get, "wait": lambda: asyncio.wait(tasks[:1])}
+
+        async def work():
+            try:
+                await ctx.astep("work", effects.failing, "work")
+            finally:
+                event.set()
+                queue.put_nowait(None)
+                if trigger not in waits:
+                    tasks.append(asyncio.create_task(ctx.astep("clean up", effects, "clean up")))
+
+        async def clean_up():
+            if trigger in waits:
+                await waits[trigger]()
+                await ctx.astep("clean up", effects, "clean up")
+
+        tasks += map(asyncio.create_task, (work(), clean_up()))
+        await asyncio.gather(tasks[1], asyncio.shield(tasks[0]))
+
+    deploys.start(code)
+
+    assert effects == ["work", "clean up"]
+
+
+async def with_acquire(lock, work):
+    await lock.acquire()
+    try:
+        await work()
+    finally:
+        lock.release()
+
+
+async def with_generator(lock, work):
+    @asynccontextmanager
+    async def locked():
+        async with lock:
+            yield
+
+    async with locked():
+        await work()
+
+
+@pytest.mark.parametrize("holding", [with_acquire, with_generator])
+def test_the_next_holder_is_not_taken_for_a_clean_up(tq_app, deploys, effects, holding):
+    async def code(ctx):
+        lock = asyncio.Semaphore(1)
+        await asyncio.gather(
+            holding(lock, lambda: ctx.astep("a", effects.failing, "a")),
+            holding(lock, lambda: ctx.astep("b", effects, "b")),
+        )
+
+    tq_app.finish(deploys.start(code))
+
+    assert effects == ["a", "a", "b"]
+
+
+# Replayed waits
+
+
+def test_a_replayed_wait_does_not_yield_unless_a_branch_has_saved_steps_before_it(tq_app, deploys, effects):
+    async def code(ctx):
+        await ctx.astep("plan", int)
+        ping = asyncio.get_running_loop().call_soon(effects, "ping")
+        await ctx.await_signal("go")
+        ping.cancel()
+        await asyncio.gather(ctx.astep("later", int))
+        await ctx.asleep("second", 1)
+
+    handle = deploys.start(code)
+    deploys.wake()
+    tq_app.finish(handle)
+
+    assert effects == ["ping"]
+
+
+def test_a_plain_wait_saves_no_fingerprint(tq_app, deploys):
+    """If it had one, a worker of 0.6.0 would park a retry that skips the wait."""
+
+    async def code(ctx):
+        await asyncio.gather(ctx.astep("plan", int))
+        await ctx.asleep("pause", 1)
+        return ctx.steps.replay.history.rows[-1].signature
+
+    assert tq_app.finish(deploys.start(code)) == b""
+
+
+def test_a_branch_that_begins_between_two_waits_passes_its_steps_before_the_second(tq_app, deploys):
+    async def code(ctx):
+        copied = []
+
+        async def copy():
+            for name in "abc":
+                copied.append(await ctx.astep(name, int))  # noqa: PERF401  the function reads it meanwhile
+
+        await ctx.await_signal("go")
+        branch = asyncio.create_task(copy())
+        await ctx.astep("plan", int)
+        await ctx.await_signal("go")
+        branch.cancel()
+        return len(copied)
+
+    handle = deploys.start(code)
+    for _ in range(2):
+        deploys.wake()
+
+    assert tq_app.finish(handle) == 3
+
+
+# Messages
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["skipped", "cancelled"])
+def test_messages_renew_the_retries_once_the_failed_step_is_given_up(tq_app, deploys, effects, is_cancelled):
+    async def code(ctx):
+        has_started = asyncio.Event()
+
+        async def quote():
+            effects.failing("quote")
+            has_started.set()
+            await asyncio.Event().wait()
+
+        await ctx.astep("plan", int)
+        if not effects:
+            await ctx.astep("quote", quote)
+        elif is_cancelled and "book" not in effects:
+            branch = asyncio.create_task(ctx.astep("quote", quote))
+            await has_started.wait()
+            branch.cancel()
+        await asyncio.gather(ctx.await_signal("go"))
+        return await ctx.astep("book", effects.failing, "book")
+
+    deploys.options["max_retries"] = 1
+    handle = deploys.start(code)
+    handle.signal("go")
+
+    assert tq_app.finish(handle) == "book"
+
+
+# The context
+
+
+def test_the_members_of_a_context_can_be_listed_between_steps(tq_app, deploys):
+    def code(ctx):
+        ctx.step("plan", int)
+        return dict(inspect.getmembers(ctx))["task_type"]
+
+    assert tq_app.finish(deploys.start(code)) == "order"
+
+
+def test_a_subclass_of_the_context_can_have_its_own_idempotency_key():
+    class Fake(TaskContext):
+        def __init__(self):
+            self.idempotency_key = "mine"
+
+    assert Fake().idempotency_key == "mine"
