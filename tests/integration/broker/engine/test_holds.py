@@ -9,6 +9,7 @@ from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tests.support.logged import logged
 from tq import messages as m
 from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.queries import filters
 from tq.errors import BadRequest, LeaseLost, Unsupported
 from tq.ids import new_id
 from tq.limits import WARM_MS_MAX
@@ -180,6 +181,19 @@ async def test_every_view_shows_the_warm_wait(engine, task):
     assert [(view.state, view.state_reason) for view in views] == [expected] * 3
     assert (await engine.call(m.GetWorkflow(task.task_id))).nodes[0].state_reason == expected[1]
     assert not (await engine.call(m.ListTasks(awaited_signal="other"))).tasks
+
+
+async def test_running_tasks_do_not_hide_a_waiting_one_if_none_is_warm(engine, worker, task, monkeypatch):
+    monkeypatch.setattr(filters, "STEP_ROWS", 1)
+    monkeypatch.setattr(filters, "EXAMINED_MAX", 1)
+    await engine.call(m.AwaitStep(ref(task, "go"), SIGNAL))
+    await settle(engine, worker, task, cause=Cause.SNOOZED, delay_ms=0)
+    await engine.submit(spec())
+    await worker.delivered(1)
+
+    page = await engine.call(m.ListTasks(awaited_signal="go"))
+
+    assert [view.task_id for view in page.tasks] == [task.task_id]
 
 
 async def test_an_update_waits_until_the_run_has_given_way(engine, worker, task):

@@ -6,7 +6,7 @@ however many tasks are stored, and may return a short page with a cursor.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection
 
 from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.engine.queries.batcher import Reads
@@ -34,7 +34,7 @@ class FilteredSearch:
     """A `PageSearch` whose total counts only the matches that it saw."""
 
     def __init__(
-        self, store: Store, reads: Reads, state: MachineState, request: ListTasks, warm: Container[bytes]
+        self, store: Store, reads: Reads, state: MachineState, request: ListTasks, warm: Collection[bytes]
     ) -> None:
         self._warm = warm
         self._store = store
@@ -74,7 +74,9 @@ class FilteredSearch:
                 self.run(done, requester)
 
         step = request._replace(limit=STEP_ROWS, cursor=self._cursor)
-        states = (SCHEDULED, BLOCKED, IN_PROGRESS) if request.awaited_signal else STATES
+        # Running tasks count towards EXAMINED_MAX, so they are read only if one of them can match.
+        waiting_states = (SCHEDULED, BLOCKED, IN_PROGRESS) if self._warm else (SCHEDULED, BLOCKED)
+        states = waiting_states if request.awaited_signal else STATES
         PageSearch(self._store, self._reads, self._state, step, states).run(on_page, requester)
 
     @property

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections import deque
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
@@ -52,7 +52,7 @@ class TaskReader(Component):
         waiters: Waiters,
         registry: WorkerRegistry,
         dead_letters: DeadLetterReader,
-        warm: Container[bytes],
+        warm: Collection[bytes],
     ) -> None:
         """warm: the ids of the tasks that are in a warm wait."""
         self._warm = warm

@@ -57,6 +57,8 @@ class Holds(Component):
         self._proposer = proposer
         self._now_ms = now_ms
         self._holds: dict[bytes, _Hold] = {}
+        self.task_ids = self._holds.keys()
+        """A live view of the ids that it contains."""
         self._waited_ms: Counter[tuple[bytes, int]] = Counter()
         """By task id and token, until the first sweep after that lease has ended."""
 
