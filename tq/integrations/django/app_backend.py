@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import ABCMeta, abstractmethod
 
 from tq import App
 
 
-class AppBackend(ABC):
+class AppBackend(metaclass=ABCMeta):  # with ABC as its base, no subclass could name ABC first
     """A backend for Django's tasks that stores them through an App."""
 
     @property

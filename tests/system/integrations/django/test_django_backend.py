@@ -2,6 +2,7 @@
 
 import asyncio
 import uuid
+from abc import ABC
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from importlib.util import find_spec
@@ -321,9 +322,29 @@ def test_settings_give_the_shared_app_its_options_for_deploys(store, monkeypatch
 
     monkeypatch.setattr(project, "_shared", None)
     monkeypatch.setattr(project, "_apps_by_url", {})
-    with override_settings(TQ_REPLAY=True), pytest.raises(ImproperlyConfigured, match="TQ_REPLAY is True"):
-        project.shared_app()
     with override_settings(TQ_REPLAY="strict", TQ_ON_EXHAUSTED="park"):
         app = project.shared_app()
 
     assert [(each.is_strict, each.parks) for each in app.definitions] == [(True, True)]
+
+
+@pytest.mark.parametrize(("name", "value"), [("TQ_REPLAY", True), ("TQ_ON_EXHAUSTED", "shop.alerts.page")])
+def test_a_projects_own_setting_of_such_a_name_gets_a_warning(store, monkeypatch, caplog, name, value):
+    from tq.integrations.django import project
+
+    monkeypatch.setattr(project, "_shared", None)
+    monkeypatch.setattr(project, "_apps_by_url", {})
+    with override_settings(**{name: value}):
+        app = project.shared_app()
+
+    assert [(each.is_strict, each.parks) for each in app.definitions] == [(False, False)]
+    assert f"{name} is {value!r}, which tq ignores" in caplog.text
+
+
+def test_a_subclass_may_name_abc_before_the_backend(store):
+    from tq.integrations.django import Backend
+
+    class Audited(ABC, Backend):
+        pass
+
+    assert Audited("audited", {}).alias == "audited"
