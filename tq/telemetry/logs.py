@@ -121,8 +121,8 @@ def default_format() -> str:
 
 
 def shortened(format: str) -> str:
-    """Return the format to `configure` under `--dev`, where text needs neither the date nor the worker id."""
-    return _SHORT_TEXT if format == "text" else format
+    """Return the format to `configure` under `--dev`. Text on a terminal omits the date and worker id."""
+    return _SHORT_TEXT if format == "text" and os.isatty(1) else format
 
 
 def configure(level: str, format: str, stream: TextIO | None = None, *, clock: Clock | None = None) -> None:
