@@ -45,3 +45,9 @@ def test_the_first_and_last_times_are_read_in_any_local_zone(zone, text):
             assert find_time(text) == datetime.fromisoformat(text)
     finally:
         time.tzset()
+
+
+def test_a_time_with_a_zone_becomes_local_as_the_commands_print_it():
+    text = "2027-03-01T10:00:00-05:07"
+
+    assert find_time(text).isoformat() == datetime.fromisoformat(text).astimezone().isoformat()
