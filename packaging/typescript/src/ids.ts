@@ -41,6 +41,11 @@ export function namedId(taskType: string, key: unknown): string {
   return idToText(id);
 }
 
+/** Whether the id is a UUIDv5, as those of `namedId` are. */
+export function isNamedId(id: Uint8Array | undefined): boolean {
+  return (id?.[6] ?? 0) >> 4 === 5;
+}
+
 export function idFromText(text: unknown, name = "the task id"): Uint8Array {
   if (typeof text !== "string" || !UUID.test(text)) {
     throw new BadRequest(`${name} is ${show(text)}; it must be a UUID`);

@@ -8,6 +8,7 @@ from typing import Any
 
 from tq import ids
 from tq.app.control import mark_final, mark_intended
+from tq.app.named_ids import warn_of_named_children
 from tq.app.outcomes import is_intended
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines
@@ -184,6 +185,8 @@ class Children:
             fingerprint.compensation = self._compensations.identity(undo)
         await self._waits.begin_new(op, fingerprint)
         root = await self._flows.of_call(op, workflow)
+        if self._context.delivery.restarts:
+            warn_of_named_children(self._context.delivery.task_type, root)
         if is_streamed and not isinstance(root, Call):
             problem = "stream=True needs one task, without an error handler; a chain or group has no stream"
             raise refusal(key, BadRequest(problem))

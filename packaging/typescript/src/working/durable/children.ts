@@ -3,11 +3,12 @@
 import { BadRequest, TaskFailed } from "../../errors.js";
 import { PROPAGATED, StepKind } from "../../generated/constants.js";
 import type { Step, StepRef, SubmitWorkflow, WorkflowNode } from "../../generated/messages.js";
-import { idToText } from "../../ids.js";
+import { idToText, isNamedId } from "../../ids.js";
 import type { Objects } from "../../offload/offloader.js";
 import { failureOf } from "../../sending/handle.js";
 import { partsOf } from "../../sending/sender.js";
 import { flatten, hasRawResult, rootOf } from "../../sending/workflows.js";
+import { warnOnce } from "../../text.js";
 import type { Link } from "./link.js";
 
 const READ_MS = 5_000;
@@ -17,7 +18,9 @@ export class Children {
 
   /** Submit a child, which also opens the wait for it. */
   async call(caller: StepRef, child: unknown, timeoutMs: number, undo: unknown): Promise<void> {
-    const parts = partsOf(await this.#nodes(child, "the child", false));
+    const nodes = await this.#nodes(child, "the child", false);
+    if (this.link.attempt.delivery.restarts) this.#warnOfNames(nodes);
+    const parts = partsOf(nodes);
     const compensation =
       undo === undefined
         ? undefined
@@ -65,6 +68,16 @@ export class Children {
     return child?.endedMs
       ? failureOf(child)
       : new TaskFailed(`task ${idToText(taskId)} failed: ${error}`, { taskId: idToText(taskId), error });
+  }
+
+  #warnOfNames(nodes: WorkflowNode[]): void {
+    for (const { task } of nodes.filter((node) => isNamedId(node.task.taskId))) {
+      warnOnce(
+        `${this.link.attempt.delivery.taskType} has started over, which deletes its earlier children, and calls` +
+          ` ${task.taskType} by a name. If it has used that name before, the child has the old idempotency keys,` +
+          " so its charges are skipped; put ctx.restarts in the name",
+      );
+    }
   }
 
   /** The work may be done by now, so an option that a workflow cannot have is no reason to refuse it. */
