@@ -1,8 +1,5 @@
 """What an operator sees of selects, and of the steps and waits that a task's own code has cancelled."""
 
-import pytest
-
-from tests.integration.broker.engine.harness import running_engine, spec
 from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tq.admin.commands.timeline import _detail
 from tq.admin.commands.workflows import _step_row
@@ -13,23 +10,6 @@ from tq.json_views.workflows import STEP, STEP_KINDS
 from tq.messages import AwaitStep, GetTimeline, ListSteps, ListTasks, Retry, SaveStep, Signal
 from tq.messages.workflows import CALL, CANCELLED_TEXT, FAILED, SIGNAL, SLEEP
 from tq.task import BLOCKED, Cause
-
-
-@pytest.fixture
-async def engine():
-    async with running_engine() as engine:
-        yield engine
-
-
-@pytest.fixture
-async def worker(engine):
-    return await engine.worker()
-
-
-@pytest.fixture
-async def task(engine, worker):
-    await engine.submit(spec())
-    return (await worker.delivered(1))[0]
 
 
 async def step_events(engine, task):

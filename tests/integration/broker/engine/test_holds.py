@@ -18,20 +18,8 @@ from tq.task import IN_PROGRESS, Cause
 
 
 @pytest.fixture
-async def engine():
-    async with running_engine() as engine:
-        yield engine
-
-
-@pytest.fixture
 async def worker(engine):
     return await engine.worker(capacity=2)
-
-
-@pytest.fixture
-async def task(engine, worker):
-    await engine.submit(spec())
-    return (await worker.delivered(1))[0]
 
 
 def hold(task, kind=SIGNAL, wait_ms=WARM_MS_MAX):

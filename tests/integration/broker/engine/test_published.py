@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 
-from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tests.integration.broker.engine.harness import FakePeer, spec
 from tests.integration.broker.engine.workflows import settle
 from tests.support.samples import publish
 from tq.broker.engine.workflows import published
@@ -11,23 +11,6 @@ from tq.errors import BrokerUnavailable
 from tq.limits import GET_WAIT_MS_MAX
 from tq.messages import PublishedValues, ReadPublished, SearchTasks
 from tq.task import COMPLETED
-
-
-@pytest.fixture
-async def engine():
-    async with running_engine() as engine:
-        yield engine
-
-
-@pytest.fixture
-async def worker(engine):
-    return await engine.worker()
-
-
-@pytest.fixture
-async def task(engine, worker):
-    await engine.submit(spec())
-    return (await worker.delivered(1))[0]
 
 
 async def test_each_reader_is_woken_by_its_own_name_or_by_the_end(engine, worker, task):

@@ -2,30 +2,13 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tests.integration.broker.engine.harness import FakePeer
 from tests.integration.broker.engine.workflows import call, ref, send
 from tq.broker.machine.workflows import rows
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.limits import GET_WAIT_MS_MAX
 from tq.messages import Emit, GetTask, Heartbeat, ListTasks, ReadStream, Settle, SettleItem, StreamPage
 from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, Cause
-
-
-@pytest.fixture
-async def engine():
-    async with running_engine() as engine:
-        yield engine
-
-
-@pytest.fixture
-async def worker(engine):
-    return await engine.worker()
-
-
-@pytest.fixture
-async def task(engine, worker):
-    await engine.submit(spec())
-    return (await worker.delivered(1))[0]
 
 
 def waiting(task, after=0):
