@@ -95,22 +95,48 @@ test("a branch's messages count as progress once it has caught the failure", asy
   assert.equal(effects.at(-1), "c");
 });
 
-for (const [what, error, maxRetries] of [
-  ["is fatal", new Fatal("no"), 3],
-  ["has no retry left", new Error("no"), 2],
+for (const [what, error] of [
+  ["is fatal", new Fatal("no")],
+  ["has no retry left", new Error("no")],
 ]) {
-  test(`a clean-up that an error triggers runs if the error ${what}`, async (t) => {
+  test(`a clean-up that nothing awaits runs if the error ${what}`, async (t) => {
     const effects = [];
     const { work } = serve(t, {
       async work(_, ctx) {
-        const working = Promise.all([ctx.step("work", () => Promise.reject(error))]);
-        await Promise.all([working, working.catch(() => ctx.step("clean", () => effects.push("clean")))]);
+        try {
+          await Promise.all([ctx.step("work", () => Promise.reject(error))]);
+        } finally {
+          ctx.step("clean", () => effects.push("clean"));
+        }
       },
     });
-    await assert.rejects(resultOf(work, {}, { maxRetries }), { name: "TaskFailed" });
+    await assert.rejects(resultOf(work, {}, { maxRetries: 0 }), { name: "TaskFailed" });
     assert.deepEqual(effects, ["clean"]);
   });
 }
+
+test("the step of a lock's next holder waits for the retry of a dead letter", async (t) => {
+  const effects = [];
+  const { book } = serve(t, { book: (_, ctx) => Promise.all(locked(ctx, effects)) });
+  const handle = await book.send({}, { maxRetries: 0 });
+  await assert.rejects(handle.result(), { name: "TaskFailed" });
+  await handle.retry();
+  await handle.result();
+  assert.equal(effects.join(""), "aab");
+});
+
+test("the step of a lock's next holder waits if the first fails before any step", async (t) => {
+  const effects = [];
+  const { book } = serve(t, {
+    async book(_, ctx) {
+      const first = new Promise(setImmediate).then(() => flaky(effects, "a"));
+      const second = async () => void (await ctx.step("b", () => effects.push("b")));
+      await Promise.all([first, first.then(second, second)]);
+    },
+  });
+  await resultOf(book);
+  assert.equal(effects.join(""), "aab");
+});
 
 test("a first step that the handler begins just before it throws still runs", async (t) => {
   const effects = [];

@@ -75,16 +75,6 @@ export class Exhaustion {
   }
 }
 
-/** Whether the failure makes a dead letter, so that no later run follows unless an operator asks for one. */
-export function endsTask(
-  settlement: Settlement,
-  delivery: Delivery,
-  parks: boolean,
-  hasProgressed: boolean,
-): boolean {
-  return isExhausted(settlement, delivery, hasProgressed) ? !parks : settlement.cause === Cause.FATAL;
-}
-
 function isExhausted(
   { cause, isUnintended }: Settlement,
   delivery: Delivery,

@@ -9,7 +9,7 @@
  * already, so the step must not be called again.
  */
 
-import { STEP_BYTES_MAX, STEP_ERROR_CHARS_MAX, StepState } from "../../generated/constants.js";
+import { NO_PROGRESS, STEP_BYTES_MAX, STEP_ERROR_CHARS_MAX, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { shorten } from "../../text.js";
 import { packExactly } from "../../values/pack.js";
@@ -147,8 +147,7 @@ export class Failures {
   async #save(op: Operation, { error, value, losses, position }: Failure): Promise<void> {
     const text = isError(error) ? `${error.name}: ${error.message}` : headline(error);
     const answers = [...this.replay.unfollowed];
-    op.isProgress = false;
-    const step = this.replay.newRef(op);
+    const step = { ...this.replay.newRef(op), depth: NO_PROGRESS };
     this.replay.unfollowed.push(...answers); // the failure may be withdrawn
     this.#saved.set(op, error);
     this.replay.setFailed(op, true);

@@ -20,8 +20,8 @@ export class Operation {
   isFirstReaction = false;
   /** It is the step that answers a message. */
   isAnswer = false;
-  /** Saving it may reset the task's count of failures. */
-  isProgress = true;
+  /** The code has awaited its promise, or has given that a callback. */
+  isAwaited = false;
   /** It waits for the broker or for another run, so this run cannot get any further with it. */
   isBlocked = false;
   /** Resolves when the code has got its outcome. */

@@ -23,8 +23,6 @@ export class Replay {
   readonly unsaved = new Set<string>();
   /** The names of the steps that the last attempt failed in, until this run saves a step's outcome. */
   failedSteps: string[] = [];
-  /** Whether this run has saved anything that may have reset the count of failures. */
-  hasProgressed = false;
   /** Whether operations have been open side by side, in this run or an earlier one. */
   hasBranches = false;
   /** Whether the worker's code is not that of the run that got furthest. */
@@ -195,8 +193,7 @@ export class Replay {
     const isMessage = op.isAnswer || (op.kind === StepKind.SIGNAL && !op.outer);
     // Otherwise each message would give the failing step its retries again.
     const isBesideRetry = isMessage && this.hasBranches && this.#isRetrying && this.failedSteps.length > 0;
-    if (isBesideRetry || !op.isProgress) return { ...ref, depth: NO_PROGRESS };
-    this.hasProgressed = true;
+    if (isBesideRetry) return { ...ref, depth: NO_PROGRESS };
     return { ...ref, depth: this.#unreached.size ? depth : 0 };
   }
 
