@@ -71,6 +71,28 @@ def test_the_next_holder_is_not_taken_for_a_clean_up(tq_app, deploys, effects, h
     assert effects == ["a", "a", "b"]
 
 
+def test_branches_that_take_turns_through_a_queue_get_different_seats(tq_app, deploys, effects):
+    async def code(ctx):
+        turns, seats = asyncio.Queue(), []
+        turns.put_nowait(None)
+
+        def reserve(seat):
+            effects.failing("reserve")
+            return seat
+
+        async def book(name):
+            await turns.get()
+            try:
+                seats.append(await ctx.astep(name, reserve, len(seats)))
+            finally:
+                turns.put_nowait(None)
+
+        await asyncio.gather(book("a"), book("b"))
+        return seats
+
+    assert tq_app.finish(deploys.start(code)) == [0, 1]
+
+
 # Replayed waits
 
 

@@ -29,14 +29,15 @@ class BranchErrors:
             self._recent.append(error)
             self._forget_oldest(task.get_loop(), self._iterations)
 
-    def may_stop_caller(self) -> bool:
-        """Whether there is such an error, and the caller is not cleaning up after it or a cancellation."""
+    def find_for_caller(self) -> list[Exception]:
+        """Return such errors, unless the caller is cleaning up after one of them or a cancellation."""
         ended = [peek_exception(task) for task in self.between_operations if task.done()]
-        errors = {id(each) for each in (*self._recent, *ended) if isinstance(each, Exception)}
-        return bool(errors) and not any(
+        errors = {id(each): each for each in (*self._recent, *ended) if isinstance(each, Exception)}
+        is_cleaning_up = bool(errors) and any(
             id(each) in errors or isinstance(each, asyncio.CancelledError)
             for each in contexts(sys.exception())
         )
+        return [] if is_cleaning_up else list(errors.values())
 
     def _forget_oldest(self, loop: asyncio.AbstractEventLoop, after_iterations: int) -> None:
         if after_iterations:

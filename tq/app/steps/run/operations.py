@@ -85,14 +85,15 @@ class Operation:
     was_called: this run has called its function.
     is_wrapper: it is a new step around saved ones, so in a replay it keeps the position of the last of them.
     answer: for a step that answers a message, gives what is saved with it.
-    follows_branch_error: another branch had just failed when it began; see `BranchErrors`.
+    branch_errors: those that had just ended other branches when it began; see `BranchErrors`.
     is_progress: saving it may reset the task's count of failures.
     saved_error: the broker's note on the step that this run has saved.
     """
 
     emitted_count = saved_position = 0
     cancellation: AwaitStep | Key | None = None
-    is_settled = was_called = is_wrapper = follows_branch_error = False
+    is_settled = was_called = is_wrapper = False
+    branch_errors: Sequence[Exception] = ()
     answer: Callable[[], Exchange[NewAnswer]] | None = None
     is_progress = True
     saved_error = ""
@@ -323,7 +324,7 @@ class AsyncOperation(Operation):
             self._number = next(sequencer.numbers)
             sequencer.order.enter(self.key, self.runner)
             if self.key.kind != COMPENSATION and self._shared.replay.is_unsaved(self.key):
-                self.follows_branch_error = sequencer.errors.may_stop_caller()
+                self.branch_errors = sequencer.errors.find_for_caller()
 
     def leave(self) -> None:
         if self._turn is not None:
@@ -552,8 +553,8 @@ class AsyncOperation(Operation):
 
     async def may_hold_lock(self) -> bool:
         found: list[bool] = []
-        handler_id = self._sequencer.handler_id
-        self.runner.get_loop().call_soon(lambda: found.append(may_hold_lock(self.runner, handler_id)))
+        handler_id, errors = self._sequencer.handler_id, self.branch_errors
+        self.runner.get_loop().call_soon(lambda: found.append(may_hold_lock(self.runner, handler_id, errors)))
         await self._let_loop_run(1)
         return any(found)
 
