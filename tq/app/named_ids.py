@@ -5,9 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from uuid import NAMESPACE_URL, UUID, uuid5
 
-from tq.app.hints import warn_once
 from tq.errors import BadRequest
-from tq.workflow import Composite, Node
 
 
 class NamedId(str):
@@ -28,19 +26,6 @@ def named_id(task_type: str, key: object) -> NamedId:
     raise BadRequest(
         f"{task_type}.named: the key must be a non-empty string, an integer or a UUID, not {shown}"
     )
-
-
-def warn_of_named_children(parent: str, child: Node) -> None:
-    """Warn of each task whose id is derived from a name. Call it for a parent that has started over."""
-    if isinstance(child, Composite):
-        for member in child.members:
-            warn_of_named_children(parent, member)
-    elif child.task.task_id and UUID(bytes=child.task.task_id).version == 5:
-        warn_once(
-            f"{parent} has started over, which deletes its earlier children, and calls {child.task.task_type}"
-            " by a name. If it has used that name before, the child has the old idempotency keys, so its"
-            " charges and once.step writes are skipped; put ctx.restarts in the name"
-        )
 
 
 def _text_of(key: object) -> str:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from operator import methodcaller
 from typing import Any
+from uuid import UUID
 
 from tq import ids
 from tq.app.control import mark_final, mark_intended
-from tq.app.named_ids import warn_of_named_children
+from tq.app.hints import warn_once
 from tq.app.outcomes import is_intended
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines
@@ -30,7 +31,7 @@ from tq.errors import BadRequest, TaskFailed, Unsupported
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
 from tq.payloads import OFFLOADED_PREFIX
 from tq.task import IN_PROGRESS
-from tq.workflow import Call, Node
+from tq.workflow import Call, Composite, Node
 
 GRACE_POLLS, GRACE_POLL_SECONDS = 100, 0.1
 """A task that has failed waits this long for its children that are running, before they are cancelled."""
@@ -186,7 +187,7 @@ class Children:
         await self._waits.begin_new(op, fingerprint)
         root = await self._flows.of_call(op, workflow)
         if self._context.delivery.restarts:
-            warn_of_named_children(self._context.delivery.task_type, root)
+            _warn_of_names(self._context.delivery.task_type, root)
         if is_streamed and not isinstance(root, Call):
             problem = "stream=True needs one task, without an error handler; a chain or group has no stream"
             raise refusal(key, BadRequest(problem))
@@ -262,6 +263,19 @@ class Children:
         child_id: str = yield submit
         self._replay.on_saved(caller)
         return child_id
+
+
+def _warn_of_names(parent: str, child: Node) -> None:
+    """Warn of each task whose id is derived from a name. Call it for a parent that has started over."""
+    if isinstance(child, Composite):
+        for member in child.members:
+            _warn_of_names(parent, member)
+    elif child.task.task_id and UUID(bytes=child.task.task_id).version == 5:
+        warn_once(
+            f"{parent} has started over, which deletes its earlier children, and calls {child.task.task_type}"
+            " by a name. If it has used that name before, the child has the old idempotency keys, so its"
+            " charges and once.step writes are skipped; put ctx.restarts in the name"
+        )
 
 
 def _failure(step: Step) -> Exchange[TaskFailed]:
