@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import subprocess
 import sys
+from functools import cached_property
 
 import pytest
 
@@ -19,7 +20,7 @@ def test_both_clients_have_the_same_signatures_and_docstrings() -> None:
 
     assert blocking.keys() == of_async.keys()
     for name, method in blocking.items():
-        if not isinstance(method, property):
+        if not isinstance(method, property | cached_property):
             assert inspect.signature(method) == inspect.signature(of_async[name])
         assert method.__doc__ == of_async[name].__doc__
 
