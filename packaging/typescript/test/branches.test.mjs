@@ -78,21 +78,36 @@ for (const isSkippedInRetry of [false, true]) {
   });
 }
 
-test("a branch's messages count as progress once it has caught the failure", async (t) => {
+/** Sends three messages to a task with a branch and one retry, and returns the effects of `onMessage`. */
+async function effectsOfMessages(t, onMessage) {
   const effects = [];
   const { session } = serve(t, {
     async session(_, ctx) {
       ctx.waitForSignal("stop");
       for (let count = 0; count < 3; count++) {
         const { value } = await ctx.receive("next", ["add"]);
-        await ctx.step("add", () => Promise.reject(new Error("down"))).catch(() => flaky(effects, value));
+        await onMessage(ctx, effects, value);
       }
     },
   });
   const handle = await session.send({}, { maxRetries: 1 });
   for (const item of "abc") await handle.signal("add", item);
   await handle.result();
+  return effects;
+}
+
+test("a branch's messages count as progress once it has caught the failure", async (t) => {
+  const effects = await effectsOfMessages(t, (ctx, done, value) =>
+    ctx.step("add", () => Promise.reject(new Error("down"))).catch(() => flaky(done, value)),
+  );
   assert.equal(effects.at(-1), "c");
+});
+
+test("a branch's messages count as progress if the retry skips the failed step", async (t) => {
+  const effects = await effectsOfMessages(t, async (ctx, done, value) => {
+    if (!done.includes(value)) await ctx.step("add", () => flaky(done, value));
+  });
+  assert.equal(effects.join(""), "abc");
 });
 
 for (const [what, error] of [
@@ -150,21 +165,4 @@ test("a first step that the handler begins just before it throws still runs", as
   });
   await resultOf(work);
   assert.deepEqual(effects, ["audit"]);
-});
-
-test("a branch's messages count as progress if the retry skips the failed step", async (t) => {
-  const effects = [];
-  const { session } = serve(t, {
-    async session(_, ctx) {
-      ctx.waitForSignal("stop");
-      for (let count = 0; count < 3; count++) {
-        const { value } = await ctx.receive("next", ["add"]);
-        if (!effects.includes(value)) await ctx.step("add", () => flaky(effects, value));
-      }
-    },
-  });
-  const handle = await session.send({}, { maxRetries: 1 });
-  for (const item of "abc") await handle.signal("add", item);
-  await handle.result();
-  assert.equal(effects.join(""), "abc");
 });
