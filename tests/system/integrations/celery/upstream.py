@@ -11,7 +11,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from collections import Counter
 from contextlib import ExitStack
@@ -24,6 +23,7 @@ from lab.servers import RedisServer
 from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.environments import sdk_environment
 from tests.support.paths import ROOT
+from tests.support.release import unpack
 
 BUILD = ROOT / "build" / "celery"
 SHARD_SECONDS_MAX = 2400
@@ -85,8 +85,7 @@ def fetch_source(release):
         download = ["download", "--quiet", "--no-deps", "--no-binary=celery", f"--dest={BUILD}"]
         subprocess.run([sys.executable, "-m", "pip", *download, f"celery=={release}"], check=True)
     shutil.rmtree(source, ignore_errors=True)
-    with tarfile.open(archive) as files:
-        files.extractall(BUILD, filter="data")
+    unpack(archive.read_bytes(), BUILD)
     suite = source / "t" / "integration"
     for path in filter(Path.exists, (suite / name for name in WIDENED)):
         path.write_text(REDIS_ONLY.sub(r"\1('redis', 'tq')):", path.read_text()))
