@@ -5,7 +5,7 @@ import pytest
 from tests.model.published.world import check
 from tq.app.steps.primitives.publisher import Publisher
 
-SEEDS = (*range(40), 54, 74, 158, 187)
+SEEDS = (*range(40), 54, 74, 158, 187, 2164)
 
 
 def test_generated_programs_obey_the_rule():

@@ -15,6 +15,7 @@ class Judge:
         self._values = {}
         self._saved = {}
         self._called = set()
+        self._excused = set()
 
     def on_saved(self, name, value):
         self._saved[name] = max(value, self._saved.get(name, 0))
@@ -24,6 +25,15 @@ class Judge:
         self._called.add(statement.number)
         if is_first and statement.name == "main" and self._values.get("main", 0) != statement.before:
             self.problems.append(f"step {statement.number} began before {statement.before} was stored")
+
+    def on_loser_called(self, statement):
+        self._called.add(statement.number)
+
+    def excuses_loser(self, statement, is_draining):
+        """Whether a drain has kept a race's loser from starting. Its branch then publishes in its place."""
+        if is_draining and statement.number not in self._called:
+            self._excused.add(statement.number)
+        return statement.number in self._excused
 
     def on_read(self, values):
         for name, earlier in self._values.items():

@@ -92,6 +92,7 @@ class Run:
 
     async def _race(self, statement):
         async def lose():
+            self._judge.on_loser_called(statement)
             self._ctx.publish(statement.name, statement.number)
             await asyncio.sleep(1)
 
@@ -101,3 +102,5 @@ class Run:
         await self._ctx.astep(f"winner{statement.number}", asyncio.sleep, 0.05)
         loser.cancel()
         await asyncio.wait([loser])
+        if self._judge.excuses_loser(statement, self._ctx.is_draining):
+            self._ctx.publish(statement.name, statement.number)
