@@ -59,22 +59,25 @@ test("a program can keep a key of its own on the context", async (t) => {
   assert.equal(await resultOf(pay), "mine");
 });
 
-test("a task that has started over is warned of a named child", async (t) => {
+test("a task that has started over, or can undo its named child, is warned", async (t) => {
   const warned = [];
   const note = ({ message }) => warned.push(...(/calls (\w+) by a name/.exec(message)?.slice(1) ?? []));
   process.on("warning", note);
   t.after(() => process.off("warning", note));
-  const { order, early, late, plain } = serve(t, {
+  const { order, early, late, plain, undone } = serve(t, {
+    undone: () => 0,
     early: () => 0,
     late: () => 0,
     plain: () => 0,
     async order(_, ctx) {
       await ctx.call("named", (ctx.restarts ? late : early).named(ctx.taskId).s({}));
       await ctx.call("plain", plain.s({}));
-      if (!ctx.restarts) await ctx.continueAsNew({});
+      if (ctx.restarts) return;
+      await ctx.call("undone", undone.named(ctx.taskId).s({}), { compensate: plain.si({}) });
+      await ctx.continueAsNew({});
     },
   });
   await resultOf(order);
-  assert.deepEqual(warned, ["late"]);
+  assert.deepEqual(warned, ["undone", "late"]);
   await assert.rejects(order.named(7).s({}).signal("paid"), /is named, so it runs only once/);
 });

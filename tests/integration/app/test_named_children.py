@@ -43,6 +43,17 @@ def test_a_restarted_task_is_warned_of_a_named_child(tq_app, caplog, child, is_k
     assert ("calls bill by a name" in caplog.text) == (child != "plain")
 
 
+@app.task
+def refundable():
+    current().call("bill", bill.named(7).s(), compensate=bill.si())
+
+
+def test_the_first_run_is_warned_of_a_named_child_that_can_be_undone(tq_app, caplog):
+    warn_once.cache_clear()
+    refundable.send().result()
+    assert "calls bill by a name" in caplog.text
+
+
 def test_a_named_call_is_not_told_to_add_a_unique_key(tq_app):
     with pytest.raises(BadRequest, match="is named, so it runs only once; use the handle"):
         order.named(7).s("plain").signal("ship")

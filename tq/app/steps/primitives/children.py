@@ -186,7 +186,7 @@ class Children:
             fingerprint.compensation = self._compensations.identity(undo)
         await self._waits.begin_new(op, fingerprint)
         root = await self._flows.of_call(op, workflow)
-        if self._context.delivery.restarts:
+        if undo is not None or self._context.delivery.restarts:
             _warn_of_names(self._context.delivery.task_type, root)
         if is_streamed and not isinstance(root, Call):
             problem = "stream=True needs one task, without an error handler; a chain or group has no stream"
@@ -266,15 +266,18 @@ class Children:
 
 
 def _warn_of_names(parent: str, child: Node) -> None:
-    """Warn of each task whose id is derived from a name. Call it for a parent that has started over."""
+    """Warn of each task whose id is derived from a name.
+
+    Call it if the parent has started over, or can undo the child, after which only a restart retries it.
+    """
     if isinstance(child, Composite):
         for member in child.members:
             _warn_of_names(parent, member)
     elif child.task.task_id and UUID(bytes=child.task.task_id).version == 5:
         warn_once(
-            f"{parent} has started over, which deletes its earlier children, and calls {child.task.task_type}"
-            " by a name. If it has used that name before, the child has the old idempotency keys, so its"
-            " charges and once.step writes are skipped; put ctx.restarts in the name"
+            f"{parent} calls {child.task.task_type} by a name. Starting over deletes that child, and the next"
+            " one of that name has the same idempotency keys, so its charges and once.step writes are"
+            " skipped, even after a refund; call the child without a name, or put ctx.restarts in the name"
         )
 
 

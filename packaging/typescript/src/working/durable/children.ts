@@ -19,7 +19,7 @@ export class Children {
   /** Submit a child, which also opens the wait for it. */
   async call(caller: StepRef, child: unknown, timeoutMs: number, undo: unknown): Promise<void> {
     const nodes = await this.#nodes(child, "the child", false);
-    if (this.link.attempt.delivery.restarts) this.#warnOfNames(nodes);
+    if (undo !== undefined || this.link.attempt.delivery.restarts) this.#warnOfNames(nodes);
     const parts = partsOf(nodes);
     const compensation =
       undo === undefined
@@ -73,9 +73,9 @@ export class Children {
   #warnOfNames(nodes: WorkflowNode[]): void {
     for (const { task } of nodes.filter((node) => isNamedId(node.task.taskId))) {
       warnOnce(
-        `${this.link.attempt.delivery.taskType} has started over, which deletes its earlier children, and calls` +
-          ` ${task.taskType} by a name. If it has used that name before, the child has the old idempotency keys,` +
-          " so its charges are skipped; put ctx.restarts in the name",
+        `${this.link.attempt.delivery.taskType} calls ${task.taskType} by a name. Starting over deletes that child,` +
+          " and the next one of that name has the same idempotency keys, so its charges are skipped, even after a" +
+          " refund; call the child without a name, or put ctx.restarts in the name",
       );
     }
   }
