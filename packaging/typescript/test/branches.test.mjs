@@ -59,6 +59,26 @@ test("a step that a catch block does not await still runs", async (t) => {
   assert.deepEqual(effects, ["work", "alert", "work"]);
 });
 
+for (const isAwaited of [false, true]) {
+  test(`a silenced step beside an error ${isAwaited ? "is reported if awaited" : "still runs"}`, async (t) => {
+    const effects = [];
+    const { work, warnings } = serve(t, {
+      async work(_, ctx) {
+        try {
+          await Promise.all([ctx.step("work", () => flaky(effects, "work"))]);
+        } catch (error) {
+          const silenced = ctx.step("alert", () => effects.push("alert")).catch(() => {});
+          if (isAwaited) Promise.all([silenced]);
+          throw error;
+        }
+      },
+    });
+    await resultOf(work);
+    assert.equal(effects.includes("alert"), !isAwaited);
+    assert.equal(warnings.includes("step_not_started"), isAwaited);
+  });
+}
+
 for (const isSkippedInRetry of [false, true]) {
   test(`each message can fail once in a step that is ${isSkippedInRetry ? "skipped" : "retried"}`, async (t) => {
     const effects = [];

@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
@@ -39,6 +39,40 @@ def test_a_failing_branch_can_trigger_a_clean_up(deploys, effects, trigger):
     assert effects == ["work", "clean up"]
 
 
+@pytest.mark.parametrize("manager", [AsyncExitStack, asyncio.Semaphore])
+def test_a_clean_up_can_share_a_wrapper_and_take_a_lock_of_its_own(deploys, effects, manager):
+    async def request():
+        async with asyncio.Lock():
+            await asyncio.sleep(0)
+            effects.failing("work")
+
+    async def logged(branch):
+        try:
+            await branch
+        finally:
+            print("ended")
+
+    async def code(ctx):
+        has_ended = asyncio.Event()
+
+        async def work():
+            try:
+                await ctx.astep("work", request)
+            finally:
+                has_ended.set()
+
+        async def clean_up():
+            await has_ended.wait()
+            async with manager():
+                await ctx.astep("clean up", effects, "clean up")
+
+        await asyncio.gather(logged(work()), logged(clean_up()))
+
+    deploys.start(code)
+
+    assert effects == ["work", "clean up"]
+
+
 async def with_acquire(lock, work):
     await lock.acquire()
     try:
@@ -58,7 +92,7 @@ async def with_generator(lock, work):
 
 
 @pytest.mark.parametrize("holding", [with_acquire, with_generator])
-def test_the_next_holder_is_not_taken_for_a_clean_up(tq_app, deploys, effects, holding):
+def test_the_next_holder_is_not_taken_for_a_clean_up(tq_app, deploys, effects, warnings, holding):
     async def code(ctx):
         lock = asyncio.Semaphore(1)
         await asyncio.gather(
@@ -69,6 +103,7 @@ def test_the_next_holder_is_not_taken_for_a_clean_up(tq_app, deploys, effects, h
     tq_app.finish(deploys.start(code))
 
     assert effects == ["a", "a", "b"]
+    assert "step 'b' is not started in this run" in warnings("step_not_started")[0]
 
 
 def test_branches_that_take_turns_through_a_queue_get_different_seats(tq_app, deploys, effects):
@@ -184,6 +219,14 @@ def test_the_members_of_a_context_can_be_listed_between_steps(tq_app, deploys):
         return dict(inspect.getmembers(ctx))["task_type"]
 
     assert tq_app.finish(deploys.start(code)) == "order"
+
+
+def test_probing_for_an_idempotency_key_between_steps_finds_none(tq_app, deploys):
+    def code(ctx):
+        ctx.step("plan", int)
+        return getattr(ctx, "idempotency_key", "none")
+
+    assert tq_app.finish(deploys.start(code)) == "none"
 
 
 def test_a_subclass_of_the_context_can_have_its_own_idempotency_key():

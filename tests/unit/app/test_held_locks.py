@@ -9,8 +9,16 @@ import pytest
 from tq.app.asyncio_internals import may_hold_lock
 
 
-def is_found(around, errors=()):
-    """Search from the function that `around` awaits."""
+async def under_lock(work):
+    async with asyncio.Lock():
+        await work()
+
+
+def is_found(around, failed=under_lock):
+    """Search from the function that `around` awaits, after an error has left `failed`."""
+    with pytest.raises(ZeroDivisionError) as caught:
+        failed(lambda: 1 / 0).send(None)
+    errors = [caught.value]
     found = []
 
     async def look():
@@ -50,17 +58,33 @@ async def timed():
         yield
 
 
-LOCKS = (asyncio.Lock, asyncio.Semaphore, asyncio.Condition, AsyncExitStack, Wrapper, locked, pooled)
+@asynccontextmanager
+async def stacked():
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(asyncio.Lock())
+        yield
+
+
+def releasing():
+    stack = AsyncExitStack()
+    stack.callback(asyncio.Semaphore().release)
+    return stack
+
+
+LOCKS = (asyncio.Lock, asyncio.Semaphore, asyncio.Condition, Wrapper, locked, pooled, stacked, releasing)
 
 
 @pytest.mark.parametrize("is_above", [False, True], ids=["own task", "task above"])
-@pytest.mark.parametrize("manager", [*LOCKS, nullcontext, asyncio.TaskGroup, timed, MagicMock])
+@pytest.mark.parametrize(
+    "manager", [*LOCKS, nullcontext, AsyncExitStack, asyncio.TaskGroup, timed, MagicMock]
+)
 def test_only_a_manager_that_may_lock_is_found(manager, is_above):
     async def around(work):
         async with manager():
             await (asyncio.gather(work()) if is_above else work())
 
     assert is_found(around) == (manager in LOCKS)
+    assert not is_found(around, failed=passing_a_turn)
 
 
 def test_a_call_of_acquire_is_found():
@@ -71,21 +95,21 @@ def test_a_call_of_acquire_is_found():
     assert is_found(around)
 
 
-async def with_clean_up(work):
+async def passing_a_turn(work):
     try:
         await work()
     finally:
         asyncio.Event().set()
 
 
-async def without_clean_up(work):
-    await work()
+async def logging_the_end(work):
+    try:
+        await work()
+    finally:
+        print("ended")
 
 
-@pytest.mark.parametrize("around", [with_clean_up, without_clean_up])
-def test_a_function_that_the_error_has_left_counts_if_it_can_clean_up(around):
-    with pytest.raises(ZeroDivisionError) as caught:
-        around(lambda: 1 / 0).send(None)
-
+@pytest.mark.parametrize("around", [passing_a_turn, logging_the_end])
+def test_a_function_that_the_error_has_left_counts_if_it_passes_on_a_turn(around):
     assert not is_found(around)
-    assert is_found(around, [caught.value]) == (around is with_clean_up)
+    assert is_found(around, failed=around) == (around is passing_a_turn)

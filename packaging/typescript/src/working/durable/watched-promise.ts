@@ -30,6 +30,24 @@ export class WatchedPromise extends Promise<unknown> {
     return Object.assign(result, { promise });
   }
 
+  /** Code silences a promise this way when it does not wait for it, so only a use of the result counts. */
+  override catch(onRejected?: ((error: unknown) => unknown) | null): Promise<unknown> {
+    const watcher = this.#watcher;
+    if (!watcher || watcher.isAwaited) return super.catch(onRejected);
+    const { promise, resolve, reject } = WatchedPromise.deferred();
+    void super.then(resolve, (error: unknown) => {
+      try {
+        if (typeof onRejected === "function") resolve(onRejected(error));
+        else reject(error);
+      } catch (thrown) {
+        reject(thrown);
+      }
+    });
+    watcher.isAwaited = false;
+    promise.reportTo(watcher);
+    return promise;
+  }
+
   /** Only later uses count. */
   reportTo(watcher: Watcher): void {
     this.#watcher = watcher;
