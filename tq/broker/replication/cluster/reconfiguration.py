@@ -189,8 +189,9 @@ class Reconfigurator:
                 _log.warning(
                     "peer_stands_still",
                     f"{node} is {status.last_index - held} entries behind and has made no progress for"
-                    f" {now - since:.0f} s. Unless it is receiving a snapshot, it has lost acknowledged"
-                    " entries: stop it, empty its data directory and start it again",
+                    f" {now - since:.0f} s. Unless it is receiving a snapshot or its disk is hung or full,"
+                    " it has lost acknowledged entries. If the other nodes are a healthy majority, stop it,"
+                    " move its data directory aside and start it again",
                     peer=node,
                 )
 

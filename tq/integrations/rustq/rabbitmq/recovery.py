@@ -59,8 +59,8 @@ does.
 """
 _LEFT_PENDING = (
     "RabbitMQ has restarted; jobs that Rust added after this worker was disconnected, or that have been due "
-    "for over seven days, are not republished; to run those that stay Pending, delete the queue while a "
-    "worker is connected"
+    "for over seven days, are not republished; to run those that stay Pending, let Rust's jobs of other "
+    "types finish, and then delete the queue while a Python worker is connected"
 )
 
 
