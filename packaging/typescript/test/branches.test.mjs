@@ -67,7 +67,10 @@ for (const isAwaited of [false, true]) {
         try {
           await Promise.all([ctx.step("work", () => flaky(effects, "work"))]);
         } catch (error) {
-          const silenced = ctx.step("alert", () => effects.push("alert")).catch(() => {});
+          const silenced = ctx
+            .step("alert", () => effects.push("alert"))
+            .catch(() => {})
+            .finally(() => {});
           if (isAwaited) Promise.all([silenced]);
           throw error;
         }

@@ -11,14 +11,15 @@ interface Watcher {
   isAwaited: boolean;
 }
 
-export class WatchedPromise extends Promise<unknown> {
-  #watcher: Watcher | undefined;
+const watchers = new WeakMap<object, Watcher>();
 
+export class WatchedPromise extends Promise<unknown> {
   static {
     const base = Promise;
     void Object.defineProperty(this.prototype, "constructor", {
       get(this: object) {
-        if (#watcher in this && this.#watcher) this.#watcher.isAwaited = true;
+        const watcher = watchers.get(this);
+        if (watcher) watcher.isAwaited = true;
         return base;
       },
     });
@@ -30,26 +31,26 @@ export class WatchedPromise extends Promise<unknown> {
     return Object.assign(result, { promise });
   }
 
-  /** Code silences a promise this way when it does not wait for it, so only a use of the result counts. */
   override catch(onRejected?: ((error: unknown) => unknown) | null): Promise<unknown> {
-    const watcher = this.#watcher;
-    if (!watcher || watcher.isAwaited) return super.catch(onRejected);
-    const { promise, resolve, reject } = WatchedPromise.deferred();
-    void super.then(resolve, (error: unknown) => {
-      try {
-        if (typeof onRejected === "function") resolve(onRejected(error));
-        else reject(error);
-      } catch (thrown) {
-        reject(thrown);
-      }
-    });
-    watcher.isAwaited = false;
-    promise.reportTo(watcher);
-    return promise;
+    return derive(this, () => super.catch(onRejected));
+  }
+
+  override finally(onSettled?: (() => void) | null): Promise<unknown> {
+    return derive(this, () => super.finally(onSettled));
   }
 
   /** Only later uses count. */
   reportTo(watcher: Watcher): void {
-    this.#watcher = watcher;
+    watchers.set(this, watcher);
   }
+}
+
+/** Code also calls `catch` and `finally` on a promise that it does not wait for, so only a use of the result counts. */
+function derive(source: WatchedPromise, chain: () => Promise<unknown>): Promise<unknown> {
+  const watcher = watchers.get(source);
+  if (!watcher || watcher.isAwaited) return chain();
+  const derived = Object.setPrototypeOf(chain(), WatchedPromise.prototype) as WatchedPromise;
+  watcher.isAwaited = false;
+  derived.reportTo(watcher);
+  return derived;
 }
