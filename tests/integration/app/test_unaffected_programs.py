@@ -73,6 +73,67 @@ def test_a_clean_up_can_share_a_wrapper_and_take_a_lock_of_its_own(deploys, effe
     assert effects == ["work", "clean up"]
 
 
+def test_a_clean_up_starts_before_its_task_group_cancels_it(deploys, effects):
+    async def code(ctx):
+        has_ended = asyncio.Event()
+
+        async def validate():
+            async with asyncio.timeout(None):
+                await ctx.astep("load", int)
+                has_ended.set()
+                raise ValueError("invalid")
+
+        async def clean_up():
+            async with asyncio.timeout(None):
+                await has_ended.wait()
+                await ctx.astep("clean up", effects, "clean up")
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(validate())
+            group.create_task(clean_up())
+
+    deploys.start(code)
+
+    assert effects == ["clean up"]
+
+
+def test_a_step_after_a_tolerated_error_starts_without_yielding(tq_app, deploys, effects):
+    async def code(ctx):
+        async def validate():
+            async with asyncio.timeout(None):
+                await ctx.astep("load", int)
+                raise ValueError("invalid")
+
+        async def send(name):
+            if "mail" not in effects:
+                await ctx.astep(name, effects, "mail")
+
+        await asyncio.gather(validate(), return_exceptions=True)
+        async with asyncio.Condition():  # no branch can have released the function's own lock
+            await asyncio.gather(send("a"), send("b"))
+
+    tq_app.finish(deploys.start(code))
+
+    assert effects == ["mail"]
+
+
+def test_a_replayed_wait_does_not_yield_for_branches_that_have_ended(tq_app, deploys, effects):
+    async def ping():
+        effects("ping")
+
+    async def code(ctx):
+        await ctx.astep("outer", lambda: asyncio.gather(ctx.astep("a", int), ctx.astep("b", int)))
+        pinging = asyncio.create_task(ping())
+        await ctx.await_signal("go")
+        pinging.cancel()
+
+    handle = deploys.start(code)
+    handle.signal("go")
+    tq_app.finish(handle)
+
+    assert effects == ["ping"]
+
+
 async def with_acquire(lock, work):
     await lock.acquire()
     try:

@@ -1,6 +1,7 @@
 """The contract test for reading from a task's frames whether it may hold a lock."""
 
 import asyncio
+import sys
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from unittest.mock import MagicMock
 
@@ -31,9 +32,29 @@ def is_found(around, failed=under_lock):
     return found.pop()
 
 
+async def contended(cls=asyncio.Lock):
+    """Return a free lock for which a task has had to wait."""
+    lock = cls()
+    await lock.acquire()
+    asyncio.get_running_loop().call_soon(lock.release)
+    async with lock:
+        return lock
+
+
+class Proxy:
+    __slots__ = ()
+
+    async def __aenter__(self): ...
+
+    async def __aexit__(self, *details): ...
+
+    def __getattr__(self, name):
+        raise RuntimeError("unbound")
+
+
 class Wrapper:
     async def __aenter__(self):
-        self.lock = asyncio.Lock()
+        self.lock = await contended()
         await self.lock.__aenter__()
 
     async def __aexit__(self, *details):
@@ -42,7 +63,7 @@ class Wrapper:
 
 @asynccontextmanager
 async def locked():
-    async with asyncio.Lock():
+    async with await contended():
         yield
 
 
@@ -61,7 +82,7 @@ async def timed():
 @asynccontextmanager
 async def stacked():
     async with AsyncExitStack() as stack:
-        await stack.enter_async_context(asyncio.Lock())
+        await stack.enter_async_context(await contended())
         yield
 
 
@@ -71,12 +92,12 @@ def releasing():
     return stack
 
 
-LOCKS = (asyncio.Lock, asyncio.Semaphore, asyncio.Condition, Wrapper, locked, pooled, stacked, releasing)
+LOCKS = (asyncio.Condition, Wrapper, locked, pooled, stacked, releasing)
 
 
 @pytest.mark.parametrize("is_above", [False, True], ids=["own task", "task above"])
 @pytest.mark.parametrize(
-    "manager", [*LOCKS, nullcontext, AsyncExitStack, asyncio.TaskGroup, timed, MagicMock]
+    "manager", [*LOCKS, nullcontext, AsyncExitStack, asyncio.TaskGroup, timed, MagicMock, Proxy]
 )
 def test_only_a_manager_that_may_lock_is_found(manager, is_above):
     async def around(work):
@@ -84,7 +105,44 @@ def test_only_a_manager_that_may_lock_is_found(manager, is_above):
             await (asyncio.gather(work()) if is_above else work())
 
     assert is_found(around) == (manager in LOCKS)
-    assert not is_found(around, failed=passing_a_turn)
+    assert not is_found(around, failed=announcing_the_end)
+
+
+@pytest.mark.parametrize("is_contended", [False, True])
+@pytest.mark.parametrize("cls", [asyncio.Lock, asyncio.Semaphore])
+def test_a_lock_counts_once_a_task_has_had_to_wait_for_it(cls, is_contended):
+    async def around(work):
+        async with await contended(cls) if is_contended else cls():
+            await work()
+
+    assert is_found(around) == is_contended
+
+
+def test_a_free_lock_in_a_variable_does_not_count():
+    async def around(work):
+        lock = await contended()
+        await work()
+        return lock
+
+    assert not is_found(around)
+
+
+def test_a_manager_that_was_not_entered_counts_only_where_the_stack_hides_that():
+    async def around(work):
+        condition = asyncio.Condition()
+        await work()
+        return condition
+
+    assert is_found(around) == (sys.version_info >= (3, 14))
+
+
+def test_another_method_of_a_manager_does_not_count():
+    async def around(work):
+        callback = asyncio.Condition().notify
+        await work()
+        return callback
+
+    assert not is_found(around)
 
 
 def test_a_call_of_acquire_is_found():
@@ -95,21 +153,29 @@ def test_a_call_of_acquire_is_found():
     assert is_found(around)
 
 
-async def passing_a_turn(work):
+async def passing_a_turn(work, previous=None):
+    if previous:
+        await previous.wait()
     try:
         await work()
     finally:
         asyncio.Event().set()
 
 
-async def logging_the_end(work):
+async def announcing_the_end(work):
     try:
         await work()
     finally:
-        print("ended")
+        asyncio.Event().set()
+        asyncio.Queue().put_nowait(None)
 
 
-@pytest.mark.parametrize("around", [passing_a_turn, logging_the_end])
+async def passing_a_result(work):
+    result = await work()
+    asyncio.Future().set_result(result)
+
+
+@pytest.mark.parametrize("around", [passing_a_turn, announcing_the_end, passing_a_result])
 def test_a_function_that_the_error_has_left_counts_if_it_passes_on_a_turn(around):
     assert not is_found(around)
     assert is_found(around, failed=around) == (around is passing_a_turn)

@@ -12,7 +12,7 @@ from tq.app.steps.deploys.required import find_last_retry_index, rows_saved_by
 from tq.app.steps.keys import Key
 from tq.app.steps.run.error_origins import ErrorOrigins
 from tq.app.steps.run.operations import AsyncOperation, Operation
-from tq.app.steps.run.replay import Replay
+from tq.app.steps.run.replay import Replay, wait_checksum
 from tq.app.steps.saved.fingerprints import DECLARED, IN_BRANCH, IN_HANDLER, OPTIONAL, StepFingerprint
 from tq.app.steps.saved.task_facts import TaskCall, TaskFacts
 from tq.messages.workflows import SIGNAL
@@ -46,7 +46,7 @@ class Fingerprinter:
         if not op.is_in_function:
             fingerprint.flags |= IN_BRANCH
             if isinstance(op, AsyncOperation):
-                fingerprint.after_wait = replay.note_branch(op.last_wait)
+                fingerprint.after_wait = wait_checksum(op.last_wait)
         if IS_OPTIONAL.get():
             fingerprint.flags |= OPTIONAL
         if (handled := sys.exception()) is not None:

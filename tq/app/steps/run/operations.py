@@ -249,7 +249,7 @@ class Operation:
         """Let other branches begin, or notice a cancellation or an error. No outcome comes meanwhile."""
 
     async def may_hold_lock(self) -> bool:
-        """Whether its branch may hold an async lock or semaphore. It takes one iteration of the loop."""
+        """Whether its branch may hold an async lock or semaphore. It may let the loop run once."""
         return False
 
     def raise_cancel(self) -> None:
@@ -369,8 +369,7 @@ class AsyncOperation(Operation):
 
     async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
         if self._cancels:
-            self._cancels.clear()
-            self._sequencer.owe_cancel(self.runner)
+            self._cancel_at_next_await()
         self._sequencer.working.add(self.key)
         try:
             value = function(*args, **kwargs)
@@ -554,9 +553,17 @@ class AsyncOperation(Operation):
     async def may_hold_lock(self) -> bool:
         found: list[bool] = []
         handler_id, errors = self._sequencer.handler_id, self.branch_errors
+        if not may_hold_lock(self.runner, handler_id, errors):
+            return False
         self.runner.get_loop().call_soon(lambda: found.append(may_hold_lock(self.runner, handler_id, errors)))
         await self._let_loop_run(1)
+        if self._cancels and not any(found):  # it would have started by now
+            self._cancel_at_next_await()
         return any(found)
+
+    def _cancel_at_next_await(self) -> None:
+        self._cancels.clear()
+        self._sequencer.owe_cancel(self.runner)
 
     async def _let_loop_run(self, iterations: int) -> None:
         self._sequencer.requests += 1

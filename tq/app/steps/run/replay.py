@@ -52,8 +52,8 @@ class Replay:
         self.retried: set[Key] = set()
         """The steps that the last attempt failed in, and that this run has called again and not cancelled."""
         self.last_wait: Key | None = None
-        self._waits_before_branches: set[int] = set()
-        """The `after_wait` of every operation of a branch."""
+        self._branch_operations: dict[int, list[Key]] = {}
+        """The saved operations of branches that this run may not have passed, by their `after_wait`."""
         self._context = context
         self._task_id, self._token = context.delivery.task_id, context.delivery.token
         self._replayed = 0
@@ -132,15 +132,14 @@ class Replay:
 
     # Branches between the function's waits
 
-    def note_branch(self, last_wait: Key | None) -> int:
-        """Note that a branch begins a new operation, and return its `StepFingerprint.after_wait`."""
-        checksum = _checksum(last_wait)
-        self._waits_before_branches.add(checksum)
-        return checksum
-
     def expects_branch(self) -> bool:
-        """Whether a branch has begun an operation since `last_wait`, in this run or an earlier one."""
-        return bool(self._waits_before_branches) and _checksum(self.last_wait) in self._waits_before_branches
+        """Whether this run has yet to reach an operation that a branch began after `last_wait`."""
+        if not self._branch_operations:
+            return False
+        expected = self._branch_operations.get(wait_checksum(self.last_wait))
+        while expected and self.has_passed(expected[-1]):
+            expected.pop()
+        return bool(expected)
 
     # Replaying
 
@@ -155,7 +154,7 @@ class Replay:
             if fingerprint.aliases:
                 self.names.add_aliases(key, fingerprint)
             if fingerprint.after_wait:
-                self._waits_before_branches.add(fingerprint.after_wait)
+                self._branch_operations.setdefault(fingerprint.after_wait, []).append(key)
         self._not_reached.update(self.saved)
         self.count = len(self.saved)
         self.unread_signals = len(rows) - len(self.saved)
@@ -288,5 +287,6 @@ class Replay:
         return bisect_right(positions, self.last_position) >= bisect_right(positions, position - 1)
 
 
-def _checksum(wait: Key | None) -> int:
+def wait_checksum(wait: Key | None) -> int:
+    """Return the `StepFingerprint.after_wait` of an operation that a branch begins after this wait."""
     return crc32(ascii(tuple(wait or ())).encode())
