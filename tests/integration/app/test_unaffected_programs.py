@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 
 import pytest
 
@@ -132,6 +132,28 @@ def test_a_replayed_wait_does_not_yield_for_branches_that_have_ended(tq_app, dep
     tq_app.finish(handle)
 
     assert effects == ["ping"]
+
+
+@pytest.mark.parametrize("return_exceptions", [True, False], ids=["returned", "caught"])
+def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, effects, return_exceptions):
+    async def code(ctx):
+        async def check():
+            async with nullcontext():
+                await ctx.astep("load", int)
+                raise ValueError
+
+        async def mail(name):
+            async with nullcontext():
+                if not effects:
+                    await ctx.astep(name, effects, "mail")
+
+        with suppress(ValueError):
+            await asyncio.gather(check(), return_exceptions=return_exceptions)
+        await asyncio.gather(mail("first"), mail("second"))
+
+    tq_app.finish(deploys.start(code))
+
+    assert effects == ["mail"]
 
 
 async def with_acquire(lock, work):

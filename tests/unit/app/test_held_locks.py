@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from tq.app.asyncio_internals import may_hold_lock
+from tq.app.asyncio_internals import is_exception_returned, may_hold_lock
 
 
 async def under_lock(work):
@@ -179,3 +179,15 @@ async def passing_a_result(work):
 def test_a_function_that_the_error_has_left_counts_if_it_passes_on_a_turn(around):
     assert not is_found(around)
     assert is_found(around, failed=around) == (around is passing_a_turn)
+
+
+@pytest.mark.parametrize("return_exceptions", [False, True])
+def test_a_gather_shows_whether_it_returns_exceptions(return_exceptions):
+    async def branch():
+        return is_exception_returned(asyncio.current_task())
+
+    async def main():
+        return await asyncio.gather(branch(), return_exceptions=return_exceptions)
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(main()) == [return_exceptions]

@@ -10,7 +10,7 @@ import asyncio
 import sys
 from typing import Any
 
-from tq.app.asyncio_internals import peek_exception
+from tq.app.asyncio_internals import is_caught_above, is_exception_returned, peek_exception
 from tq.app.steps.concurrency.failure_tracker import contexts
 
 
@@ -22,22 +22,32 @@ class BranchErrors:
         """The branches that may have ended. The next holder of a lock runs before their callbacks do."""
         self._iterations = iterations
         self._recent: list[Exception] = []
+        self._tolerated: set[asyncio.Task[Any]] = set()
+
+    def on_new_branch(self, task: asyncio.Task[Any]) -> None:
+        if is_exception_returned(task):  # a task that has ended no longer shows what waited for it
+            self._tolerated.add(task)
 
     def on_branch_done(self, task: asyncio.Task[Any]) -> None:
         self.between_operations.discard(task)
-        if isinstance(error := peek_exception(task), Exception):
+        if task in self._tolerated:
+            self._tolerated.remove(task)
+        elif isinstance(error := peek_exception(task), Exception):
             self._recent.append(error)
             self._forget_oldest(task.get_loop(), self._iterations)
 
-    def find_for_caller(self) -> list[Exception]:
-        """Return such errors, unless the caller is cleaning up after one of them or a cancellation."""
-        ended = [peek_exception(task) for task in self.between_operations if task.done()]
+    def find_for(self, caller: asyncio.Task[Any]) -> list[Exception]:
+        """Return the uncaught ones, unless the caller is cleaning up after an error or a cancellation."""
+        done = (task for task in self.between_operations if task.done() and task not in self._tolerated)
+        ended = map(peek_exception, done)
         errors = {id(each): each for each in (*self._recent, *ended) if isinstance(each, Exception)}
         is_cleaning_up = bool(errors) and any(
             id(each) in errors or isinstance(each, asyncio.CancelledError)
             for each in contexts(sys.exception())
         )
-        return [] if is_cleaning_up else list(errors.values())
+        if is_cleaning_up:
+            return []
+        return [each for each in errors.values() if not is_caught_above(caller, each)]
 
     def _forget_oldest(self, loop: asyncio.AbstractEventLoop, after_iterations: int) -> None:
         if after_iterations:

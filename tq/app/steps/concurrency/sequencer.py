@@ -143,6 +143,7 @@ class Sequencer:
         if task not in self.branches:
             self.has_had_branches = True
             self.branches.add(task)
+            self.errors.on_new_branch(task)
             task.add_done_callback(self._on_branch_done)
 
     def _on_branch_done(self, task: asyncio.Task[Any]) -> None:

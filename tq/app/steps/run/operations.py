@@ -324,7 +324,7 @@ class AsyncOperation(Operation):
             self._number = next(sequencer.numbers)
             sequencer.order.enter(self.key, self.runner)
             if self.key.kind != COMPENSATION and self._shared.replay.is_unsaved(self.key):
-                self.branch_errors = sequencer.errors.find_for_caller()
+                self.branch_errors = sequencer.errors.find_for(self.runner)
 
     def leave(self) -> None:
         if self._turn is not None:
