@@ -134,8 +134,29 @@ def test_a_replayed_wait_does_not_yield_for_branches_that_have_ended(tq_app, dep
     assert effects == ["ping"]
 
 
-@pytest.mark.parametrize("return_exceptions", [True, False], ids=["returned", "caught"])
-def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, effects, return_exceptions):
+async def returning_errors(branch):
+    await asyncio.gather(branch, return_exceptions=True)
+
+
+async def catching_errors(branch):
+    with suppress(ValueError):
+        await asyncio.gather(branch)
+
+
+async def in_a_group(branch):
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(branch)
+
+
+async def as_a_task(branch):
+    with suppress(ValueError):
+        await asyncio.create_task(branch)
+
+
+@pytest.mark.parametrize("is_nested", [False, True], ids=["function", "branch"])
+@pytest.mark.parametrize("join", [asyncio.gather, returning_errors, catching_errors, in_a_group, as_a_task])
+def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, effects, join, is_nested):
     async def code(ctx):
         async def check():
             async with nullcontext():
@@ -148,10 +169,13 @@ def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, eff
                     await ctx.astep(name, effects, "mail")
 
         with suppress(ValueError):
-            await asyncio.gather(check(), return_exceptions=return_exceptions)
+            await join(check())
         await asyncio.gather(mail("first"), mail("second"))
 
-    tq_app.finish(deploys.start(code))
+    async def nested(ctx):
+        await asyncio.gather(code(ctx))
+
+    tq_app.finish(deploys.start(nested if is_nested else code))
 
     assert effects == ["mail"]
 
@@ -174,7 +198,14 @@ async def with_generator(lock, work):
         await work()
 
 
-@pytest.mark.parametrize("holding", [with_acquire, with_generator])
+async def with_another_error(lock, work):
+    try:
+        await with_generator(lock, work)
+    except ConnectionError as error:
+        raise RuntimeError("not booked") from error
+
+
+@pytest.mark.parametrize("holding", [with_acquire, with_generator, with_another_error])
 def test_the_next_holder_is_not_taken_for_a_clean_up(tq_app, deploys, effects, warnings, holding):
     async def code(ctx):
         lock = asyncio.Semaphore(1)

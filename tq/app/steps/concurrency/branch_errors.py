@@ -22,6 +22,8 @@ class BranchErrors:
         """The branches that may have ended. The next holder of a lock runs before their callbacks do."""
         self._iterations = iterations
         self._recent: list[Exception] = []
+        self._waiting: set[asyncio.Task[Any]] = set()
+        """The loop's tasks that were suspended at the latest of those errors."""
         self._tolerated: set[asyncio.Task[Any]] = set()
 
     def on_new_branch(self, task: asyncio.Task[Any]) -> None:
@@ -34,6 +36,8 @@ class BranchErrors:
             self._tolerated.remove(task)
         elif isinstance(error := peek_exception(task), Exception):
             self._recent.append(error)
+            tasks = asyncio.all_tasks(task.get_loop())
+            self._waiting = {each for each in tasks if getattr(each.get_coro(), "cr_suspended", True)}
             self._forget_oldest(task.get_loop(), self._iterations)
 
     def find_for(self, caller: asyncio.Task[Any]) -> list[Exception]:
@@ -49,8 +53,14 @@ class BranchErrors:
             return []
         return [each for each in errors.values() if not is_caught_above(caller, each)]
 
+    def began_later(self, task: asyncio.Task[Any]) -> bool:
+        """Whether a task began after the errors, and so cannot have been waiting for their locks."""
+        return bool(self._recent) and task not in self._waiting
+
     def _forget_oldest(self, loop: asyncio.AbstractEventLoop, after_iterations: int) -> None:
         if after_iterations:
             loop.call_soon(self._forget_oldest, loop, after_iterations - 1)
         else:
             del self._recent[0]
+            if not self._recent:
+                self._waiting.clear()

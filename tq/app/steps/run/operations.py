@@ -11,6 +11,7 @@ import inspect
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from tq.app.asyncio_internals import check_soon, is_under_timeout, is_under_wait, may_hold_lock
@@ -552,10 +553,12 @@ class AsyncOperation(Operation):
 
     async def may_hold_lock(self) -> bool:
         found: list[bool] = []
-        handler_id, errors = self._sequencer.handler_id, self.branch_errors
-        if not may_hold_lock(self.runner, handler_id, errors):
+        sequencer = self._sequencer
+        is_new = sequencer.errors.began_later(self.runner)
+        search = partial(may_hold_lock, self.runner, sequencer.handler_id, self.branch_errors, is_new=is_new)
+        if not search():
             return False
-        self.runner.get_loop().call_soon(lambda: found.append(may_hold_lock(self.runner, handler_id, errors)))
+        self.runner.get_loop().call_soon(lambda: found.append(search()))
         await self._let_loop_run(1)
         if self._cancels and not any(found):  # it would have started by now
             self._cancel_at_next_await()
