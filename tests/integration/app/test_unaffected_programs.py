@@ -149,13 +149,19 @@ async def in_a_group(branch):
             group.create_task(branch)
 
 
+async def as_completed(branch):
+    await next(asyncio.as_completed([branch]))
+
+
 async def as_a_task(branch):
     with suppress(ValueError):
         await asyncio.create_task(branch)
 
 
 @pytest.mark.parametrize("is_nested", [False, True], ids=["function", "branch"])
-@pytest.mark.parametrize("join", [asyncio.gather, returning_errors, catching_errors, in_a_group, as_a_task])
+@pytest.mark.parametrize(
+    "join", [asyncio.gather, returning_errors, catching_errors, in_a_group, as_completed, as_a_task]
+)
 def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, effects, join, is_nested):
     async def code(ctx):
         async def check():
@@ -164,13 +170,17 @@ def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, eff
                 raise ValueError
 
         async def mail(name):
+            await has_checked.wait()
             async with nullcontext():
                 if not effects:
                     await ctx.astep(name, effects, "mail")
 
+        has_checked = asyncio.Event()
+        mails = asyncio.gather(mail("first"), mail("second"))
         with suppress(ValueError):
             await join(check())
-        await asyncio.gather(mail("first"), mail("second"))
+        has_checked.set()
+        await mails
 
     async def nested(ctx):
         await asyncio.gather(code(ctx))
@@ -178,6 +188,28 @@ def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, eff
     tq_app.finish(deploys.start(nested if is_nested else code))
 
     assert effects == ["mail"]
+
+
+def test_a_step_that_another_overtakes_beside_an_error_is_reported(deploys, effects, warnings):
+    async def code(ctx):
+        has_ended = asyncio.Event()
+
+        async def work():
+            async with AsyncExitStack() as stack:
+                stack.callback(has_ended.set)
+                await ctx.astep("work", effects.failing, "work")
+
+        async def mail(name):
+            await has_ended.wait()
+            async with nullcontext():
+                await ctx.astep(name, effects, name)
+
+        await asyncio.gather(work(), mail("first"), mail("second"))
+
+    deploys.start(code)
+
+    assert effects == ["work", "first", "second"]
+    assert "step 'first' waited" in warnings("step_overtaken")[0]
 
 
 async def with_acquire(lock, work):
@@ -205,7 +237,12 @@ async def with_another_error(lock, work):
         raise RuntimeError("not booked") from error
 
 
-@pytest.mark.parametrize("holding", [with_acquire, with_generator, with_another_error])
+async def with_a_subtask(lock, work):
+    async with lock:
+        await asyncio.gather(work())
+
+
+@pytest.mark.parametrize("holding", [with_a_subtask, with_acquire, with_generator, with_another_error])
 def test_the_next_holder_is_not_taken_for_a_clean_up(tq_app, deploys, effects, warnings, holding):
     async def code(ctx):
         lock = asyncio.Semaphore(1)

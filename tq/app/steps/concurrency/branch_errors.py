@@ -2,6 +2,8 @@
 
 A branch that fails releases its locks first. The next holder would start a step with what the failed branch
 has left half done, and in an order that the retry does not repeat.
+
+An error is on its way until one of the asyncio tasks above the branch has resumed and survived it.
 """
 
 from __future__ import annotations
@@ -10,57 +12,77 @@ import asyncio
 import sys
 from typing import Any
 
-from tq.app.asyncio_internals import is_caught_above, is_exception_returned, peek_exception
+from tq.app.asyncio_internals import (
+    awaited_future,
+    has_unread_exception,
+    is_exception_returned,
+    peek_exception,
+    tasks_above,
+)
 from tq.app.steps.concurrency.failure_tracker import contexts
+
+
+class _Route:
+    """The tasks through which a branch's error would pass. A task that has ended no longer shows them."""
+
+    def __init__(self, branch: asyncio.Task[Any], handler_id: int) -> None:
+        self.tasks = tasks_above(branch, handler_id)
+        self.is_tolerated = is_exception_returned(branch)
+        self._awaited: list[object] = []
+
+    def note_awaits(self) -> None:
+        self._awaited = [awaited_future(task) for task in self.tasks]
+
+    def has_absorbed_error(self) -> bool:
+        for task, awaited in zip(self.tasks, self._awaited, strict=True):
+            if peek_exception(task) is None:
+                return task.done() or awaited_future(task) is not awaited
+        return True  # no task is known to wait for it
 
 
 class BranchErrors:
     """Tracks the errors that have ended branches within the last `iterations` of one event loop."""
 
-    def __init__(self, iterations: int) -> None:
-        self.between_operations: set[asyncio.Task[Any]] = set()
-        """The branches that may have ended. The next holder of a lock runs before their callbacks do."""
+    def __init__(self, handler_id: int, iterations: int) -> None:
+        self._handler_id = handler_id
         self._iterations = iterations
-        self._recent: list[Exception] = []
-        self._waiting: set[asyncio.Task[Any]] = set()
-        """The loop's tasks that were suspended at the latest of those errors."""
-        self._tolerated: set[asyncio.Task[Any]] = set()
+        self._routes: dict[asyncio.Task[Any], _Route] = {}
+        self._between_operations: set[asyncio.Task[Any]] = set()
+        """The branches that may have ended. The next holder of a lock runs before their callbacks do."""
+        self._recent: list[tuple[Exception, _Route]] = []
 
-    def on_new_branch(self, task: asyncio.Task[Any]) -> None:
-        if is_exception_returned(task):  # a task that has ended no longer shows what waited for it
-            self._tolerated.add(task)
+    def on_operation_begun(self, branch: asyncio.Task[Any]) -> None:
+        self._between_operations.discard(branch)
 
-    def on_branch_done(self, task: asyncio.Task[Any]) -> None:
-        self.between_operations.discard(task)
-        if task in self._tolerated:
-            self._tolerated.remove(task)
-        elif isinstance(error := peek_exception(task), Exception):
-            self._recent.append(error)
-            tasks = asyncio.all_tasks(task.get_loop())
-            self._waiting = {each for each in tasks if getattr(each.get_coro(), "cr_suspended", True)}
-            self._forget_oldest(task.get_loop(), self._iterations)
+    def on_operation_ended(self, branch: asyncio.Task[Any]) -> None:
+        route = self._routes.get(branch)
+        if route is None or not route.tasks:
+            route = _Route(branch, self._handler_id)
+            self._routes[branch] = route
+        if not route.is_tolerated:
+            route.note_awaits()
+            self._between_operations.add(branch)
 
-    def find_for(self, caller: asyncio.Task[Any]) -> list[Exception]:
-        """Return the uncaught ones, unless the caller is cleaning up after an error or a cancellation."""
-        done = (task for task in self.between_operations if task.done() and task not in self._tolerated)
-        ended = map(peek_exception, done)
-        errors = {id(each): each for each in (*self._recent, *ended) if isinstance(each, Exception)}
+    def on_branch_done(self, branch: asyncio.Task[Any]) -> None:
+        self._between_operations.discard(branch)
+        route = self._routes.pop(branch, None)
+        if route and not route.is_tolerated and isinstance(error := peek_exception(branch), Exception):
+            self._recent.append((error, route))
+            self._forget_oldest(branch.get_loop(), self._iterations)
+
+    def find_for_caller(self) -> list[Exception]:
+        """Return those on their way, unless the caller is cleaning up after one or after a cancellation."""
+        ended = [peek_exception(each) for each in self._between_operations if has_unread_exception(each)]
+        recent = [error for error, route in self._recent if not route.has_absorbed_error()]
+        errors = {id(each): each for each in (*recent, *ended) if isinstance(each, Exception)}
         is_cleaning_up = bool(errors) and any(
             id(each) in errors or isinstance(each, asyncio.CancelledError)
             for each in contexts(sys.exception())
         )
-        if is_cleaning_up:
-            return []
-        return [each for each in errors.values() if not is_caught_above(caller, each)]
-
-    def began_later(self, task: asyncio.Task[Any]) -> bool:
-        """Whether a task began after the errors, and so cannot have been waiting for their locks."""
-        return bool(self._recent) and task not in self._waiting
+        return [] if is_cleaning_up else list(errors.values())
 
     def _forget_oldest(self, loop: asyncio.AbstractEventLoop, after_iterations: int) -> None:
         if after_iterations:
             loop.call_soon(self._forget_oldest, loop, after_iterations - 1)
         else:
             del self._recent[0]
-            if not self._recent:
-                self._waiting.clear()

@@ -122,7 +122,7 @@ class Sequencer:
 
     @lazy
     def errors(self) -> BranchErrors:
-        return BranchErrors(REACTION_ITERATIONS)
+        return BranchErrors(self.handler_id, REACTION_ITERATIONS)
 
     @lazy
     def catching_up(self) -> asyncio.Lock:
@@ -139,11 +139,10 @@ class Sequencer:
     # Branches
 
     def add_branch(self, task: asyncio.Task[Any]) -> None:
-        self.errors.between_operations.discard(task)
+        self.errors.on_operation_begun(task)
         if task not in self.branches:
             self.has_had_branches = True
             self.branches.add(task)
-            self.errors.on_new_branch(task)
             task.add_done_callback(self._on_branch_done)
 
     def _on_branch_done(self, task: asyncio.Task[Any]) -> None:

@@ -11,7 +11,6 @@ import inspect
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from functools import partial
 from typing import Any, TypeVar
 
 from tq.app.asyncio_internals import check_soon, is_under_timeout, is_under_wait, may_hold_lock
@@ -325,7 +324,7 @@ class AsyncOperation(Operation):
             self._number = next(sequencer.numbers)
             sequencer.order.enter(self.key, self.runner)
             if self.key.kind != COMPENSATION and self._shared.replay.is_unsaved(self.key):
-                self.branch_errors = sequencer.errors.find_for(self.runner)
+                self.branch_errors = sequencer.errors.find_for_caller()
 
     def leave(self) -> None:
         if self._turn is not None:
@@ -335,7 +334,7 @@ class AsyncOperation(Operation):
         if self._sequencer.has_had_branches:
             self._sequencer.order.leave(self._claimed)
             if self.runner in self._sequencer.branches:
-                self._sequencer.errors.between_operations.add(self.runner)
+                self._sequencer.errors.on_operation_ended(self.runner)
         if self._sequencer.busy_blocks:  # a long replay calls no function
             self._sequencer.note_work()
         if self._cancels:
@@ -553,12 +552,10 @@ class AsyncOperation(Operation):
 
     async def may_hold_lock(self) -> bool:
         found: list[bool] = []
-        sequencer = self._sequencer
-        is_new = sequencer.errors.began_later(self.runner)
-        search = partial(may_hold_lock, self.runner, sequencer.handler_id, self.branch_errors, is_new=is_new)
-        if not search():
+        handler_id, errors = self._sequencer.handler_id, self.branch_errors
+        if not may_hold_lock(self.runner, handler_id, errors):
             return False
-        self.runner.get_loop().call_soon(lambda: found.append(search()))
+        self.runner.get_loop().call_soon(lambda: found.append(may_hold_lock(self.runner, handler_id, errors)))
         await self._let_loop_run(1)
         if self._cancels and not any(found):  # it would have started by now
             self._cancel_at_next_await()
