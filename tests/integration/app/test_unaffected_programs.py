@@ -190,7 +190,8 @@ def test_a_tolerated_error_delays_no_step_inside_async_with(tq_app, deploys, eff
     assert effects == ["mail"]
 
 
-def test_a_step_that_another_overtakes_beside_an_error_is_reported(deploys, effects, warnings):
+@pytest.mark.parametrize("is_returned", [False, True])
+def test_a_step_that_another_overtakes_beside_an_error_is_reported(deploys, effects, warnings, is_returned):
     async def code(ctx):
         has_ended = asyncio.Event()
 
@@ -204,12 +205,12 @@ def test_a_step_that_another_overtakes_beside_an_error_is_reported(deploys, effe
             async with nullcontext():
                 await ctx.astep(name, effects, name)
 
-        await asyncio.gather(work(), mail("first"), mail("second"))
+        await asyncio.gather(work(), mail("first"), mail("second"), return_exceptions=is_returned)
 
     deploys.start(code)
 
     assert effects == ["work", "first", "second"]
-    assert "step 'first' waited" in warnings("step_overtaken")[0]
+    assert any("step 'first' waited" in text for text in warnings("step_overtaken")) != is_returned
 
 
 async def with_acquire(lock, work):
