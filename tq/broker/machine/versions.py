@@ -146,6 +146,8 @@ UNCOMPENSATED_CANCEL_VERSION = 6
 
 PLAIN_SIGNALS_VERSION = 7
 """A task that failed before its first step was never parked, even if it had accepted a plain signal."""
+RESUMED_STOPPING_VERSION = 7
+"""A cancelled attempt could save nothing once its worker had reconnected, unless it held a limit's key."""
 
 
 def require_supported(version: int) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.broker.machine.scenario import spec, task_id
+from tests.unit.broker.machine.scenario import open_command, spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq.broker.machine.commands import (
     AbandonAttempt,
@@ -123,6 +123,24 @@ def test_a_cancelled_attempt_can_save_until_it_is_settled_and_compensations_wait
     broker.free_revoked_slots()
     assert broker.running() == [2]
     assert isinstance(broker.reply(SaveCompensation(step, parts(call(3))[0].nodes)), LeaseLost)
+
+
+@pytest.mark.parametrize(
+    ("version", "code", "is_listed", "is_awaited"),
+    [(7, "v1", True, True), (7, "v1", False, False), (7, "", True, False), (6, "v1", True, False)],
+)
+def test_a_cancelled_attempt_can_save_after_its_worker_has_reconnected(version, code, is_listed, is_awaited):
+    broker = Workflows(version=version)
+    broker.submit(spec(1))
+    step = broker.ref(1, "reserve")
+    holds = ((step.task_id, step.token),) if is_listed else ()
+    broker.cancel(1, force=True)
+
+    registered = broker.reply(open_command("w1", 100, holds=holds)._replace(code=code))
+
+    assert registered.lost == (() if is_awaited else holds)
+    assert isinstance(broker.reply(RecordStep(step, b"room")), LeaseLost) != is_awaited
+    assert broker.replay().machine.digest() == broker.node.restart().machine.digest()
 
 
 def test_an_abandoned_attempt_keeps_its_slot_but_does_not_hold_back_compensations(broker):

@@ -32,6 +32,7 @@ from tq.broker.machine.versions import (
     DRAIN_KILLS_VERSION,
     EXHAUSTION_VERSION,
     ISOLATED_LAST_ATTEMPT_VERSION,
+    RESUMED_STOPPING_VERSION,
     SESSION_RELEASE_VERSION,
 )
 from tq.broker.tables import Table
@@ -96,12 +97,14 @@ def _requeue_closed(state: MachineState, task_ids: list[bytes]) -> list[bytes]:
 
 
 def _review_revoked(state: MachineState, session: Session, listed: frozenset[tuple[bytes, int]]) -> None:
-    """End revoked leases, except those that are listed and count against a limit.
+    """End revoked leases, except those that are listed and count against a limit or may still save steps.
 
     Those are revoked again instead of reported as lost, because a worker need not settle a lost lease.
+    A worker that runs durable tasks names its code.
     """
+    saves_steps = bool(session.code) and state.version >= RESUMED_STOPPING_VERSION
     for lease, keys in list(session.revoked.items()):
-        if keys and lease in listed:
+        if lease in listed and (keys or (saves_steps and state.workflows.find_stopping(*lease))):
             state.effects.append(RevokeLease(session.session_id, *lease, "cancelled"))
         else:
             state.end_revoked(session, lease)
