@@ -7,19 +7,20 @@ from contextlib import ExitStack
 from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address, start_worker
 from tests.support.brokers import start_broker
+from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
 
 APPLICATION = """
-import pathlib, time, tq
+import pathlib, tq
+from tests.support.waiting import wait_until
 
 app = tq.App()
 folder = pathlib.Path(__file__).parent
 
 def charge():
     (folder / "charged").touch()
-    while not tq.current().cancelled:
-        time.sleep(0.01)
+    wait_until(lambda: tq.current().cancelled)
 
 @app.task
 def refund():
@@ -39,7 +40,7 @@ def test_the_step_in_progress_is_compensated_after_the_worker_has_reconnected(tm
         broker = start_broker(tmp_path, *TCP_ONLY, port=port, grace_s=DEADLINE_S)
         stack.callback(broker.kill)
         address = broker_address(broker)
-        worker = start_worker(tmp_path, address, "shop:app", python_path=tmp_path)
+        worker = start_worker(tmp_path, address, "shop:app", python_path=f"{tmp_path}{os.pathsep}{ROOT}")
         stack.callback(worker.kill)
         with Client(address, timeout=DEADLINE_S) as client:
             task_id = client.submit_task("order", b"[]")
