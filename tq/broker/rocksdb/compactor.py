@@ -27,7 +27,7 @@ class Compactor:
 
     def add(self, ranges: Iterable[KeyRange]) -> None:
         for key_range in ranges:
-            self._thread.submit(self._database.compact_range, *key_range)
+            self._thread.submit(self._database.compact_range, *key_range, rewrite=True)
 
     def stop(self) -> None:
         """Wait for the current range. The others are left to RocksDB's regular compactions. Idempotent."""
