@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -222,3 +223,13 @@ async def test_snapshot_is_refused_while_there_is_no_space_for_it(tmp_path: Path
     await async_wait_until(lambda: b.restarts == 1)
     source.close()
     target.close()
+
+
+@pytest.mark.parametrize("chunk_bytes", [97, 5_000, 2**24])
+async def test_chunks_are_full_however_small_the_files_are(tmp_path, chunk_bytes):
+    source, info = await made(SnapshotNode(tmp_path))
+    chunks = [source.read(info, offset, chunk_bytes) for offset in range(0, info.size, chunk_bytes)]
+    source.close()
+
+    assert sha256(b"".join(chunks)).digest() == info.digest
+    assert source.read(info, info.size, chunk_bytes) == b""

@@ -194,16 +194,19 @@ class StoreSnapshots:
         made = self._made
         if made is None or made.info != info:
             return b""
+        # A chunk costs a round trip, so it spans files.
+        parts, end = [], offset + bytes_max
         for piece in made.pieces:
-            if piece.offset <= offset < piece.offset + piece.size:
-                start = offset - piece.offset
-                count = min(bytes_max, piece.size - start)
-                if piece.path is None:
-                    return made.header[start : start + count]
+            start, stop = max(offset - piece.offset, 0), min(end - piece.offset, piece.size)
+            if start >= stop:
+                continue
+            if piece.path is None:
+                parts.append(made.header[start:stop])
+            else:
                 with piece.path.open("rb") as file:
                     file.seek(start)
-                    return file.read(count)
-        return b""
+                    parts.append(file.read(stop - start))
+        return b"".join(parts)
 
     # ------------------------------------------------------------ receiving
 
