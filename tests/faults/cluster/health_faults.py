@@ -22,6 +22,7 @@ REPORT_SECONDS_MAX = 30.0
 LIMP_SECONDS = (0.3, 0.65)
 WARM_UP_SECONDS = 1.0
 BACKUP_SECONDS_MAX = 120.0
+"""The client waits this long for a node that a corrupt table has stopped."""
 DAY_SECONDS = 86_400.0
 
 
@@ -133,8 +134,8 @@ async def _back_up(testbed: ClusterTestbed, name: str) -> Path | None:
     """Have the node take a backup, and delete that. If it succeeds, return the node's largest table."""
     directory = testbed.brokers.home(name) / "backup"
     try:
-        async with AsyncClient(testbed.brokers.address(name), timeout=BACKUP_SECONDS_MAX) as client:
-            await client.backup(str(directory))
+        async with AsyncClient(testbed.brokers.address(name)) as client:
+            await client.backup(str(directory), call_timeout=BACKUP_SECONDS_MAX)
         return testbed.brokers.data_dir(name) / largest_table(directory)
     except TqError:
         return None
