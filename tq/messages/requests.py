@@ -34,7 +34,8 @@ Fingerprint: TypeAlias = Annotated[str, Bounds(0, limits.FINGERPRINT_CHARS_MAX)]
 _Consistency: TypeAlias = Annotated[int, Bounds(LOCAL, LINEARIZABLE)]
 ReleaseLabel: TypeAlias = Annotated[str, Bounds(0, limits.RELEASE_CHARS_MAX)]
 _Slots: TypeAlias = Annotated[int, Bounds(0, limits.CAPACITY_MAX)]
-_Leases: TypeAlias = Annotated[tuple[LeaseRef, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True)]
+_Leases: TypeAlias = Annotated[tuple[LeaseRef, ...], Bounds(0, limits.BATCH_ITEMS_MAX)]
+"""A task can appear twice, because its retry may reach the worker before the earlier attempt has ended."""
 _Permille: TypeAlias = Annotated[int, Bounds(0, 1000)]
 _ProgressText: TypeAlias = Annotated[str, Bounds(0, limits.PROGRESS_CHARS_MAX, multiline=True, truncate=True)]
 _Progress: TypeAlias = Annotated[

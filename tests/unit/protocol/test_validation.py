@@ -17,6 +17,7 @@ from tq.messages import (
     Heartbeat,
     ListTasks,
     PauseQueue,
+    Prefetch,
     Purge,
     Register,
     Request,
@@ -134,7 +135,6 @@ REQUEST_FAULTS: list[tuple[Request, str]] = [
     (REGISTER._replace(queues=()), "queues: 0 items; 1 to 1000"),
     (REGISTER._replace(task_types=("a", "")), "task_types[1]: '' has 0 characters; 1 to 255 characters"),
     (REGISTER._replace(capacity=10_001), "capacity: 10001 is out of range; 0 to 10000"),
-    (REGISTER._replace(holds=((A, 1), (A, 2))), "holds[1]: duplicate of the id at [0]"),
     (REGISTER._replace(holds=((A,),)), "holds[0]: 1 fields; at least 2 (task_id, token)"),  # type: ignore[arg-type]
     (REGISTER._replace(heartbeat_ms=99), "heartbeat_ms: 99 is out of range; 100 to 3600000"),
     (Heartbeat(progress=((A, 1001, ""),)), "progress[0].permille: 1001 is out of range; 0 to 1000"),
@@ -365,4 +365,10 @@ def test_total_dependencies_of_a_batch_are_limited() -> None:
 
 def test_empty_batches_are_allowed() -> None:
     for request in (Submit(()), Settle(()), Extend(()), Watch(())):
+        assert check_request(request) == request
+
+
+def test_every_list_of_leases_may_name_two_attempts_of_one_task():
+    leases = ((A, 1), (A, 2))
+    for request in (REGISTER._replace(holds=leases), Prefetch(0, leases, leases, leases), Settle((), leases)):
         assert check_request(request) == request

@@ -141,6 +141,19 @@ async def test_broker_that_was_down_takes_back_no_lease_that_another_one_has_by_
         assert lease is not None and lease.broker == owner
 
 
+@pytest.mark.parametrize("place", [0, 1])
+async def test_worker_that_also_lists_an_earlier_attempt_loses_only_that(servers, place):
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
+        worker, task = await at_work(first, "mail")
+        worker.tasks.insert(place, task._replace(token=task.token - 1))
+
+        registered = await worker.move(second, 1)
+
+        assert registered.lost == ((task.task_id, task.token - 1),)
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+
+
 async def test_worker_that_registers_twice_at_once_keeps_its_job(servers: Servers) -> None:
     async with deployed(servers) as deployment:
         first, second = await deployment.broker(), await deployment.broker()

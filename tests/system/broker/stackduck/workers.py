@@ -28,17 +28,17 @@ class Worker:
         self._came = asyncio.Event()
         self._session_id = session_id or new_id()
 
-    async def register(self, capacity: int) -> None:
+    async def register(self, capacity: int) -> Reply:
         """Register, listing every task ever delivered."""
         name, holds = f"for {self._task_type}", tuple((task.task_id, task.token) for task in self.tasks)
         register = Register(self._session_id, name, (QUEUE,), (self._task_type,), capacity, holds=holds)
-        await self.ask(register)
+        return await self.ask(register)
 
-    async def move(self, broker: Broker, capacity: int) -> None:
+    async def move(self, broker: Broker, capacity: int) -> Reply:
         """Its connection is lost, and it goes to another broker."""
         self._broker.service.disconnected(self)
         self._broker = broker
-        await self.register(capacity)
+        return await self.register(capacity)
 
     async def ask(self, request: Request) -> Reply:
         return await self._broker.ask(request, self._caller)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -83,8 +83,8 @@ class WorkerHandlers:
             process=session.process,
             batch_size=request.batch_size,
         )
-        listed = dict(request.holds)
-        unknown = [each for each in _not_held(session, listed) if not self._settler.was_settled(*each)]
+        listed = dict(sorted(request.holds))  # of two attempts of a job, the later has the higher token
+        unknown = [one for one in _not_held(session, listed.items()) if not self._settler.was_settled(*one)]
         # Dispatch nothing until its existing leases are known.
         session.capacity = 0
         try:
@@ -96,7 +96,7 @@ class WorkerHandlers:
             context.registry.release(peer)
             on_reply(error)
             return
-        lost = _not_held(session, listed)
+        lost = _not_held(session, request.holds)
         # Take the leases back from any broker that the worker used in between.
         known = [held for job_id, held in session.held.items() if listed.get(job_id) == held.token]
         if known:
@@ -448,11 +448,11 @@ class WorkerHandlers:
         return session
 
 
-def _not_held(session: Session, listed: Mapping[bytes, int]) -> list[tuple[bytes, int]]:
+def _not_held(session: Session, listed: Iterable[tuple[bytes, int]]) -> list[tuple[bytes, int]]:
     """Return the listed leases that the session does not have."""
     return [
         (job_id, token)
-        for job_id, token in listed.items()
+        for job_id, token in listed
         if (held := session.held.get(job_id)) is None or held.token != token
     ]
 
