@@ -55,7 +55,8 @@ def requests_error(headers):
 
 def urllib_error(headers):
     text = "".join(f"{name}: {value}\r\n" for name, value in headers)
-    return HTTPError(URL, 429, "busy", parse_headers(io.BytesIO(text.encode())), io.BytesIO())
+    with HTTPError(URL, 429, "busy", parse_headers(io.BytesIO(text.encode())), io.BytesIO()) as error:
+        return error
 
 
 libraries = pytest.mark.parametrize("make", [httpx_error, requests_error, ClientResponseError, urllib_error])

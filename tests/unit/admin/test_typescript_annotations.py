@@ -7,7 +7,8 @@ from datetime import date, datetime
 from typing import Annotated, Final, Generic, LiteralString, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import attrs
-import pydantic
+import pydantic.networks
+import pydantic.types
 import pytest
 from pydantic import AwareDatetime, BaseModel, Field, Json
 from typing_extensions import ReadOnly, TypeAliasType

@@ -44,4 +44,5 @@ async def test_a_process_is_counted_while_any_of_its_sessions_is_connected():
         for peer, count in zip(peers, (2, 1), strict=True):
             engine.backend.disconnected(peer)
             assert (await engine.call(GetStats())).worker_count == engine.backend.measures().workers == count
+        await engine.submit(spec("other"))  # it commits after the disconnects have withdrawn their slots
         assert await rows(engine) == [("disconnected", 0, 0), ("active", 0, 1)]
