@@ -73,6 +73,7 @@ class _Strike:
     def trace(self, frame: FrameType, event: str, _: Any) -> Callable[[FrameType, str, Any], Any] | None:
         if not _is_struck(frame):
             return None
+        frame.f_trace = self.trace  # newer Pythons report instructions only if this is set first
         frame.f_trace_lines, frame.f_trace_opcodes = False, True
         if event == "call":
             self._count()

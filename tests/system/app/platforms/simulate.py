@@ -61,6 +61,8 @@ def hide_linux_files(event, arguments):
 def leave_linux():
     importlib.import_module("psutil")
     remove(LINUX_ONLY)
+    if hasattr(os, "process_cpu_count"):
+        os.process_cpu_count = os.cpu_count  # as `os` defines it where there is no affinity
     sys.addaudithook(hide_linux_files)
 
 
