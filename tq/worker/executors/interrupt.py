@@ -8,6 +8,9 @@ thread keeps clearing the eval breaker.
 The exception arrives where the thread last gave up the GIL, so its frames tell beforehand whether that is
 safe; see `critical_sections`. It is raised once, or it would interrupt the cleanup that it causes. But Python
 discards an exception in a finalizer or a weak reference's callback, and then it is raised again.
+
+From CPython 3.13, a thread that was running receives the exception one check later: after its next call, jump
+or function entry. That place may not be safe.
 """
 
 from __future__ import annotations
