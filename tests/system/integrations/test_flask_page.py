@@ -76,7 +76,9 @@ def test_requests_send_tasks_that_use_the_database_in_every_executor(project, fl
 
 def test_the_pages_own_test_passes(project):
     (project / "test_web.py").write_text(ITS_TEST)
+    # In the shared temporary directory, pytest would end by deleting what earlier runs have left.
+    arguments = [program("pytest"), "-q", "--basetemp", project / "temporary"]
 
-    run = subprocess.run([program("pytest"), "-q"], cwd=project, capture_output=True, timeout=DEADLINE_S)
+    run = subprocess.run(arguments, cwd=project, capture_output=True, timeout=DEADLINE_S)
 
     assert run.returncode == 0, run.stdout.decode()

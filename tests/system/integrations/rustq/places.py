@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -55,7 +56,7 @@ async def serving(
     """A worker with these handlers, async or plain, until the block ends; then it has drained."""
     worker = queue.create_worker(options or WorkerOptions(concurrency=4))
     for job_type, handler in handlers.items():
-        if asyncio.iscoroutinefunction(handler):
+        if inspect.iscoroutinefunction(handler):
             worker.process_async(job_type, handler)
         else:
             worker.process_sync(job_type, handler)
