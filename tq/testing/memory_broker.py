@@ -84,7 +84,8 @@ class MemoryBroker:
     def advance(self, duration: Duration) -> None:
         """Move the clock forward by seconds, a timedelta or a string such as "5m".
 
-        Returns after all due schedules, retries, timeouts, expiries and retention have been processed.
+        Returns after all due schedules, retries, timeouts and expiries have been processed.
+        Retention deletes old tasks in the background, so they may still be found for a moment.
         """
         ms = duration_ms(duration, "duration")
         if ms:

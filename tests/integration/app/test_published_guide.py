@@ -8,6 +8,7 @@ import pytest
 import tq
 from tests.static.sources import ROOT
 from tests.support.admin import Admin
+from tests.support.waiting import wait_until
 
 PAGE = (ROOT / "docs/durable/published-values.md").read_text()
 
@@ -46,6 +47,8 @@ def test_after_retention_a_webhook_starts_nothing_and_a_send_runs_again(tq_app, 
     guide.order.named(7).options(result_ttl="1h").send(7)
     guide.test_an_order_ships_once_it_is_paid(tq_app)
     tq_app.advance("2h")
+    with tq.Client(tq_app.address) as client:
+        wait_until(lambda: not client.list_tasks().tasks, what="retention to delete the order")
 
     with pytest.raises(tq.TaskNotFound):
         guide.on_payment(7, "event-2")
