@@ -9,7 +9,7 @@ from dataclasses import InitVar
 from types import SimpleNamespace, UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from tq.app.values.classes import class_hints, own_annotations
+from tq.app.values.classes import class_hints
 
 _NESTING_MAX = 8
 """A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown."""
@@ -48,7 +48,9 @@ def _declared_hints(cls: type) -> dict[str, Any]:
     """Like `class_hints`, but a postponed annotation may also name the `T` of `class Box[T]`."""
     hints = class_hints(cls)
     texts = {
-        name: (text, base) for base in reversed(cls.__mro__) for name, text in own_annotations(base).items()
+        name: (text, base)
+        for base in reversed(cls.__mro__)
+        for name, text in vars(base).get("__annotations__", {}).items()
     }
     for name, (text, base) in texts.items():
         if parameters := {each.__name__: each for each in vars(base).get("__type_params__", ())}:
