@@ -307,8 +307,6 @@ async def test_endless_code_is_stopped_in_a_script_and_beside_a_lock(
             gate.is_open = False
         await async_wait_until(lambda: it.worker.counts.abandoned == 0)
 
-    if gate.lock.locked() and sys.version_info >= (3, 13):
-        pytest.xfail("Stopped arrives one check later than the worker chooses, here just after `acquire`")
     assert not gate.lock.locked()
 
 

@@ -198,7 +198,6 @@ def test_an_alias_is_unknown_where_it_refers_to_itself():
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="this syntax is new in Python 3.12")
-@pytest.mark.xfail(sys.version_info >= (3, 14), reason="a quoted parameter is `unknown` there", strict=True)
 def test_a_postponed_annotation_may_name_a_type_parameter():
     names = {"__name__": __name__}
     exec("class Crate[T]: item: 'list[T]'", names)  # noqa: S102
