@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from typing import Protocol
 
@@ -59,3 +60,14 @@ class ManualClock:
     def step_wall(self, ms: int) -> None:
         """Step only the wall clock, in either direction, as NTP or an operator might."""
         self._now_ms += ms
+
+
+def sleep_interruptibly(seconds: float) -> None:
+    """Sleep in real time, and let Ctrl-C or Stopped through unchanged.
+
+    An application's test may have replaced `time.sleep`. A wait for a `threading.Event` raises RuntimeError
+    instead of an exception that arrives just before or after it sleeps.
+    """
+    lock = threading.Lock()
+    lock.acquire()
+    lock.acquire(timeout=seconds if seconds > 0 else 0)

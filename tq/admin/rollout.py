@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from threading import Event
 from typing import TYPE_CHECKING
 
 from tq.admin.session import Options, connected
+from tq.clock import sleep_interruptibly
 from tq.errors import BrokerUnavailable
 from tq.messages import Cluster, Member
 
@@ -53,7 +53,7 @@ def wait_until_settled(options: Options, timeout_s: float) -> tuple[Cluster, lis
         except BrokerUnavailable:
             if time.monotonic() >= deadline:
                 raise
-            Event().wait(POLL_SECONDS)  # the node may be the one that is restarting
+            sleep_interruptibly(POLL_SECONDS)  # the node may be the one that is restarting
 
 
 def _poll(client: Client, deadline: float) -> tuple[Cluster, list[str]]:
@@ -64,7 +64,7 @@ def _poll(client: Client, deadline: float) -> tuple[Cluster, list[str]]:
         if time.monotonic() >= deadline or (was_clear and not obstacles):
             return cluster, obstacles
         before, was_clear = cluster, not obstacles
-        Event().wait(POLL_SECONDS)
+        sleep_interruptibly(POLL_SECONDS)
 
 
 def _ask_leader(client: Client) -> Cluster:

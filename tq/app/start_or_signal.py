@@ -6,13 +6,13 @@ an accepted signal always belongs to a task that can still receive it.
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from tq import ids
 from tq.app.handle import ClientProvider, Handle
+from tq.clock import sleep_interruptibly
 from tq.errors import InvalidStatus, PermissionDenied, TaskNotFound
 from tq.messages import Signal
 from tq.messages.answers import message_id
@@ -53,9 +53,9 @@ class StartOrSignal:
             try:
                 app.client.wait_for_tasks([handle.id], self._wait_s)
             except (TimeoutError, TaskNotFound, PermissionDenied) as error:
-                threading.Event().wait(self._pause_s(handle.id, error))
+                sleep_interruptibly(self._pause_s(handle.id, error))
             else:
-                threading.Event().wait(self._pause_s(handle.id, None))
+                sleep_interruptibly(self._pause_s(handle.id, None))
 
     async def arun(
         self,

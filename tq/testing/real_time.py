@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
+
+from tq.clock import sleep_interruptibly
 
 if TYPE_CHECKING:
     import asyncio
@@ -36,5 +37,5 @@ def outlasts_frozen_time(is_over: Callable[[], bool], timeout_s: float) -> bool:
     while not is_over():
         if _monotonic() >= deadline:
             return True
-        threading.Event().wait(POLL_S)
+        sleep_interruptibly(POLL_S)
     return False

@@ -12,13 +12,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from rich.console import Console
 
 from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
 from tests.support.waiting import DEADLINE_S
+from tq.admin.main import main
 from tq.admin.output.progress import progress
+
+LEAVE_ALTERNATE_SCREEN = "\x1b[?1049l"
+SHOW_CURSOR = "\x1b[?25h"
 
 
 @pytest.fixture(scope="module")
@@ -63,8 +68,30 @@ def test_watch_repaints_a_terminal_until_ctrl_c(admin: Admin) -> None:
         while shown.count(b"PRIORITY") < 3:
             shown += os.read(leader, 65536)
         process.send_signal(signal.SIGINT)
-        assert process.wait(timeout=DEADLINE_S) == 0
+        assert process.wait(timeout=DEADLINE_S) == 0, process.stderr.read()
     os.close(leader)
+
+
+@pytest.mark.parametrize("function", ["_enter_buffer", "_exit_buffer", "_write_buffer"])
+def test_ctrl_c_during_a_repaint_restores_the_terminal(address, function, monkeypatch, capsys):
+    original, shown = getattr(Console, function), []
+
+    def interrupted(console):
+        shown.append(capsys.readouterr().out)
+        if "".join(shown).count("PRIORITY") == 2:
+            monkeypatch.setattr(Console, function, original)
+            raise KeyboardInterrupt
+        original(console)
+
+    monkeypatch.setattr(Console, function, interrupted)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm-256color")
+
+    assert main(["queue-depth", "--watch", "0.1", "--broker-addr", address]) == 0
+
+    before_last_table, _, _ = capsys.readouterr().out.rpartition("PRIORITY")
+    assert LEAVE_ALTERNATE_SCREEN in before_last_table
+    assert SHOW_CURSOR in before_last_table
 
 
 def test_watch_survives_a_broker_restart(tmp_path: Path) -> None:

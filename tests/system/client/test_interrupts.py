@@ -13,6 +13,7 @@ from tests.integration.client.fake_broker import FakeBroker
 from tests.system.client.interrupts import ends_in_time, is_interrupted
 from tq import ids, messages
 from tq.client.sync import Client
+from tq.client.transport.sync_waits import pause
 
 # An interrupt can leave a socket to the garbage collector, which warns about it.
 pytestmark = pytest.mark.filterwarnings(
@@ -75,3 +76,9 @@ def test_wait_of_another_thread_outlives_interrupts_anywhere() -> None:
         broker.finish(ids.from_text(task_id), result=b"r")
         assert [wait.result(20) for wait in waits] == [b"r"] * 2
         client.close()
+
+
+def test_pause_interrupted_anywhere_raises_no_other_error() -> None:
+    places = next(place for place in count() if not is_interrupted(lambda: pause(0.001), place))
+
+    assert places > 1

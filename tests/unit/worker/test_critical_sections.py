@@ -17,6 +17,7 @@ from tq.app.control import Stopped
 from tq.app.resources.waits import Latch
 from tq.client.transport.sync_connection import ThreadWaiter
 from tq.client.transport.sync_waits import Signal
+from tq.clock import sleep_interruptibly
 from tq.worker.executors.critical_sections import Section, module_being_imported, section_of
 
 
@@ -199,7 +200,14 @@ def sleep_for_a_reply(_):
 
 @pytest.mark.parametrize(
     "wait",
-    [threading.Event().wait, Latch().wait, Signal().wait, sleep_for_a_reply, threading.main_thread().join],
+    [
+        threading.Event().wait,
+        Latch().wait,
+        Signal().wait,
+        sleep_for_a_reply,
+        sleep_interruptibly,
+        threading.main_thread().join,
+    ],
 )
 def test_a_thread_that_sleeps_on_a_lock_can_be_stopped(wait):
     sections = set()

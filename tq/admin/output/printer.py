@@ -6,7 +6,6 @@ import os
 import sys
 from collections.abc import Callable
 from io import StringIO
-from threading import Event
 from typing import TYPE_CHECKING, NamedTuple
 
 import typer
@@ -14,6 +13,7 @@ import typer
 from tq.admin.output.humanize import escape_unprintable, json_text
 from tq.admin.output.model import View
 from tq.admin.session import EXIT_DONE, EXIT_UNKNOWN, Options, connected, print_message
+from tq.clock import sleep_interruptibly
 from tq.errors import BrokerUnavailable
 from tq.json_views import Document
 
@@ -121,23 +121,29 @@ def _watch_terminal(client: Client, query: Callable[[Client], Result], interval_
     screen = Live(_render(result), console=_console(), auto_refresh=False, screen=True)
     try:
         with screen:
-            while not _pause(interval_s):
+            while True:
+                sleep_interruptibly(interval_s)
                 try:
                     result = query(client)
                     screen.update(_render(result), refresh=True)
                 except BrokerUnavailable as error:
                     screen.update(Text(f"{error.text}\nreconnecting ...", style="red"), refresh=True)
     except KeyboardInterrupt:
+        # A console that was interrupted while drawing may write no more, so a new one restores the screen.
+        console = _console()
+        console.set_alt_screen(False)
+        console.show_cursor(True)
         _print(result)
     return result
 
 
 def _watch_stream(client: Client, query: Callable[[Client], Result], options: Options) -> Result:
     result = query(client)
-    _append(result, options)
     assert options.watch_s is not None
     try:
-        while not _pause(options.watch_s):
+        _append(result, options)
+        while True:
+            sleep_interruptibly(options.watch_s)
             try:
                 result = query(client)
             except BrokerUnavailable as error:
@@ -146,7 +152,6 @@ def _watch_stream(client: Client, query: Callable[[Client], Result], options: Op
             _append(result, options)
     except KeyboardInterrupt:
         return result
-    return result
 
 
 def _append(result: Result, options: Options) -> None:
@@ -156,11 +161,6 @@ def _append(result: Result, options: Options) -> None:
     if options.format == "yaml":
         _write("---\n")
     show(result, options)
-
-
-def _pause(seconds: float) -> bool:
-    """Sleep and return False. Ctrl-C raises KeyboardInterrupt."""
-    return Event().wait(seconds)
 
 
 def _yaml(document: Document) -> str:

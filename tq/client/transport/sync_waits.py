@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from tq.clock import sleep_interruptibly
+
 
 class Signal:
     """A one-shot event with one lock per waiter.
@@ -44,7 +46,7 @@ def clock() -> Callable[[], float]:
 
 def pause(seconds: float) -> None:
     if seconds > 0:
-        threading.Event().wait(seconds)
+        sleep_interruptibly(seconds)
 
 
 current_scope = os.getpid

@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from datetime import timedelta
-from threading import Event
 from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Table, and_, case, func, or_, select, text
@@ -18,6 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import await_only
 
 from tq import App, OutcomeUnknown, TqError
+from tq.clock import sleep_interruptibly
 from tq.integrations.outbox.databases import HAS_STATEMENT_LOG, READ_COMMITTED, sqlite_relay_lock
 from tq.integrations.outbox.namespaces import ASK_TIMEOUT_S
 from tq.integrations.outbox.ordering import Scan, Status
@@ -216,7 +216,7 @@ class CommitRelay(Relay):
         if self._connection.dialect.is_async:
             await_only(asyncio.sleep(seconds))
         else:
-            Event().wait(seconds)  # the lock is in another process, so it can only be polled
+            sleep_interruptibly(seconds)  # the lock is in another process, so it can only be polled
 
     def _claim(self) -> list[int]:
         """Wait for a relay that holds one of the rows, so that the task exists when the commit returns.

@@ -15,6 +15,7 @@ from types import CodeType, FrameType
 from tq.app.resources.waits import Latch
 from tq.client.transport.sync_connection import ThreadWaiter
 from tq.client.transport.sync_waits import Signal
+from tq.clock import sleep_interruptibly
 
 CODE_OBJECTS_MAX = 256
 
@@ -28,7 +29,7 @@ _WITH_OPCODE = dis.opmap.get("LOAD_SPECIAL")
 """From Python 3.14, `with` uses an ordinary call for `__enter__`, so it has the same gap as `acquire`."""
 _SLEEPS = frozenset(
     {"Condition.wait", "Thread._wait_for_tstate_lock"}
-    | {sleep.__qualname__ for sleep in (Latch.wait, Signal.wait, ThreadWaiter.sleep)}
+    | {sleep.__qualname__ for sleep in (Latch.wait, Signal.wait, ThreadWaiter.sleep, sleep_interruptibly)}
 )
 """These call `acquire` only in order to sleep, and an exception there harms no other thread."""
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
 from collections import deque
 from collections.abc import Callable
 
+from tq.clock import sleep_interruptibly
 from tq.errors import Outcome, TqError
 from tq.messages import Delivery, Prefetch, Reply
 from tq.worker.link.result_sender import LeaseKey, Requester
@@ -93,7 +93,7 @@ class SessionPrefetch:
         """
         deadline_s = time.monotonic() + CONFIRM_SECONDS
         while key in self._confirming and self._connection is not None and time.monotonic() < deadline_s:
-            threading.Event().wait(CONFIRM_POLL_SECONDS)
+            sleep_interruptibly(CONFIRM_POLL_SECONDS)
         self._confirming.discard(key)
 
     def report_starts(self) -> None:

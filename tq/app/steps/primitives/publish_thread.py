@@ -8,6 +8,7 @@ from typing import Protocol
 
 from tq.app.handle import ClientProvider
 from tq.app.steps.exchanges import REQUEST_SECONDS
+from tq.clock import sleep_interruptibly
 from tq.errors import TqError
 from tq.messages import Reply, Request
 
@@ -50,7 +51,7 @@ def _serve(app: ClientProvider) -> None:
 
 def _next_round(app: ClientProvider) -> list[PublishingRun]:
     """Pause, and return the runs that have work. If there are none, the thread must end."""
-    threading.Event().wait(ROUND_SECONDS)  # an application's test may have replaced `time.sleep`
+    sleep_interruptibly(ROUND_SECONDS)
     with _lock:
         if runs := [run for run in _runs.pop(app, ()) if run.has_work]:
             _runs[app] = dict.fromkeys(runs)

@@ -16,6 +16,7 @@ from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.utils.time import rate
 
 from tq import Client
+from tq.clock import sleep_interruptibly
 from tq.worker.framework import TaskContext
 
 BACKSTOP_SECONDS = 5.0
@@ -52,7 +53,7 @@ def wait_for_rate_limit(client: Client, node_name: str, task: Any, context: Task
             break
         slot = max(slot + 1, int(time.time() * per_second))
     while (left_s := slot / per_second - time.time()) > 0:
-        threading.Event().wait(min(left_s, POLL_SECONDS))
+        sleep_interruptibly(min(left_s, POLL_SECONDS))
         context.check_cancelled()
 
 

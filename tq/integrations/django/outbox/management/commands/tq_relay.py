@@ -6,13 +6,13 @@ import signal
 from argparse import ArgumentParser
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from threading import Event
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db import Error, OperationalError, connections, reset_queries
 
 from tq import BadRequest
+from tq.clock import sleep_interruptibly
 from tq.integrations.django.connections import discard_connections
 from tq.integrations.django.database_setting import database_alias
 from tq.integrations.django.outbox import storage
@@ -80,7 +80,8 @@ def _run_until_done(relay: Relay, interval_s: float) -> None:
             if relay.run_batch():
                 waited_s = 0.0
             elif relay.has_rows_to_wait_for():
-                Event().wait(min(interval_s, PAUSE_S))  # another relay holds them, which can only be polled
+                # Another relay holds them, which can only be polled.
+                sleep_interruptibly(min(interval_s, PAUSE_S))
                 waited_s += min(interval_s, PAUSE_S)
             else:
                 return
@@ -93,7 +94,7 @@ def _run_until_done(relay: Relay, interval_s: float) -> None:
             if not can_retry or failures == BURST_FAILURES_MAX:
                 raise CommandError(f"cannot relay the outbox: {error}") from error
             _recover(error)
-            Event().wait(PAUSE_S)
+            sleep_interruptibly(PAUSE_S)
 
 
 def _recover(error: Error) -> None:
