@@ -205,6 +205,17 @@ def test_a_postponed_annotation_may_name_a_type_parameter():
     assert declarations(dataclass(names["Crate"])[str]) == ["Crate = { item: Array<string>; };"]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="this syntax is new in Python 3.12")
+@pytest.mark.parametrize("annotation", ["T", "'T'"])
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
+def test_an_inherited_field_of_a_typed_dict_keeps_its_own_type_parameter(annotation, header):
+    names = {"__name__": __name__, "TypedDict": TypedDict}
+    base = f"class Base[T](TypedDict): first: {annotation}"
+    exec(f"{header}\n{base}\nclass Pair[T](Base[bool]): second: {annotation}", names)  # noqa: S102
+
+    assert declarations(names["Pair"][str]) == ["Pair = { first: boolean; second: string; };"]
+
+
 def test_the_subclass_of_a_class_with_a_converter_is_unknown():
     assert Translator({Box: object()}).type_of(Flags, is_input=False) == "unknown"
 

@@ -9,7 +9,7 @@ from dataclasses import InitVar
 from types import SimpleNamespace, UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from tq.app.values.classes import class_hints
+from tq.app.values.classes import class_hints, own_annotations
 
 _NESTING_MAX = 8
 """A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown."""
@@ -48,9 +48,7 @@ def _declared_hints(cls: type) -> dict[str, Any]:
     """Like `class_hints`, but a postponed annotation may also name the `T` of `class Box[T]`."""
     hints = class_hints(cls)
     texts = {
-        name: (text, base)
-        for base in reversed(cls.__mro__)
-        for name, text in vars(base).get("__annotations__", {}).items()
+        name: (text, base) for base in reversed(cls.__mro__) for name, text in own_annotations(base).items()
     }
     for name, (text, base) in texts.items():
         if parameters := {each.__name__: each for each in vars(base).get("__type_params__", ())}:
@@ -58,7 +56,20 @@ def _declared_hints(cls: type) -> dict[str, Any]:
             with suppress(NameError, AttributeError, SyntaxError, TypeError):
                 field = SimpleNamespace(__annotations__={name: text})
                 hints |= get_type_hints(field, names, parameters, include_extras=True)
-    return hints
+    return hints | _copied_hints(cls)
+
+
+def _copied_hints(cls: type) -> dict[str, Any]:
+    """Return the fields that a TypedDict has copied from its bases. Their `T` is not the subclass's `T`."""
+    bases = [get_origin(each) or each for each in vars(cls).get("__orig_bases__", ())]
+    texts = own_annotations(cls)
+    return {
+        name: hint
+        for base in bases
+        if isinstance(base, type) and issubclass(base, dict) and base not in cls.__mro__
+        for name, hint in _declared_hints(base).items()
+        if texts.get(name) == own_annotations(base).get(name)
+    }
 
 
 def _arguments(hint: Any, parameters: tuple[Any, ...]) -> dict[Any, Any]:
