@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
+from typing import NamedTuple
 
 import psutil
 
@@ -23,6 +24,13 @@ PROGRESS_KEPT_MAX = CAPACITY_MAX
 """Bounds the reports of abandoned handlers, which nothing else discards."""
 
 
+class _Report(NamedTuple):
+    token: int
+    """The fencing token of the attempt that made the report."""
+    permille: int
+    text: str
+
+
 class HeartbeatSender:
     """The worker's Reporter. The handlers' methods are thread-safe; the rest run on the main loop."""
 
@@ -35,8 +43,8 @@ class HeartbeatSender:
         self._on_lost = on_lost
         self._connection: Requester | None = None
         self._last = Heartbeat()
-        self._progress: dict[bytes, tuple[int, str]] = {}
-        self._sent_progress: dict[bytes, tuple[int, str]] = {}
+        self._progress: dict[bytes, _Report] = {}
+        self._sent_progress: dict[bytes, _Report] = {}
         """Kept for the next leader, because progress is not replicated."""
         self._is_progress_due = False
         self._deadlines: dict[LeaseKey, int] = {}
@@ -46,7 +54,9 @@ class HeartbeatSender:
     # Called by handlers, from any thread
 
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
-        self._progress[delivery.task_id] = (permille, text)
+        if self._is_superseded(delivery.task_id, delivery.token):
+            return
+        self._progress[delivery.task_id] = _Report(delivery.token, permille, text)
         if not self._is_progress_due:
             self._is_progress_due = True
             with suppress(RuntimeError):  # an abandoned handler outlived the loop
@@ -77,11 +87,12 @@ class HeartbeatSender:
 
     def last_progress(self, task_id: bytes) -> tuple[int, str] | None:
         """Return a running task's last report, sent or not."""
-        return self._progress.get(task_id) or self._sent_progress.get(task_id)
+        report = self._last_report(task_id)
+        return None if report is None else (report.permille, report.text)
 
     def discard(self, key: LeaseKey) -> None:
         """Drop the pending progress and extension of a finished attempt."""
-        if self._progress or self._sent_progress:
+        if (self._progress or self._sent_progress) and not self._is_superseded(*key):
             self._progress.pop(key[0], None)
             self._sent_progress.pop(key[0], None)
         if self._deadlines:
@@ -94,6 +105,14 @@ class HeartbeatSender:
         load = round(self._process.cpu_percent()), self._process.memory_info().rss
         self._last = Heartbeat(running, *load, needs_slots=needs_slots, slots=slots)
         return connection.request(self._with_progress(), deadline)
+
+    def _last_report(self, task_id: bytes) -> _Report | None:
+        return self._progress.get(task_id) or self._sent_progress.get(task_id)
+
+    def _is_superseded(self, task_id: bytes, token: int) -> bool:
+        """Whether a later attempt has reported. A cancelled attempt can still run beside its retry."""
+        report = self._last_report(task_id)
+        return report is not None and report.token > token
 
     def _send_progress(self) -> None:
         """Repeat the last heartbeat with the new reports, and keep doing so while there are more."""
@@ -109,7 +128,7 @@ class HeartbeatSender:
         progress: list[tuple[bytes, int, str]] = []
         while self._progress and len(progress) < BATCH_ITEMS_MAX:
             task_id, report = self._progress.popitem()
-            progress.append((task_id, *report))
+            progress.append((task_id, report.permille, report.text))
             self._sent_progress[task_id] = report
         while len(self._sent_progress) > PROGRESS_KEPT_MAX:
             del self._sent_progress[next(iter(self._sent_progress))]
