@@ -18,6 +18,7 @@ INTERPRETER_TESTS = (
     "tests/unit/app/test_thread_frames.py",
     "tests/unit/worker/test_critical_sections.py",
     "tests/unit/worker/test_interrupt.py",
+    "tests/unit/worker/test_stop_point.py",
 )
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage")
 WITHOUT_DEPLOYS = ("-k", "not deployed_mutants")

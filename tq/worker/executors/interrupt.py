@@ -9,8 +9,8 @@ The exception arrives where the thread last gave up the GIL, so its frames tell 
 safe; see `critical_sections`. It is raised once, or it would interrupt the cleanup that it causes. But Python
 discards an exception in a finalizer or a weak reference's callback, and then it is raised again.
 
-From CPython 3.13, a thread that was running receives the exception one check later: after its next call, jump
-or function entry. That place may not be safe.
+From CPython 3.13, only a blocked thread receives the exception where its frames show. They do not show
+whether it is blocked, so `stop_point` is tried first.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from tq import host
 from tq.app.control import Stopped
 from tq.app.resources.waits import is_in_generator
 from tq.app.thread_frames import frames_of_thread
+from tq.worker.executors import stop_point
 from tq.worker.executors.critical_sections import Section, module_being_imported, section_of
 
 BLOCKED_RETRY_S = 0.1
@@ -40,6 +42,8 @@ CLEANUP_S_MAX = 0.15
 MODULE_S_MAX = 1.0
 """How long Stopped waits for the code of one module. A library spreads its import over many modules, while a
 script that is run by importing it may never end."""
+STOP_POINTS_MAX = 10
+"""After this many stop points that it has not reached, a thread is taken to be blocked."""
 DELIVERY_STEPS = 10_000
 """Enough empty iterations for CPython to deliver a pending exception. Takes 0.3 ms, only after an interrupt.
 """
@@ -64,6 +68,8 @@ class ThreadInterrupter:
         """How long Stopped has waited for each module."""
         self._last_module = "", 0.0
         """The module in which the thread was last found, and when."""
+        self._stop_point = stop_point.StopPoint()
+        self._stop_points_tried = 0
         self.reset()
         _THIS_THREAD.interrupter = self
 
@@ -71,6 +77,7 @@ class ThreadInterrupter:
         """Begin a stop request. Only CPU time from now on shows that the thread is running."""
         self._has_run()
         self._cleanup_ends = None
+        self._stop_points_tried = 0
         self._module_seconds.clear()
         self._last_module = "", 0.0
 
@@ -80,12 +87,19 @@ class ThreadInterrupter:
         The thread must be inside the attempt's handler. `is_in_handler` reports whether it still is, and is
         called from another thread.
         """
+        self._stop_point.clear()
         if self.interrupted == attempt:
             return BLOCKED_RETRY_S
         has_run = self._has_run()
-        is_due = (has_run or self._cleanup_ends is not None) and not is_in_generator(self._thread_id)
-        if not is_due or not (frames := frames_of_thread(self._thread_id)):
+        is_due = has_run or self._cleanup_ends is not None or self._stop_points_tried > 0
+        if (
+            not is_due
+            or is_in_generator(self._thread_id)
+            or not (frames := frames_of_thread(self._thread_id))
+        ):
             return BLOCKED_RETRY_S
+        if stop_point.is_at_stop_point(frames) or self.interrupted == attempt:
+            return RUNNING_RETRY_S
         position, section = frames[-1].f_lasti, section_of(frames)
         if self._waits_for_module(module_being_imported(frames)) or section is Section.CRITICAL:
             return RUNNING_RETRY_S if has_run else BLOCKED_RETRY_S
@@ -99,12 +113,25 @@ class ThreadInterrupter:
                 _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
         if not isinstance(sys.unraisablehook, _DiscardHook):
             sys.unraisablehook = _DiscardHook(sys.unraisablehook)
-        throw = _thrower(self._thread_id)
-        # The thread may have moved on. Only a call gives up the GIL, and none follows the last comparison.
-        if frames_of_thread(self._thread_id) == frames and frames[-1].f_lasti == position:
-            self.interrupted = attempt
-            throw()
+        self._raise_stopped(attempt, frames, position)
         return RUNNING_RETRY_S
+
+    def _raise_stopped(self, attempt: object, frames: list[FrameType], position: int) -> None:
+        """Raise Stopped in the thread, unless it has moved on from this place."""
+        uses_stop_point = stop_point.IS_NEEDED and self._stop_points_tried < STOP_POINTS_MAX
+        if uses_stop_point:
+            throw = self._stop_point.prepare(
+                frames[-1], position, partial(setattr, self, "interrupted", attempt)
+            )
+        else:
+            throw = _thrower(self._thread_id)
+        # Only a call gives up the GIL, and none follows the last comparison.
+        if frames_of_thread(self._thread_id) == frames and frames[-1].f_lasti == position:
+            if uses_stop_point:
+                self._stop_points_tried += 1
+            else:
+                self.interrupted = attempt
+            throw()
 
     def _waits_for_module(self, module: str) -> bool:
         """Count the time that the thread has spent in the module that it is importing, if there is one."""

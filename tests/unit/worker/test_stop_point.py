@@ -1,0 +1,151 @@
+"""Stops real threads in loops whose cleanup an asynchronous exception can skip from Python 3.13."""
+
+import asyncio
+import dis
+import queue
+import sys
+import threading
+from contextlib import asynccontextmanager, suppress
+from textwrap import indent
+from types import FunctionType
+
+import pytest
+
+from tests.support.waiting import DEADLINE_S, async_wait_until
+from tq.app.control import Stopped
+from tq.worker.executors import interrupt, stop_point
+
+STOPS = 5
+LOOPS = {
+    "while": "while is_open: pass",
+    "break": "while True:\n    if not is_open: break",
+    "for": "for _ in iter(int, 1):\n    if not is_open: return",
+    "try": "while is_open:\n    try:\n        1 / 0\n    except ZeroDivisionError:\n        pass",
+    "comprehension": "while is_open: [n for n in range(1000) if n < 0]",
+    "generator": "while is_open: sum(n for n in range(1000))",
+    "with": "while is_open:\n    with inner: pass",
+    "acquire": "while is_open:\n    inner.acquire()\n    try: abs(1)\n    finally:\n        inner.release()",
+    "try acquire": (
+        "while True:\n    try:\n        inner.acquire()\n        if not abs(is_open): break\n"
+        "    finally:\n        inner.release()"
+    ),
+}
+TIMING_OUT = "while is_open:\n    try: items.get(timeout=0.002)\n    except Empty: abs(1)"
+
+needs_stop_points = pytest.mark.skipif(not stop_point.IS_NEEDED, reason="they are used from Python 3.13")
+
+
+class Handler(threading.Thread):
+    """Runs a loop while it holds the lock `outer`."""
+
+    def __init__(self, loop):
+        super().__init__(daemon=True)
+        self.outer, self.inner, self.items = threading.Lock(), threading.Lock(), queue.SimpleQueue()
+        self.names = {**vars(self), "is_open": True, "Empty": queue.Empty}
+        exec(f"def task():\n    with outer:\n{indent(loop, ' ' * 8)}", self.names)  # noqa: S102
+        self.was_stopped = False
+
+    def run(self):
+        self.interrupter = interrupt.ThreadInterrupter()
+        try:
+            self.names["task"]()
+        except Stopped:
+            self.was_stopped = True
+
+    async def interrupt_until(self, is_done):
+        async with asyncio.timeout(DEADLINE_S):
+            while not is_done():  # noqa: ASYNC110  the interrupter chooses each pause
+                await asyncio.sleep(self.interrupter.interrupt("attempt", self.is_alive))
+
+    async def stop(self):
+        await self.interrupt_until(lambda: not self.is_alive())
+
+
+@asynccontextmanager
+async def running(loop):
+    handler = Handler(loop)
+    handler.start()
+    try:
+        await async_wait_until(handler.outer.locked)
+        yield handler
+    finally:
+        handler.names["is_open"] = False
+        handler.items.put(None)
+        handler.join(DEADLINE_S)
+        await async_wait_until(lambda: not holds_tool_id())
+
+
+def holds_tool_id():
+    return stop_point.IS_NEEDED and "tq" in map(sys.monitoring.get_tool, stop_point.TOOL_IDS)
+
+
+@needs_stop_points
+@pytest.mark.parametrize("loop", LOOPS)
+async def test_a_stopped_loop_releases_its_locks(loop, monkeypatch):
+    # On a loaded machine, a thread that gets no CPU would be taken to be blocked.
+    monkeypatch.setattr(interrupt, "STOP_POINTS_MAX", sys.maxsize)
+    for _ in range(STOPS):
+        async with running(LOOPS[loop]) as handler:
+            await handler.stop()
+
+        assert (handler.was_stopped, handler.outer.locked(), handler.inner.locked()) == (True, False, False)
+        assert handler.interrupter.interrupted == "attempt"
+
+
+async def test_a_loop_whose_call_always_raises_is_stopped():
+    async with running(TIMING_OUT) as handler:
+        await handler.stop()
+
+    assert handler.was_stopped
+
+
+@needs_stop_points
+async def test_a_thread_that_has_just_blocked_is_stopped_when_it_wakes():
+    async with running("items.get()\ninner.acquire()") as handler:
+        await async_wait_until(lambda: sys._current_frames()[handler.ident].f_lineno == 3)
+        await handler.interrupt_until(lambda: handler.interrupter.interrupted)
+
+    assert (handler.was_stopped, handler.inner.locked()) == (True, False)
+
+
+@needs_stop_points
+async def test_another_thread_in_the_same_function_goes_on():
+    async with running(LOOPS["while"]) as handler:
+        other = Handler("pass")
+        other.names["task"] = FunctionType(handler.names["task"].__code__, other.names)
+        other.start()
+        try:
+            await async_wait_until(other.outer.locked)
+            await handler.stop()
+        finally:
+            other.names["is_open"] = False
+            other.join(DEADLINE_S)
+
+    assert (handler.was_stopped, other.was_stopped) == (True, False)
+    assert "INSTRUMENTED_INSTRUCTION" not in dis.Bytecode(handler.names["task"], adaptive=True).dis()
+
+
+@needs_stop_points
+async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
+    for tool_id in stop_point.TOOL_IDS:
+        with suppress(ValueError):
+            sys.monitoring.use_tool_id(tool_id, "other")
+            request.addfinalizer(lambda tool_id=tool_id: sys.monitoring.free_tool_id(tool_id))
+
+    async with running(LOOPS["while"]) as handler:
+        await handler.stop()
+
+    assert handler.was_stopped
+
+
+@needs_stop_points
+@pytest.mark.parametrize(
+    ("body", "opname"),
+    [("try: return abs(1)\nfinally: inner.release()", "CALL"), (LOOPS["try acquire"], "JUMP_BACKWARD")],
+)
+def test_no_stop_point_skips_a_release_or_adds_one(body, opname):
+    code = Handler(body).names["task"].__code__
+    in_body = [each for each in dis.get_instructions(code) if each.line_number != 2]
+    position = next(each.offset for each in in_body if each.opname == opname)
+
+    assert stop_point.next_safe_offset(code, position) is None

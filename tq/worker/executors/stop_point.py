@@ -1,0 +1,151 @@
+"""Makes a thread raise Stopped at its next instruction, as a debugger's breakpoint would pause it.
+
+From CPython 3.13, a running thread receives an asynchronous exception one check later than its frames show,
+which may be just after it has taken a lock. The jump at the end of a loop is such a check, and the compiler
+often leaves that jump out of the exception table. An exception there skips the function's `finally` and
+`with` blocks.
+
+`sys.monitoring` can raise an exception at a chosen instruction instead. It slows the function in all threads,
+so a stop point exists only briefly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import operator
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from types import CodeType, FrameType
+from typing import Any
+
+from tq.app.control import Stopped
+
+IS_NEEDED = sys.version_info >= (3, 13)
+LIFETIME_S = 0.02
+"""How long a stop point lasts unless it is cleared, which nothing does once the handler has ended."""
+POSITIONS_MAX = 256
+TOOL_IDS = (4, 3)
+"""The ids that `sys.monitoring` does not reserve for debuggers, coverage, profilers or optimizers."""
+
+_monitoring: Any = getattr(sys, "monitoring", None)
+
+
+class StopPoint:
+    """Stops the thread that created it. Call the methods on the worker's main loop."""
+
+    def __init__(self) -> None:
+        self._thread_values = vars(_CALLBACKS)
+        self._monitored: tuple[CodeType, asyncio.TimerHandle] | None = None
+
+    def prepare(self, frame: FrameType, position: int, on_raise: Callable[[], None]) -> Callable[[], object]:
+        """Return a function that sets the stop point after this position, and runs no bytecode.
+
+        The function does nothing if no safe instruction follows, or if other tools have all the ids.
+        """
+        offset = next_safe_offset(frame.f_code, position)
+        if offset is None or not _TOOL.add(frame.f_code):
+            return lambda: None
+        self._monitored = frame.f_code, asyncio.get_running_loop().call_later(LIFETIME_S, self.clear)
+        return partial(self._thread_values.update, callback=partial(_raise_at, frame, offset, on_raise))
+
+    def clear(self) -> None:
+        self._thread_values.pop("callback", None)
+        if self._monitored is not None:
+            code, expiry = self._monitored
+            self._monitored = None
+            expiry.cancel()
+            _TOOL.remove(code)
+
+
+def is_at_stop_point(frames: Sequence[FrameType]) -> bool:
+    """Whether the thread is in the callback, where it may be about to raise Stopped."""
+    return any(frame.f_code is _raise_at.__code__ for frame in frames)
+
+
+@lru_cache(POSITIONS_MAX)
+def next_safe_offset(code: CodeType, position: int) -> int | None:
+    """Return the offset of the next instruction, if an exception there runs the right cleanup code."""
+    bytecode: Any = dis.Bytecode(code)
+    instructions: list[dis.Instruction] = list(bytecode)
+
+    def handler_at(offset: int) -> list[int]:
+        return [entry.target for entry in bytecode.exception_entries if entry.start <= offset < entry.end]
+
+    current = [each for each in instructions if each.offset <= position][-1]
+    repeats_loop = current.opname == "JUMP_BACKWARD"
+    start = current.argval if repeats_loop else position + 1
+    # The exception table may leave out a NOP too.
+    following: Any = next(
+        (each for each in instructions if each.offset >= start and each.opname != "NOP"), None
+    )
+    if following is None:
+        return None
+    # If a loop begins with `try: lock.acquire()`, its `finally` block would release another thread's lock.
+    takes_lock = any(
+        each.argval == "acquire" for each in bytecode if each.line_number == following.line_number
+    )
+    is_safe = handler_at(following.offset) == handler_at(position) or (repeats_loop and not takes_lock)
+    return following.offset if is_safe else None
+
+
+def _raise_at(frame: FrameType, offset: int, on_raise: Callable[[], None], _: CodeType, reached: int) -> None:
+    if reached == offset and sys._getframe(1) is frame:
+        vars(_CALLBACKS).pop("callback", None)
+        on_raise()
+        raise Stopped
+
+
+class _ThreadCallbacks(threading.local):
+    """Passes a monitoring event to the current thread's callback.
+
+    A thread without a stop point must run no bytecode here. It could receive an asynchronous exception in
+    that bytecode, and so at any instruction of the monitored function.
+    """
+
+    callback = operator.is_  # any C function that accepts two arguments and has no effect
+    __call__ = property(operator.attrgetter("callback"))
+
+
+class _MonitoringTool:
+    """Holds an id of `sys.monitoring` only while a stop point exists, so the application can use any id."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._id = 0
+        self._codes: list[int] = []
+        """The identity of each stop point's code. Separate code objects can compare equal."""
+
+    def add(self, code: CodeType) -> bool:
+        """Monitor the code's instructions. Return False if no id is free."""
+        with self._lock:
+            if not self._codes and not self._register():
+                return False
+            self._codes.append(id(code))
+            _monitoring.set_local_events(self._id, code, _monitoring.events.INSTRUCTION)
+            return True
+
+    def remove(self, code: CodeType) -> None:
+        with self._lock:
+            self._codes.remove(id(code))
+            if id(code) not in self._codes:
+                _monitoring.set_local_events(self._id, code, _monitoring.events.NO_EVENTS)
+            if not self._codes:
+                _monitoring.register_callback(self._id, _monitoring.events.INSTRUCTION, None)
+                _monitoring.free_tool_id(self._id)
+
+    def _register(self) -> bool:
+        for tool_id in TOOL_IDS:
+            with suppress(ValueError):  # the id is in use
+                _monitoring.use_tool_id(tool_id, "tq")
+                _monitoring.register_callback(tool_id, _monitoring.events.INSTRUCTION, _CALLBACKS)
+                self._id = tool_id
+                return True
+        return False
+
+
+_CALLBACKS = _ThreadCallbacks()
+_TOOL = _MonitoringTool()
