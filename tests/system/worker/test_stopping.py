@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import logging
 import socket
 import sys
 import threading
@@ -308,6 +309,25 @@ async def test_endless_code_is_stopped_in_a_script_and_beside_a_lock(
         await async_wait_until(lambda: it.worker.counts.abandoned == 0)
 
     assert not gate.lock.locked()
+
+
+async def test_a_stop_releases_the_lock_of_a_log_handler(monkeypatch) -> None:
+    app, handler, has_lock = App(), logging.Handler(), threading.Event()
+    monkeypatch.setattr(logging.getLogger("tests.stopped"), "handlers", [handler])
+
+    @app.task(name="logs")
+    def logs() -> None:
+        handler.acquire()
+        has_lock.set()
+        while True:
+            pass
+
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        key = it.broker.submit("logs", NO_ARGUMENTS)
+        await async_wait_until(has_lock.is_set)
+        it.broker.abort(key)
+        await async_wait_until(lambda: handler.lock.acquire(blocking=False))
+        handler.release()
 
 
 async def test_a_stop_leaves_no_lock_held() -> None:

@@ -14,6 +14,7 @@ import pytest
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.app.control import Stopped
 from tq.worker.executors import interrupt, stop_point
+from tq.worker.executors.safe_offsets import next_safe_offset
 
 STOPS = 5
 LOOPS = {
@@ -29,6 +30,19 @@ LOOPS = {
         "while True:\n    try:\n        inner.acquire()\n        if not abs(is_open): break\n"
         "    finally:\n        inner.release()"
     ),
+    "pool": "while is_open:\n    try:\n        taken = 1\n    finally:\n        del taken",
+    "endless pool": (
+        "while True:\n    try:\n        taken = 1\n        if not is_open: return\n"
+        "    finally:\n        del taken"
+    ),
+    "bare except": "while is_open:\n    try:\n        is_open + 1\n    except:\n        pass",
+    "bare except in for": (
+        "for _ in iter(int, 1):\n    try:\n        if not is_open: return\n    except:\n        pass"
+    ),
+    "bare except around a call": "while is_open:\n    try: abs(1)\n    except: pass",
+    "none": "for _ in iter(int, 1):\n    if {False: 0}.get(is_open) is not None: return",
+    "continue": "while is_open:\n    try:\n        if is_open: continue\n    except:\n        pass",
+    "long": "while is_open:\n" + "    abs(1)\n" * 300,
 }
 TIMING_OUT = "while is_open:\n    try: items.get(timeout=0.002)\n    except Empty: abs(1)"
 
@@ -84,6 +98,7 @@ def holds_tool_id():
 async def test_a_stopped_loop_releases_its_locks(loop, monkeypatch):
     # On a loaded machine, a thread that gets no CPU would be taken to be blocked.
     monkeypatch.setattr(interrupt, "STOP_POINTS_MAX", sys.maxsize)
+    monkeypatch.setattr(interrupt.host, "thread_cpu_clock", lambda: None)
     for _ in range(STOPS):
         async with running(LOOPS[loop]) as handler:
             await handler.stop()
@@ -100,7 +115,8 @@ async def test_a_loop_whose_call_always_raises_is_stopped():
 
 
 @needs_stop_points
-async def test_a_thread_that_has_just_blocked_is_stopped_when_it_wakes():
+async def test_a_thread_that_has_just_blocked_is_stopped_when_it_wakes(monkeypatch):
+    monkeypatch.setattr(interrupt, "STOP_POINTS_MAX", sys.maxsize)
     async with running("items.get()\ninner.acquire()") as handler:
         await async_wait_until(lambda: sys._current_frames()[handler.ident].f_lineno == 3)
         await handler.interrupt_until(lambda: handler.interrupter.interrupted)
@@ -141,11 +157,16 @@ async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
 @needs_stop_points
 @pytest.mark.parametrize(
     ("body", "opname"),
-    [("try: return abs(1)\nfinally: inner.release()", "CALL"), (LOOPS["try acquire"], "JUMP_BACKWARD")],
+    [
+        ("try: return abs(1)\nfinally: inner.release()", "CALL"),
+        ("while True:\n    try: is_open\n    finally:\n        if is_open: inner.release()", "JUMP_BACKWARD"),
+    ],
 )
-def test_no_stop_point_skips_a_release_or_adds_one(body, opname):
+def test_no_stop_point_skips_a_release(body, opname):
     code = Handler(body).names["task"].__code__
-    in_body = [each for each in dis.get_instructions(code) if each.line_number != 2]
-    position = next(each.offset for each in in_body if each.opname == opname)
+    instructions = {each.offset: each for each in dis.get_instructions(code) if each.line_number != 2}
+    position = next(offset for offset, each in instructions.items() if each.opname == opname)
 
-    assert stop_point.next_safe_offset(code, position) is None
+    offset = next_safe_offset(code, position)
+
+    assert offset in (None, position) or instructions[offset].opname == "NOP"

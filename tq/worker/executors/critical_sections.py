@@ -53,11 +53,15 @@ def section_of(frames: Sequence[FrameType]) -> Section:
     last = frames[-1]
     if any(frame.f_code.co_filename == _IMPORT_MACHINERY for frame in frames):
         return Section.CRITICAL
-    if _is_at_lock(last) and "BACKWARD" not in dis.opname[last.f_code.co_code[last.f_lasti]]:
+    if _is_at_lock(last) and not is_repeating_loop(last):
         return Section.CRITICAL
     if any(frame.f_code.co_name in _CLEANUP_METHODS or _is_at_lock(frame) for frame in frames):
         return Section.CLEANUP
     return Section.ORDINARY
+
+
+def is_repeating_loop(frame: FrameType) -> bool:
+    return "BACKWARD" in dis.opname[frame.f_code.co_code[frame.f_lasti]]
 
 
 def module_being_imported(frames: Sequence[FrameType]) -> str:

@@ -9,8 +9,8 @@ The exception arrives where the thread last gave up the GIL, so its frames tell 
 safe; see `critical_sections`. It is raised once, or it would interrupt the cleanup that it causes. But Python
 discards an exception in a finalizer or a weak reference's callback, and then it is raised again.
 
-From CPython 3.13, only a blocked thread receives the exception where its frames show. They do not show
-whether it is blocked, so `stop_point` is tried first.
+From CPython 3.13, only a blocked thread receives the exception where its frames show. So `stop_point` is
+tried first, until the thread's CPU time stands still.
 """
 
 from __future__ import annotations
@@ -32,7 +32,12 @@ from tq.app.control import Stopped
 from tq.app.resources.waits import is_in_generator
 from tq.app.thread_frames import frames_of_thread
 from tq.worker.executors import stop_point
-from tq.worker.executors.critical_sections import Section, module_being_imported, section_of
+from tq.worker.executors.critical_sections import (
+    Section,
+    is_repeating_loop,
+    module_being_imported,
+    section_of,
+)
 
 BLOCKED_RETRY_S = 0.1
 """Interval between tries to interrupt a blocked thread. Bounds how long it runs after the call returns."""
@@ -42,8 +47,8 @@ CLEANUP_S_MAX = 0.15
 MODULE_S_MAX = 1.0
 """How long Stopped waits for the code of one module. A library spreads its import over many modules, while a
 script that is run by importing it may never end."""
-STOP_POINTS_MAX = 10
-"""After this many stop points that it has not reached, a thread is taken to be blocked."""
+STOP_POINTS_MAX = 5
+"""How many stop points a running thread may miss, as when its calls raise, before it gets the exception."""
 DELIVERY_STEPS = 10_000
 """Enough empty iterations for CPython to deliver a pending exception. Takes 0.3 ms, only after an interrupt.
 """
@@ -113,13 +118,17 @@ class ThreadInterrupter:
                 _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
         if not isinstance(sys.unraisablehook, _DiscardHook):
             sys.unraisablehook = _DiscardHook(sys.unraisablehook)
-        self._raise_stopped(attempt, frames, position)
+        self._raise_stopped(attempt, frames, position, has_run)
         return RUNNING_RETRY_S
 
-    def _raise_stopped(self, attempt: object, frames: list[FrameType], position: int) -> None:
+    def _raise_stopped(self, attempt: object, frames: list[FrameType], position: int, has_run: bool) -> None:
         """Raise Stopped in the thread, unless it has moved on from this place."""
-        uses_stop_point = stop_point.IS_NEEDED and self._stop_points_tried < STOP_POINTS_MAX
+        may_be_running = has_run or is_repeating_loop(frames[-1])
+        uses_stop_point = (
+            stop_point.IS_NEEDED and may_be_running and self._stop_points_tried < STOP_POINTS_MAX
+        )
         if uses_stop_point:
+            self._stop_points_tried += 1
             throw = self._stop_point.prepare(
                 frames[-1], position, partial(setattr, self, "interrupted", attempt)
             )
@@ -127,9 +136,7 @@ class ThreadInterrupter:
             throw = _thrower(self._thread_id)
         # Only a call gives up the GIL, and none follows the last comparison.
         if frames_of_thread(self._thread_id) == frames and frames[-1].f_lasti == position:
-            if uses_stop_point:
-                self._stop_points_tried += 1
-            else:
+            if not uses_stop_point:
                 self.interrupted = attempt
             throw()
 

@@ -12,22 +12,21 @@ so a stop point exists only briefly.
 from __future__ import annotations
 
 import asyncio
-import dis
 import operator
 import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from types import CodeType, FrameType
 from typing import Any
 
 from tq.app.control import Stopped
+from tq.worker.executors.safe_offsets import next_safe_offset
 
 IS_NEEDED = sys.version_info >= (3, 13)
 LIFETIME_S = 0.02
 """How long a stop point lasts unless it is cleared, which nothing does once the handler has ended."""
-POSITIONS_MAX = 256
 TOOL_IDS = (4, 3)
 """The ids that `sys.monitoring` does not reserve for debuggers, coverage, profilers or optimizers."""
 
@@ -64,32 +63,6 @@ class StopPoint:
 def is_at_stop_point(frames: Sequence[FrameType]) -> bool:
     """Whether the thread is in the callback, where it may be about to raise Stopped."""
     return any(frame.f_code is _raise_at.__code__ for frame in frames)
-
-
-@lru_cache(POSITIONS_MAX)
-def next_safe_offset(code: CodeType, position: int) -> int | None:
-    """Return the offset of the next instruction, if an exception there runs the right cleanup code."""
-    bytecode: Any = dis.Bytecode(code)
-    instructions: list[dis.Instruction] = list(bytecode)
-
-    def handler_at(offset: int) -> list[int]:
-        return [entry.target for entry in bytecode.exception_entries if entry.start <= offset < entry.end]
-
-    current = [each for each in instructions if each.offset <= position][-1]
-    repeats_loop = current.opname == "JUMP_BACKWARD"
-    start = current.argval if repeats_loop else position + 1
-    # The exception table may leave out a NOP too.
-    following: Any = next(
-        (each for each in instructions if each.offset >= start and each.opname != "NOP"), None
-    )
-    if following is None:
-        return None
-    # If a loop begins with `try: lock.acquire()`, its `finally` block would release another thread's lock.
-    takes_lock = any(
-        each.argval == "acquire" for each in bytecode if each.line_number == following.line_number
-    )
-    is_safe = handler_at(following.offset) == handler_at(position) or (repeats_loop and not takes_lock)
-    return following.offset if is_safe else None
 
 
 def _raise_at(frame: FrameType, offset: int, on_raise: Callable[[], None], _: CodeType, reached: int) -> None:

@@ -167,7 +167,7 @@ class HandlerThread(threading.Thread):
         self._buffer = buffer
         self._guard = threading.Lock()
         self._attempt: RunningAttempt | None = None
-        self._was_interrupted = False
+        self._may_be_interrupted = False
         self._is_retired = False
         self._interrupter: ThreadInterrupter | None = None
 
@@ -203,9 +203,8 @@ class HandlerThread(threading.Thread):
         with self._guard:
             if self._attempt is not attempt or self._interrupter is None:
                 return BLOCKED_RETRY_S
-            retry_s = self._interrupter.interrupt(attempt.key, lambda: self.is_running(attempt))
-            self._was_interrupted |= self._interrupter.interrupted == attempt.key
-            return retry_s
+            self._may_be_interrupted = True
+            return self._interrupter.interrupt(attempt.key, lambda: self.is_running(attempt))
 
     def retire(self, attempt: RunningAttempt) -> bool:
         """Exit after this attempt. Returns False, and keeps the thread, if it has already finished."""
@@ -242,10 +241,10 @@ class HandlerThread(threading.Thread):
             try:
                 with self._guard:
                     self._attempt = None
-                if self._was_interrupted:
+                if self._may_be_interrupted:
                     receive_stopped()
                     release_logging_locks()
-                    self._was_interrupted = False
+                    self._may_be_interrupted = False
                 return
             except Stopped:
                 continue
