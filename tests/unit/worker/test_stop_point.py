@@ -7,7 +7,7 @@ import sys
 import threading
 from contextlib import asynccontextmanager, suppress
 from textwrap import indent
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 
 import pytest
 
@@ -159,6 +159,7 @@ async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
     ("body", "opname"),
     [
         ("try: return abs(1)\nfinally: inner.release()", "CALL"),
+        ("try: is_open\nfinally: abs(1); inner.release()", "CALL"),
         ("while True:\n    try: is_open\n    finally:\n        if is_open: inner.release()", "JUMP_BACKWARD"),
     ],
 )
@@ -167,6 +168,19 @@ def test_no_stop_point_skips_a_release(body, opname):
     instructions = {each.offset: each for each in dis.get_instructions(code) if each.line_number != 2}
     position = next(offset for offset, each in instructions.items() if each.opname == opname)
 
-    offset = next_safe_offset(code, position)
+    offset = next_safe_offset(SimpleNamespace(f_code=code, f_back=None), position)
 
-    assert offset in (None, position) or instructions[offset].opname == "NOP"
+    assert offset is None or instructions[offset].opname in ("NOP", "JUMP_BACKWARD")
+
+
+@needs_stop_points
+def test_a_function_that_a_finally_block_calls_is_not_stopped_at_its_entry():
+    def has_stop_point_at_entry():
+        return next_safe_offset(sys._getframe(), 0) is not None
+
+    try:
+        in_body = has_stop_point_at_entry()
+    finally:
+        in_finally = has_stop_point_at_entry()
+
+    assert (in_body, in_finally) == (True, False)

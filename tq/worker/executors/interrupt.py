@@ -118,15 +118,14 @@ class ThreadInterrupter:
                 _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
         if not isinstance(sys.unraisablehook, _DiscardHook):
             sys.unraisablehook = _DiscardHook(sys.unraisablehook)
-        self._raise_stopped(attempt, frames, position, has_run)
+        # In cleanup code, a late exception is the better one: it lets one more call finish.
+        can_aim = is_repeating_loop(frames[-1]) or (has_run and section is Section.ORDINARY)
+        self._raise_stopped(attempt, frames, position, can_aim)
         return RUNNING_RETRY_S
 
-    def _raise_stopped(self, attempt: object, frames: list[FrameType], position: int, has_run: bool) -> None:
+    def _raise_stopped(self, attempt: object, frames: list[FrameType], position: int, can_aim: bool) -> None:
         """Raise Stopped in the thread, unless it has moved on from this place."""
-        may_be_running = has_run or is_repeating_loop(frames[-1])
-        uses_stop_point = (
-            stop_point.IS_NEEDED and may_be_running and self._stop_points_tried < STOP_POINTS_MAX
-        )
+        uses_stop_point = stop_point.IS_NEEDED and can_aim and self._stop_points_tried < STOP_POINTS_MAX
         if uses_stop_point:
             self._stop_points_tried += 1
             throw = self._stop_point.prepare(

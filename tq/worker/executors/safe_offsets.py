@@ -9,7 +9,8 @@ from __future__ import annotations
 import dis
 from bisect import bisect_right
 from functools import lru_cache
-from types import CodeType
+from itertools import dropwhile
+from types import CodeType, FrameType
 from typing import Any
 
 CODE_OBJECTS_MAX = 32
@@ -17,9 +18,13 @@ CODE_OBJECTS_MAX = 32
 _BRANCH_PARTS = ("POP_JUMP_IF", "NOT_TAKEN", "EXTENDED_ARG")
 
 
-def next_safe_offset(code: CodeType, position: int) -> int | None:
+def next_safe_offset(frame: FrameType, position: int) -> int | None:
     """Return the offset of a safe instruction that soon follows this position, if there is one."""
-    return _disassemble(code).next_safe_offset(position)
+    caller = frame.f_back
+    is_entering = dis.opname[frame.f_code.co_code[position]] == "RESUME"
+    if is_entering and caller is not None and _disassemble(caller.f_code).must_not_raise(caller.f_lasti):
+        return None
+    return _disassemble(frame.f_code).next_safe_offset(position)
 
 
 class _Disassembly:
@@ -34,13 +39,22 @@ class _Disassembly:
             for entry in bytecode.exception_entries
             for offset in range(entry.start, entry.end)
         }
+        # Handlers come last, and each `finally` block has a copy among them.
+        in_handlers = dropwhile(lambda each: each.opname != "PUSH_EXC_INFO", self._instructions)
+        self._cleanup = {(each.opname, each.positions) for each in in_handlers}
+
+    def must_not_raise(self, position: int) -> bool:
+        """Whether Stopped would cut a `finally` or `except` block short, or a bare `except` swallow it."""
+        instruction = self._instructions[self._index_of(position)]
+        is_cleanup = (instruction.opname, instruction.positions) in self._cleanup
+        return is_cleanup or self._is_under_bare_except(position)
 
     def next_safe_offset(self, position: int) -> int | None:
         index = self._index_of(position)
         if self._instructions[index].opname == "JUMP_BACKWARD":
             return self._in_next_iteration(index)
-        if self._is_under_bare_except(position):
-            return None  # it may swallow Stopped, which is raised only once
+        if self.must_not_raise(position):
+            return None
         offset = self._with_handler_of(index, start=index + 1)
         if offset is None and any("JUMP_IF" in each.opname for each in self._instructions[index : index + 2]):
             return position  # the exception table omits the test that ends a loop, so this call comes again

@@ -45,7 +45,7 @@ class StopPoint:
 
         The function does nothing if no safe instruction follows, or if other tools have all the ids.
         """
-        offset = next_safe_offset(frame.f_code, position)
+        offset = next_safe_offset(frame, position)
         if offset is None or not _TOOL.add(frame.f_code):
             return lambda: None
         self._monitored = frame.f_code, asyncio.get_running_loop().call_later(LIFETIME_S, self.clear)
