@@ -7,14 +7,14 @@ import sys
 import threading
 from contextlib import asynccontextmanager, suppress
 from textwrap import indent
-from types import FunctionType, SimpleNamespace
+from types import FunctionType
 
 import pytest
 
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.app.control import Stopped
 from tq.worker.executors import interrupt, stop_point
-from tq.worker.executors.safe_offsets import next_safe_offset
+from tq.worker.executors.safe_offsets import find_safe_offsets
 
 STOPS = 5
 LOOPS = {
@@ -24,7 +24,7 @@ LOOPS = {
     "try": "while is_open:\n    try:\n        1 / 0\n    except ZeroDivisionError:\n        pass",
     "comprehension": "while is_open: [n for n in range(1000) if n < 0]",
     "generator": "while is_open: sum(n for n in range(1000))",
-    "with": "while is_open:\n    with inner: pass",
+    "with": "while is_open:\n    with inner: pass\n    abs(1)",
     "acquire": "while is_open:\n    inner.acquire()\n    try: abs(1)\n    finally:\n        inner.release()",
     "try acquire": (
         "while True:\n    try:\n        inner.acquire()\n        if not abs(is_open): break\n"
@@ -39,9 +39,9 @@ LOOPS = {
     "bare except in for": (
         "for _ in iter(int, 1):\n    try:\n        if not is_open: return\n    except:\n        pass"
     ),
-    "bare except around a call": "while is_open:\n    try: abs(1)\n    except: pass",
+    "function": "def is_closed(): return not is_open\nfor _ in iter(int, 1):\n    if is_closed(): return",
+    "len": "for _ in iter(int, 1):\n    if len('') or not is_open: return",
     "none": "for _ in iter(int, 1):\n    if {False: 0}.get(is_open) is not None: return",
-    "continue": "while is_open:\n    try:\n        if is_open: continue\n    except:\n        pass",
     "long": "while is_open:\n" + "    abs(1)\n" * 300,
 }
 TIMING_OUT = "while is_open:\n    try: items.get(timeout=0.002)\n    except Empty: abs(1)"
@@ -117,7 +117,7 @@ async def test_a_loop_whose_call_always_raises_is_stopped():
 @needs_stop_points
 async def test_a_thread_that_has_just_blocked_is_stopped_when_it_wakes(monkeypatch):
     monkeypatch.setattr(interrupt, "STOP_POINTS_MAX", sys.maxsize)
-    async with running("items.get()\ninner.acquire()") as handler:
+    async with running("items.get()\ninner.acquire()\ntry: abs(1)\nfinally: abs(1)") as handler:
         await async_wait_until(lambda: sys._current_frames()[handler.ident].f_lineno == 3)
         await handler.interrupt_until(lambda: handler.interrupter.interrupted)
 
@@ -156,31 +156,23 @@ async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
 
 @needs_stop_points
 @pytest.mark.parametrize(
-    ("body", "opname"),
+    ("body", "is_moved"),
     [
-        ("try: return abs(1)\nfinally: inner.release()", "CALL"),
-        ("try: is_open\nfinally: abs(1); inner.release()", "CALL"),
-        ("while True:\n    try: is_open\n    finally:\n        if is_open: inner.release()", "JUMP_BACKWARD"),
+        ("for _ in [1]:\n    if here(): abs(1)", True),
+        ("here()\ninner.acquire()\ntry: abs(1)\nfinally: inner.release()", True),
+        ("here()\ntry:\n    inner.acquire()\n    abs(1)\nfinally: inner.release()", False),
+        ("inner.acquire()\nhere()\ninner.release()", False),
+        ("while True:\n    try:\n        if here(): continue\n        break\n    except: pass", False),
+        ("try: is_open\nfinally: here(); abs(1)", False),
+        ("for _ in [1]:\n    here()\n    count = 1", False),
+        ("for _ in [1]:\n    try: here()\n    except BaseException: pass", False),
+        ("for _ in [1]:\n    try: here()\n    except Stopped: pass\n    if is_open: abs(1)", False),
     ],
 )
-def test_no_stop_point_skips_a_release(body, opname):
-    code = Handler(body).names["task"].__code__
-    instructions = {each.offset: each for each in dis.get_instructions(code) if each.line_number != 2}
-    position = next(offset for offset, each in instructions.items() if each.opname == opname)
+def test_stopped_is_moved_only_from_a_harmful_place(body, is_moved):
+    names, places = Handler(body).names, []
+    names["here"] = lambda: places.append(find_safe_offsets(sys._getframe(1), sys._getframe(1).f_lasti))
 
-    offset = next_safe_offset(SimpleNamespace(f_code=code, f_back=None), position)
+    names["task"]()
 
-    assert offset is None or instructions[offset].opname in ("NOP", "JUMP_BACKWARD")
-
-
-@needs_stop_points
-def test_a_function_that_a_finally_block_calls_is_not_stopped_at_its_entry():
-    def has_stop_point_at_entry():
-        return next_safe_offset(sys._getframe(), 0) is not None
-
-    try:
-        in_body = has_stop_point_at_entry()
-    finally:
-        in_finally = has_stop_point_at_entry()
-
-    assert (in_body, in_finally) == (True, False)
+    assert [place is not None for place in places] == [is_moved]

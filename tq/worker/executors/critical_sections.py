@@ -27,7 +27,6 @@ _LOCK_CALLS = frozenset(
 )
 _WITH_OPCODE = dis.opmap.get("LOAD_SPECIAL")
 """From Python 3.14, `with` uses an ordinary call for `__enter__`, so it has the same gap as `acquire`."""
-_EXIT_CALL = bytes(dis.opmap[name] for name in ("LOAD_CONST", "LOAD_CONST", "LOAD_CONST", "CALL"))
 _SLEEPS = frozenset(
     {"Condition.wait", "Thread._wait_for_tstate_lock"}
     | {sleep.__qualname__ for sleep in (Latch.wait, Signal.wait, ThreadWaiter.sleep, sleep_interruptibly)}
@@ -80,16 +79,7 @@ def _start_of_module(frames: Sequence[FrameType]) -> int:
 
 
 def _is_at_lock(frame: FrameType) -> bool:
-    return frame.f_lineno in _lock_lines(frame.f_code) and not _is_at_exit_call(frame)
-
-
-def _is_at_exit_call(frame: FrameType) -> bool:
-    """Whether this is the call `__exit__(None, None, None)`, which Python 3.14 counts to the `with` line.
-
-    It has no gap, and a short loop is hardly ever found anywhere else.
-    """
-    opcodes = frame.f_code.co_code[: frame.f_lasti + 1 : 2]
-    return _WITH_OPCODE in [*opcodes] and opcodes.endswith(_EXIT_CALL)
+    return frame.f_lineno in _lock_lines(frame.f_code)
 
 
 @lru_cache(CODE_OBJECTS_MAX)

@@ -9,8 +9,8 @@ The exception arrives where the thread last gave up the GIL, so its frames tell 
 safe; see `critical_sections`. It is raised once, or it would interrupt the cleanup that it causes. But Python
 discards an exception in a finalizer or a weak reference's callback, and then it is raised again.
 
-From CPython 3.13, only a blocked thread receives the exception where its frames show. So `stop_point` is
-tried first, until the thread's CPU time stands still.
+From CPython 3.13, a thread that was running receives the exception one check later. Where that would do harm,
+a `stop_point` is tried first, until the thread's CPU time shows that it is blocked.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from tq.worker.executors.critical_sections import (
     module_being_imported,
     section_of,
 )
+from tq.worker.executors.safe_offsets import find_safe_offsets
 
 BLOCKED_RETRY_S = 0.1
 """Interval between tries to interrupt a blocked thread. Bounds how long it runs after the call returns."""
@@ -118,26 +119,24 @@ class ThreadInterrupter:
                 _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
         if not isinstance(sys.unraisablehook, _DiscardHook):
             sys.unraisablehook = _DiscardHook(sys.unraisablehook)
-        # In cleanup code, a late exception is the better one: it lets one more call finish.
-        can_aim = is_repeating_loop(frames[-1]) or (has_run and section is Section.ORDINARY)
-        self._raise_stopped(attempt, frames, position, can_aim)
+        if (has_run or is_repeating_loop(frames[-1])) and self._set_stop_point(attempt, frames[-1], position):
+            return RUNNING_RETRY_S
+        throw = _thrower(self._thread_id)
+        # The thread may have moved on. Only a call gives up the GIL, and none follows the last comparison.
+        if frames_of_thread(self._thread_id) == frames and frames[-1].f_lasti == position:
+            self.interrupted = attempt
+            throw()
         return RUNNING_RETRY_S
 
-    def _raise_stopped(self, attempt: object, frames: list[FrameType], position: int, can_aim: bool) -> None:
-        """Raise Stopped in the thread, unless it has moved on from this place."""
-        uses_stop_point = stop_point.IS_NEEDED and can_aim and self._stop_points_tried < STOP_POINTS_MAX
-        if uses_stop_point:
-            self._stop_points_tried += 1
-            throw = self._stop_point.prepare(
-                frames[-1], position, partial(setattr, self, "interrupted", attempt)
-            )
-        else:
-            throw = _thrower(self._thread_id)
-        # Only a call gives up the GIL, and none follows the last comparison.
-        if frames_of_thread(self._thread_id) == frames and frames[-1].f_lasti == position:
-            if not uses_stop_point:
-                self.interrupted = attempt
-            throw()
+    def _set_stop_point(self, attempt: object, frame: FrameType, position: int) -> bool:
+        """Set a stop point and return True, if the thread would receive Stopped at a harmful place."""
+        if not stop_point.IS_NEEDED or self._stop_points_tried >= STOP_POINTS_MAX:
+            return False
+        place = find_safe_offsets(frame, position)
+        if place is None:
+            return False
+        self._stop_points_tried += 1
+        return self._stop_point.set(place, partial(setattr, self, "interrupted", attempt))
 
     def _waits_for_module(self, module: str) -> bool:
         """Count the time that the thread has spent in the module that it is importing, if there is one."""

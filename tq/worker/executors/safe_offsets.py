@@ -1,103 +1,142 @@
-"""Chooses the instruction for a stop point, so that an exception there runs the right cleanup code.
+"""Finds where an asynchronous exception would do harm from CPython 3.13, and where to raise it instead.
 
-An instruction is safe if it has the same exception handler as the place where the thread was found. Entering
-a `try` block would run a `finally` block too many, and leaving one would skip it.
+A running thread receives it at its next check, which is a call or a backward jump. Two checks are harmful:
+
+- The compiler leaves a conditional backward jump out of the exception table, so an exception there skips the
+  function's `finally` and `with` blocks. The safe place is the start of the next iteration.
+- After a call that takes a lock, the block that releases it has not begun. The safe place is before the call.
+
+At any other check the exception stays where it is. Programs rely on that place, for example to finish a
+`finally` block of one call.
 """
 
 from __future__ import annotations
 
 import dis
 from bisect import bisect_right
+from collections.abc import Iterator
 from functools import lru_cache
-from itertools import dropwhile
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 CODE_OBJECTS_MAX = 32
+CODE_BYTES_MAX = 32_768
+"""A longer function is not examined, because that would stall the main loop."""
 
+_CHECKS = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX", "JUMP_BACKWARD"})
+_EXITS = frozenset({"RETURN_VALUE", "RETURN_CONST", "YIELD_VALUE", "RAISE_VARARGS", "RERAISE"})
+_BEYOND_HANDLER = ("tq.worker.", "asyncio.")
+"""A frame of these packages may outlive the attempt, so a stop point there could hit another task."""
 _BRANCH_PARTS = ("POP_JUMP_IF", "NOT_TAKEN", "EXTENDED_ARG")
 
 
-def next_safe_offset(frame: FrameType, position: int) -> int | None:
-    """Return the offset of a safe instruction that soon follows this position, if there is one."""
-    caller = frame.f_back
-    is_entering = dis.opname[frame.f_code.co_code[position]] == "RESUME"
-    if is_entering and caller is not None and _disassemble(caller.f_code).must_not_raise(caller.f_lasti):
-        return None
-    return _disassemble(frame.f_code).next_safe_offset(position)
+class SafeOffsets(NamedTuple):
+    frame: FrameType
+    offsets: frozenset[int]
 
 
-class _Disassembly:
-    """The instructions and the exception table of one function, on Python 3.13 or later."""
+def find_safe_offsets(frame: FrameType, position: int) -> SafeOffsets | None:
+    """Return where a thread at this position should raise Stopped, or None if its next check is harmless."""
+    while len(frame.f_code.co_code) <= CODE_BYTES_MAX:
+        if str(frame.f_globals.get("__name__")).startswith(_BEYOND_HANDLER):
+            break
+        function = _disassemble(frame.f_code)
+        if frame.f_back is None or not function.exits_without_check(position):
+            offsets = frozenset(function.safe_offsets(position))
+            return SafeOffsets(frame, offsets) if offsets else None
+        frame = frame.f_back
+        position = frame.f_lasti
+    return None
+
+
+class _Function:
+    """The instructions and the exception table of one function. Private methods take list indexes."""
 
     def __init__(self, code: CodeType) -> None:
         bytecode: Any = dis.Bytecode(code)
         self._instructions = list(bytecode)
         self._offsets: list[int] = [each.offset for each in self._instructions]
-        self._handlers = {
-            offset: entry.target
-            for entry in bytecode.exception_entries
-            for offset in range(entry.start, entry.end)
-        }
-        # Handlers come last, and each `finally` block has a copy among them.
-        in_handlers = dropwhile(lambda each: each.opname != "PUSH_EXC_INFO", self._instructions)
-        self._cleanup = {(each.opname, each.positions) for each in in_handlers}
+        self._handlers: list[int | None] = [None] * len(self._offsets)
+        for entry in bytecode.exception_entries:
+            for index in range(self._index_of(entry.start), self._index_of(entry.end - 1) + 1):
+                self._handlers[index] = entry.target
+        self._acquiring_lines = {each.line_number for each in self._instructions if each.argval == "acquire"}
+        self._may_catch_stopped = "Stopped" in code.co_names
 
-    def must_not_raise(self, position: int) -> bool:
-        """Whether Stopped would cut a `finally` or `except` block short, or a bare `except` swallow it."""
-        instruction = self._instructions[self._index_of(position)]
-        is_cleanup = (instruction.opname, instruction.positions) in self._cleanup
-        return is_cleanup or self._is_under_bare_except(position)
+    def exits_without_check(self, position: int) -> bool:
+        return not self._next_checks(self._index_of(position))
 
-    def next_safe_offset(self, position: int) -> int | None:
-        index = self._index_of(position)
-        if self._instructions[index].opname == "JUMP_BACKWARD":
-            return self._in_next_iteration(index)
-        if self.must_not_raise(position):
+    def safe_offsets(self, position: int) -> Iterator[int]:
+        """Yield a replacement for each harmful check that can be the next one."""
+        current = self._index_of(position)
+        checks = self._next_checks(current)
+        if self._is_loop_jump(current):
+            checks.append(current)  # calls such as `len` make no check, so this one may be the next again
+        for check in checks:
+            safe = self._instead_of_jump(check) if self._is_loop_jump(check) else self._instead_of_call(check)
+            if safe is not None and not self._may_escape_handler(current, safe):
+                yield self._offsets[safe]
+
+    def _next_checks(self, current: int) -> list[int]:
+        reached: set[int] = set()
+        waiting = self._successors(current)
+        while waiting:
+            if (index := waiting.pop()) not in reached and self._instructions[index].opname not in _CHECKS:
+                waiting += self._successors(index)
+            reached.add(index)
+        return [index for index in reached if self._instructions[index].opname in _CHECKS]
+
+    def _successors(self, index: int) -> list[int]:
+        instruction = self._instructions[index]
+        targets = [] if instruction.jump_target is None else [self._index_of(instruction.jump_target)]
+        goes_on = instruction.opname not in _EXITS and not instruction.opname.startswith("JUMP")
+        return [*targets, index + 1] if goes_on and index + 1 < len(self._offsets) else targets
+
+    def _instead_of_call(self, call: int) -> int | None:
+        if self._instructions[call - 1].opname == "LOAD_SPECIAL":  # `__enter__`, from Python 3.14
+            return call
+        if self._instructions[call].line_number not in self._acquiring_lines:
             return None
-        offset = self._with_handler_of(index, start=index + 1)
-        if offset is None and any("JUMP_IF" in each.opname for each in self._instructions[index : index + 2]):
-            return position  # the exception table omits the test that ends a loop, so this call comes again
-        return offset
+        # After `try: lock.acquire()`, the `finally` block expects the lock to be held.
+        following = self._skip(call + 1, ("POP_TOP", "NOP"))
+        enters_try = self._handlers[following] not in (None, *self._handlers[: call + 1])
+        return call if enters_try or self._handlers[call] is None else None
 
-    def _is_under_bare_except(self, position: int) -> bool:
-        if position not in self._handlers:
-            return False
-        start = self._index_of(self._handlers[position])
+    def _instead_of_jump(self, jump: int) -> int | None:
+        condition = jump - 1
+        while self._instructions[condition].opname.startswith(_BRANCH_PARTS):
+            condition -= 1
+        is_conditional = any("JUMP" in each.opname for each in self._instructions[condition + 1 : jump])
+        if not is_conditional or self._handlers[jump] is not None or self._handlers[condition] is None:
+            return None
+        head = self._skip(self._index_of(self._instructions[jump].jump_target), ("NOP",))
+        if self._instructions[head].opname == "FOR_ITER":
+            return head
+        if self._handlers[head] == self._handlers[condition]:
+            return None if self._is_under_bare_except(head) else head
+        # The loop begins with `try`, whose `finally` block would run once too often.
+        line, head_line = (self._instructions[each].line_number or 0 for each in (condition, head))
+        return condition if line < head_line else None  # only the condition of a `while` ends an iteration
+
+    def _may_escape_handler(self, current: int, safe: int) -> bool:
+        """Whether the thread may be briefly blocked in a call that has its own `except Stopped`."""
+        return self._may_catch_stopped and self._handlers[current] not in (None, self._handlers[safe])
+
+    def _is_under_bare_except(self, index: int) -> bool:
+        """Whether a handler that may be inside the loop would swallow Stopped, which is raised only once."""
+        start = self._index_of(self._handlers[index] or 0)
         return [each.opname for each in self._instructions[start : start + 2]] == ["PUSH_EXC_INFO", "POP_TOP"]
 
-    def _in_next_iteration(self, jump: int) -> int | None:
-        head = self._index_of(self._instructions[jump].argval)
-        if self._instructions[head].opname == "FOR_ITER":
-            return self._offsets[head]
-        end = self._end_of_loop(jump)
-        if (offset := self._with_handler_of(end, start=head)) is not None:
-            return offset
-        # The loop begins with `try`, so the next iteration must finish. A condition may be in its `finally`.
-        is_while = (self._instructions[end].line_number or 0) < (self._instructions[head].line_number or 0)
-        return self._offsets[end] if end == jump or is_while else None
+    def _is_loop_jump(self, index: int) -> bool:
+        return bool(self._instructions[index].opname == "JUMP_BACKWARD")
 
-    def _end_of_loop(self, jump: int) -> int:
-        """Return the jump, or its condition if the exception table may have omitted the jump."""
-        if self._offsets[jump] in self._handlers:
-            return jump
-        index = jump - 1
-        while self._instructions[index].opname.startswith(_BRANCH_PARTS):
-            index -= 1
-        is_conditional = any("JUMP" in each.opname for each in self._instructions[index + 1 : jump])
-        return index if is_conditional else jump
-
-    def _with_handler_of(self, index: int, start: int) -> int | None:
-        """Return the offset of the instruction at `start`, or after its NOPs, if it has that handler."""
-        for each in range(start, len(self._offsets)):
-            if self._handlers.get(self._offsets[each]) == self._handlers.get(self._offsets[index]):
-                return self._offsets[each]
-            if self._instructions[each].opname != "NOP":
-                break
-        return None
+    def _skip(self, index: int, opnames: tuple[str, ...]) -> int:
+        while self._instructions[index].opname in opnames:
+            index += 1
+        return index
 
     def _index_of(self, offset: int) -> int:
         return bisect_right(self._offsets, offset) - 1
 
 
-_disassemble = lru_cache(CODE_OBJECTS_MAX)(_Disassembly)
+_disassemble = lru_cache(CODE_OBJECTS_MAX)(_Function)

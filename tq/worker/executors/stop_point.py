@@ -1,12 +1,7 @@
-"""Makes a thread raise Stopped at its next instruction, as a debugger's breakpoint would pause it.
+"""Makes a thread raise Stopped at a chosen instruction, as a debugger's breakpoint would pause it.
 
-From CPython 3.13, a running thread receives an asynchronous exception one check later than its frames show,
-which may be just after it has taken a lock. The jump at the end of a loop is such a check, and the compiler
-often leaves that jump out of the exception table. An exception there skips the function's `finally` and
-`with` blocks.
-
-`sys.monitoring` can raise an exception at a chosen instruction instead. It slows the function in all threads,
-so a stop point exists only briefly.
+`safe_offsets` says when that is needed. It uses `sys.monitoring`, which slows the function in all threads, so
+a stop point exists only briefly.
 """
 
 from __future__ import annotations
@@ -22,7 +17,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from tq.app.control import Stopped
-from tq.worker.executors.safe_offsets import next_safe_offset
+from tq.worker.executors.safe_offsets import SafeOffsets
 
 IS_NEEDED = sys.version_info >= (3, 13)
 LIFETIME_S = 0.02
@@ -40,16 +35,13 @@ class StopPoint:
         self._thread_values = vars(_CALLBACKS)
         self._monitored: tuple[CodeType, asyncio.TimerHandle] | None = None
 
-    def prepare(self, frame: FrameType, position: int, on_raise: Callable[[], None]) -> Callable[[], object]:
-        """Return a function that sets the stop point after this position, and runs no bytecode.
-
-        The function does nothing if no safe instruction follows, or if other tools have all the ids.
-        """
-        offset = next_safe_offset(frame, position)
-        if offset is None or not _TOOL.add(frame.f_code):
-            return lambda: None
-        self._monitored = frame.f_code, asyncio.get_running_loop().call_later(LIFETIME_S, self.clear)
-        return partial(self._thread_values.update, callback=partial(_raise_at, frame, offset, on_raise))
+    def set(self, place: SafeOffsets, on_raise: Callable[[], None]) -> bool:
+        """Raise Stopped if the thread soon reaches that place. Return False if other tools have every id."""
+        if not _TOOL.add(place.frame.f_code):
+            return False
+        self._monitored = place.frame.f_code, asyncio.get_running_loop().call_later(LIFETIME_S, self.clear)
+        self._thread_values["callback"] = partial(_raise_at, place, on_raise)
+        return True
 
     def clear(self) -> None:
         self._thread_values.pop("callback", None)
@@ -65,8 +57,8 @@ def is_at_stop_point(frames: Sequence[FrameType]) -> bool:
     return any(frame.f_code is _raise_at.__code__ for frame in frames)
 
 
-def _raise_at(frame: FrameType, offset: int, on_raise: Callable[[], None], _: CodeType, reached: int) -> None:
-    if reached == offset and sys._getframe(1) is frame:
+def _raise_at(place: SafeOffsets, on_raise: Callable[[], None], _: CodeType, offset: int) -> None:
+    if offset in place.offsets and sys._getframe(1) is place.frame:
         vars(_CALLBACKS).pop("callback", None)
         on_raise()
         raise Stopped
