@@ -35,15 +35,12 @@ LOOPS = {
         "while True:\n    try:\n        taken = 1\n        if not is_open: return\n"
         "    finally:\n        del taken"
     ),
-    "bare except": "while is_open:\n    try:\n        is_open + 1\n    except:\n        pass",
-    "bare except in for": (
-        "for _ in iter(int, 1):\n    try:\n        if not is_open: return\n    except:\n        pass"
-    ),
     "function": "def is_closed(): return not is_open\nfor _ in iter(int, 1):\n    if is_closed(): return",
     "len": "for _ in iter(int, 1):\n    if len('') or not is_open: return",
     "none": "for _ in iter(int, 1):\n    if {False: 0}.get(is_open) is not None: return",
     "long": "while is_open:\n" + "    abs(1)\n" * 300,
 }
+FILTER = "for _ in [1]:\n    if here(): abs(1)"
 TIMING_OUT = "while is_open:\n    try: items.get(timeout=0.002)\n    except Empty: abs(1)"
 
 needs_stop_points = pytest.mark.skipif(not stop_point.IS_NEEDED, reason="they are used from Python 3.13")
@@ -97,7 +94,7 @@ def holds_tool_id():
 @pytest.mark.parametrize("loop", LOOPS)
 async def test_a_stopped_loop_releases_its_locks(loop, monkeypatch):
     # On a loaded machine, a thread that gets no CPU would be taken to be blocked.
-    monkeypatch.setattr(interrupt, "STOP_POINTS_MAX", sys.maxsize)
+    monkeypatch.setattr(interrupt, "STOP_POINTS_S_MAX", sys.maxsize)
     monkeypatch.setattr(interrupt.host, "thread_cpu_clock", lambda: None)
     for _ in range(STOPS):
         async with running(LOOPS[loop]) as handler:
@@ -116,7 +113,7 @@ async def test_a_loop_whose_call_always_raises_is_stopped():
 
 @needs_stop_points
 async def test_a_thread_that_has_just_blocked_is_stopped_when_it_wakes(monkeypatch):
-    monkeypatch.setattr(interrupt, "STOP_POINTS_MAX", sys.maxsize)
+    monkeypatch.setattr(interrupt, "STOP_POINTS_S_MAX", sys.maxsize)
     async with running("items.get()\ninner.acquire()\ntry: abs(1)\nfinally: abs(1)") as handler:
         await async_wait_until(lambda: sys._current_frames()[handler.ident].f_lineno == 3)
         await handler.interrupt_until(lambda: handler.interrupter.interrupted)
@@ -158,11 +155,15 @@ async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
 @pytest.mark.parametrize(
     ("body", "is_moved"),
     [
-        ("for _ in [1]:\n    if here(): abs(1)", True),
+        (FILTER, True),
         ("here()\ninner.acquire()\ntry: abs(1)\nfinally: inner.release()", True),
         ("here()\ntry:\n    inner.acquire()\n    abs(1)\nfinally: inner.release()", False),
         ("inner.acquire()\nhere()\ninner.release()", False),
         ("while True:\n    try:\n        if here(): continue\n        break\n    except: pass", False),
+        (f"try:\n{indent(FILTER, '    ')}\nexcept BaseException: raise", True),
+        (f"try:\n{indent(FILTER, '    ')}\nexcept BaseException: pass", False),
+        (f"try:\n{indent(FILTER, '    ')}\nexcept KeyError: pass\nexcept: pass", False),
+        ("for _ in [1]:\n    try: here()\n    except BaseException: raise\n    if is_open: abs(1)", False),
         ("try: is_open\nfinally: here(); abs(1)", False),
         ("for _ in [1]:\n    here()\n    count = 1", False),
         ("for _ in [1]:\n    try: here()\n    except BaseException: pass", False),

@@ -18,6 +18,7 @@ from __future__ import annotations
 import _thread
 import ctypes
 import logging
+import math
 import sys
 import threading
 import time
@@ -48,8 +49,8 @@ CLEANUP_S_MAX = 0.15
 MODULE_S_MAX = 1.0
 """How long Stopped waits for the code of one module. A library spreads its import over many modules, while a
 script that is run by importing it may never end."""
-STOP_POINTS_MAX = 5
-"""How many stop points a running thread may miss, as when its calls raise, before it gets the exception."""
+STOP_POINTS_S_MAX = 0.03
+"""How long stop points are tried. A thread misses them if it takes another branch."""
 DELIVERY_STEPS = 10_000
 """Enough empty iterations for CPython to deliver a pending exception. Takes 0.3 ms, only after an interrupt.
 """
@@ -75,7 +76,8 @@ class ThreadInterrupter:
         self._last_module = "", 0.0
         """The module in which the thread was last found, and when."""
         self._stop_point = stop_point.StopPoint()
-        self._stop_points_tried = 0
+        self._stop_points_end: float | None = None
+        """When stop points are no longer tried. None until one has been."""
         self.reset()
         _THIS_THREAD.interrupter = self
 
@@ -83,7 +85,7 @@ class ThreadInterrupter:
         """Begin a stop request. Only CPU time from now on shows that the thread is running."""
         self._has_run()
         self._cleanup_ends = None
-        self._stop_points_tried = 0
+        self._stop_points_end = None
         self._module_seconds.clear()
         self._last_module = "", 0.0
 
@@ -97,7 +99,7 @@ class ThreadInterrupter:
         if self.interrupted == attempt:
             return BLOCKED_RETRY_S
         has_run = self._has_run()
-        is_due = has_run or self._cleanup_ends is not None or self._stop_points_tried > 0
+        is_due = has_run or self._cleanup_ends is not None or self._stop_points_end is not None
         if (
             not is_due
             or is_in_generator(self._thread_id)
@@ -130,12 +132,12 @@ class ThreadInterrupter:
 
     def _set_stop_point(self, attempt: object, frame: FrameType, position: int) -> bool:
         """Set a stop point and return True, if the thread would receive Stopped at a harmful place."""
-        if not stop_point.IS_NEEDED or self._stop_points_tried >= STOP_POINTS_MAX:
+        if not stop_point.IS_NEEDED or time.monotonic() >= (self._stop_points_end or math.inf):
             return False
         place = find_safe_offsets(frame, position)
         if place is None:
             return False
-        self._stop_points_tried += 1
+        self._stop_points_end = self._stop_points_end or time.monotonic() + STOP_POINTS_S_MAX
         return self._stop_point.set(place, partial(setattr, self, "interrupted", attempt))
 
     def _waits_for_module(self, module: str) -> bool:

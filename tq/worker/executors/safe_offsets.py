@@ -16,6 +16,7 @@ import dis
 from bisect import bisect_right
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -60,8 +61,9 @@ class _Function:
         for entry in bytecode.exception_entries:
             for index in range(self._index_of(entry.start), self._index_of(entry.end - 1) + 1):
                 self._handlers[index] = entry.target
-        self._acquiring_lines = {each.line_number for each in self._instructions if each.argval == "acquire"}
-        self._may_catch_stopped = "Stopped" in code.co_names
+        attributes = [each for each in self._instructions if each.opname == "LOAD_ATTR"]
+        self._acquiring_lines = {each.line_number for each in attributes if each.argval == "acquire"}
+        self._may_swallow_stopped = _may_swallow_stopped(self._instructions)
 
     def exits_without_check(self, position: int) -> bool:
         return not self._next_checks(self._index_of(position))
@@ -74,7 +76,8 @@ class _Function:
             checks.append(current)  # calls such as `len` make no check, so this one may be the next again
         for check in checks:
             safe = self._instead_of_jump(check) if self._is_loop_jump(check) else self._instead_of_call(check)
-            if safe is not None and not self._may_escape_handler(current, safe):
+            # A call may have given up the GIL itself. Stopped then arrives at once, and reaches its handler.
+            if safe is not None and self._handlers[current] in (None, self._handlers[safe]):
                 yield self._offsets[safe]
 
     def _next_checks(self, current: int) -> list[int]:
@@ -103,6 +106,8 @@ class _Function:
         return call if enters_try or self._handlers[call] is None else None
 
     def _instead_of_jump(self, jump: int) -> int | None:
+        if self._may_swallow_stopped:
+            return None  # skipping its handlers is what ends such a function
         condition = jump - 1
         while self._instructions[condition].opname.startswith(_BRANCH_PARTS):
             condition -= 1
@@ -110,22 +115,11 @@ class _Function:
         if not is_conditional or self._handlers[jump] is not None or self._handlers[condition] is None:
             return None
         head = self._skip(self._index_of(self._instructions[jump].jump_target), ("NOP",))
-        if self._instructions[head].opname == "FOR_ITER":
+        if self._instructions[head].opname == "FOR_ITER" or self._handlers[head] == self._handlers[condition]:
             return head
-        if self._handlers[head] == self._handlers[condition]:
-            return None if self._is_under_bare_except(head) else head
         # The loop begins with `try`, whose `finally` block would run once too often.
         line, head_line = (self._instructions[each].line_number or 0 for each in (condition, head))
         return condition if line < head_line else None  # only the condition of a `while` ends an iteration
-
-    def _may_escape_handler(self, current: int, safe: int) -> bool:
-        """Whether the thread may be briefly blocked in a call that has its own `except Stopped`."""
-        return self._may_catch_stopped and self._handlers[current] not in (None, self._handlers[safe])
-
-    def _is_under_bare_except(self, index: int) -> bool:
-        """Whether a handler that may be inside the loop would swallow Stopped, which is raised only once."""
-        start = self._index_of(self._handlers[index] or 0)
-        return [each.opname for each in self._instructions[start : start + 2]] == ["PUSH_EXC_INFO", "POP_TOP"]
 
     def _is_loop_jump(self, index: int) -> bool:
         return bool(self._instructions[index].opname == "JUMP_BACKWARD")
@@ -137,6 +131,20 @@ class _Function:
 
     def _index_of(self, offset: int) -> int:
         return bisect_right(self._offsets, offset) - 1
+
+
+def _may_swallow_stopped(instructions: list[dis.Instruction]) -> bool:
+    """Whether a function has more handlers that catch everything than bare `raise` statements."""
+    # A clause begins after PUSH_EXC_INFO, or where a failed match jumps to. A bare one drops the exception.
+    starts = {
+        after.offset if before.opname == "PUSH_EXC_INFO" else after.argval
+        for before, after in pairwise(instructions)
+        if before.opname in ("PUSH_EXC_INFO", "CHECK_EXC_MATCH")
+    }
+    bare_excepts = sum(each.opname == "POP_TOP" and each.offset in starts for each in instructions)
+    named = [each.argval for each in instructions].count("BaseException")
+    reraises = sum(each.opname == "RAISE_VARARGS" and not each.arg for each in instructions)
+    return bare_excepts + named > reraises
 
 
 _disassemble = lru_cache(CODE_OBJECTS_MAX)(_Function)
