@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import dis
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from functools import lru_cache
-from itertools import pairwise
+from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -61,17 +61,16 @@ class _Function:
         for entry in bytecode.exception_entries:
             for index in range(self._index_of(entry.start), self._index_of(entry.end - 1) + 1):
                 self._handlers[index] = entry.target
-        attributes = [each for each in self._instructions if each.opname == "LOAD_ATTR"]
-        self._acquiring_lines = {each.line_number for each in attributes if each.argval == "acquire"}
-        self._may_swallow_stopped = _may_swallow_stopped(self._instructions)
+        self._acquiring_lines = self._find_acquiring_lines()
+        self._may_swallow_stopped = any(map(self._swallows_everything, range(len(self._offsets) - 1)))
 
     def exits_without_check(self, position: int) -> bool:
-        return not self._next_checks(self._index_of(position))
+        return not self._first_reached(self._index_of(position), _CHECKS)
 
     def safe_offsets(self, position: int) -> Iterator[int]:
         """Yield a replacement for each harmful check that can be the next one."""
         current = self._index_of(position)
-        checks = self._next_checks(current)
+        checks = self._first_reached(current, _CHECKS)
         if self._is_loop_jump(current):
             checks.append(current)  # calls such as `len` make no check, so this one may be the next again
         for check in checks:
@@ -80,14 +79,34 @@ class _Function:
             if safe is not None and self._handlers[current] in (None, self._handlers[safe]):
                 yield self._offsets[safe]
 
-    def _next_checks(self, current: int) -> list[int]:
+    def _find_acquiring_lines(self) -> set[int]:
+        """Return the lines that take a lock. One after a `release` may only take it back, so is omitted."""
+        attributes = (each for each in self._instructions if each.opname == "LOAD_ATTR")
+        before_release = takewhile(lambda each: each.argval != "release", attributes)
+        return {each.line_number for each in before_release if each.argval == "acquire"}
+
+    def _swallows_everything(self, index: int) -> bool:
+        """Whether this instruction leads to a clause that catches everything, and need not raise again."""
+        instruction, following = self._instructions[index : index + 2]
+        if instruction.argval == "BaseException":
+            is_clause = following.opname == "CHECK_EXC_MATCH"  # otherwise it may be passed to `suppress`
+            return not is_clause or bool(self._first_reached(index, {"POP_EXCEPT"}))
+        if instruction.opname not in ("PUSH_EXC_INFO", "CHECK_EXC_MATCH"):
+            return False
+        # The next clause follows, or a failed match jumps to it. A bare one begins by dropping the exception.
+        clause = self._index_of(following.jump_target or following.offset)
+        is_bare: bool = self._instructions[clause].opname == "POP_TOP"
+        return is_bare and bool(self._first_reached(clause, {"POP_EXCEPT"}))
+
+    def _first_reached(self, start: int, opnames: Container[str]) -> list[int]:
+        """Return the first of these instructions on each path that raises no exception."""
         reached: set[int] = set()
-        waiting = self._successors(current)
+        waiting = self._successors(start)
         while waiting:
-            if (index := waiting.pop()) not in reached and self._instructions[index].opname not in _CHECKS:
+            if (index := waiting.pop()) not in reached and self._instructions[index].opname not in opnames:
                 waiting += self._successors(index)
             reached.add(index)
-        return [index for index in reached if self._instructions[index].opname in _CHECKS]
+        return [index for index in reached if self._instructions[index].opname in opnames]
 
     def _successors(self, index: int) -> list[int]:
         instruction = self._instructions[index]
@@ -131,20 +150,6 @@ class _Function:
 
     def _index_of(self, offset: int) -> int:
         return bisect_right(self._offsets, offset) - 1
-
-
-def _may_swallow_stopped(instructions: list[dis.Instruction]) -> bool:
-    """Whether a function has more handlers that catch everything than bare `raise` statements."""
-    # A clause begins after PUSH_EXC_INFO, or where a failed match jumps to. A bare one drops the exception.
-    starts = {
-        after.offset if before.opname == "PUSH_EXC_INFO" else after.argval
-        for before, after in pairwise(instructions)
-        if before.opname in ("PUSH_EXC_INFO", "CHECK_EXC_MATCH")
-    }
-    bare_excepts = sum(each.opname == "POP_TOP" and each.offset in starts for each in instructions)
-    named = [each.argval for each in instructions].count("BaseException")
-    reraises = sum(each.opname == "RAISE_VARARGS" and not each.arg for each in instructions)
-    return bare_excepts + named > reraises
 
 
 _disassemble = lru_cache(CODE_OBJECTS_MAX)(_Function)
