@@ -114,7 +114,7 @@ async def test_a_loop_whose_call_always_raises_is_stopped():
 @needs_stop_points
 async def test_a_thread_that_has_just_blocked_is_stopped_when_it_wakes(monkeypatch):
     monkeypatch.setattr(interrupt, "STOP_POINTS_S_MAX", sys.maxsize)
-    async with running("items.get()\ninner.acquire()\ntry: abs(1)\nfinally: abs(1)") as handler:
+    async with running("items.get()\ninner.acquire()\ntry: abs(1)\nfinally: inner.release()") as handler:
         await async_wait_until(lambda: sys._current_frames()[handler.ident].f_lineno == 3)
         await handler.interrupt_until(lambda: handler.interrupter.interrupted)
 
@@ -167,6 +167,7 @@ async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
         (f"try:\n{indent(FILTER, '    ')}\nexcept KeyboardInterrupt: raise\nexcept: pass", False),
         (f"try:\n{indent(FILTER, '    ')}\nexcept:\n    if is_open: raise", False),
         ("outer.release()\nhere()\nouter.acquire()\ntry: abs(1)\nfinally: abs(1)", False),
+        ("here()\ninner.acquire()\ntry: abs(1)\nfinally: abs(1)", False),
         ("try: is_open\nfinally: here(); abs(1)", False),
         ("for _ in [1]:\n    here()\n    count = 1", False),
         ("for _ in [1]:\n    try: here()\n    except BaseException: pass", False),

@@ -16,7 +16,6 @@ import dis
 from bisect import bisect_right
 from collections.abc import Container, Iterator
 from functools import lru_cache
-from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -80,10 +79,10 @@ class _Function:
                 yield self._offsets[safe]
 
     def _find_acquiring_lines(self) -> set[int]:
-        """Return the lines that take a lock. One after a `release` may only take it back, so is omitted."""
-        attributes = (each for each in self._instructions if each.opname == "LOAD_ATTR")
-        before_release = takewhile(lambda each: each.argval != "release", attributes)
-        return {each.line_number for each in before_release if each.argval == "acquire"}
+        """Return the lines that take a lock before a `release`. Others may take back their caller's lock."""
+        attributes = [each for each in self._instructions if each.opname == "LOAD_ATTR"]
+        first_release = next((at for at, each in enumerate(attributes) if each.argval == "release"), 0)
+        return {each.line_number for each in attributes[:first_release] if each.argval == "acquire"}
 
     def _swallows_everything(self, index: int) -> bool:
         """Whether this instruction leads to a clause that catches everything, and need not raise again."""
