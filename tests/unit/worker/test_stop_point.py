@@ -168,6 +168,10 @@ async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
         (f"try:\n{indent(FILTER, '    ')}\nexcept:\n    if is_open: raise", False),
         ("outer.release()\nhere()\nouter.acquire()\ntry: abs(1)\nfinally: abs(1)", False),
         ("here()\ninner.acquire()\ntry: abs(1)\nfinally: abs(1)", False),
+        (
+            "try:\n here()\n inner.acquire()\n try: abs(1)\n except OSError: pass\nfinally: inner.release()",
+            False,
+        ),
         ("try: is_open\nfinally: here(); abs(1)", False),
         ("for _ in [1]:\n    here()\n    count = 1", False),
         ("for _ in [1]:\n    try: here()\n    except BaseException: pass", False),

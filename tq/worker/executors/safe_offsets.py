@@ -60,7 +60,11 @@ class _Function:
         for entry in bytecode.exception_entries:
             for index in range(self._index_of(entry.start), self._index_of(entry.end - 1) + 1):
                 self._handlers[index] = entry.target
-        self._acquiring_lines = self._find_acquiring_lines()
+        self._names = [
+            f".{each.argval}" if each.opname == "LOAD_ATTR" else each.opname for each in self._instructions
+        ]
+        """The name of each instruction, or the attribute that it loads, such as `.release`."""
+        self._acquiring_lines = {each.line_number for each in self._instructions if each.argval == "acquire"}
         self._may_swallow_stopped = any(map(self._swallows_everything, range(len(self._offsets) - 1)))
 
     def exits_without_check(self, position: int) -> bool:
@@ -78,12 +82,6 @@ class _Function:
             if safe is not None and self._handlers[current] in (None, self._handlers[safe]):
                 yield self._offsets[safe]
 
-    def _find_acquiring_lines(self) -> set[int]:
-        """Return the lines that take a lock before a `release`. Others may take back their caller's lock."""
-        attributes = [each for each in self._instructions if each.opname == "LOAD_ATTR"]
-        first_release = next((at for at, each in enumerate(attributes) if each.argval == "release"), 0)
-        return {each.line_number for each in attributes[:first_release] if each.argval == "acquire"}
-
     def _swallows_everything(self, index: int) -> bool:
         """Whether this instruction leads to a clause that catches everything, and need not raise again."""
         instruction, following = self._instructions[index : index + 2]
@@ -97,15 +95,15 @@ class _Function:
         is_bare: bool = self._instructions[clause].opname == "POP_TOP"
         return is_bare and bool(self._first_reached(clause, {"POP_EXCEPT"}))
 
-    def _first_reached(self, start: int, opnames: Container[str]) -> list[int]:
+    def _first_reached(self, start: int, names: Container[str]) -> list[int]:
         """Return the first of these instructions on each path that raises no exception."""
         reached: set[int] = set()
         waiting = self._successors(start)
         while waiting:
-            if (index := waiting.pop()) not in reached and self._instructions[index].opname not in opnames:
+            if (index := waiting.pop()) not in reached and self._names[index] not in names:
                 waiting += self._successors(index)
             reached.add(index)
-        return [index for index in reached if self._instructions[index].opname in opnames]
+        return [index for index in reached if self._names[index] in names]
 
     def _successors(self, index: int) -> list[int]:
         instruction = self._instructions[index]
@@ -118,10 +116,15 @@ class _Function:
             return call
         if self._instructions[call].line_number not in self._acquiring_lines:
             return None
-        # After `try: lock.acquire()`, the `finally` block expects the lock to be held.
-        following = self._skip(call + 1, ("POP_TOP", "NOP"))
-        enters_try = self._handlers[following] not in (None, *self._handlers[: call + 1])
-        return call if enters_try or self._handlers[call] is None else None
+        # The release must belong to the code that follows. An enclosing `finally` expects a held lock.
+        handler = self._handlers[self._skip(call + 1, ("POP_TOP", "NOP"))]
+        if handler is not None and handler not in self._handlers[: call + 1]:
+            return call if self._always_releases(self._index_of(handler)) else None
+        return call if self._handlers[call] is None and self._always_releases(call) else None
+
+    def _always_releases(self, start: int) -> bool:
+        ends = self._first_reached(start, {".release", "POP_EXCEPT", "JUMP_BACKWARD", *_EXITS})
+        return all(self._names[index] == ".release" for index in ends)
 
     def _instead_of_jump(self, jump: int) -> int | None:
         if self._may_swallow_stopped:
