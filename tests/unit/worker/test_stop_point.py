@@ -46,6 +46,11 @@ TIMING_OUT = "while is_open:\n    try: items.get(timeout=0.002)\n    except Empt
 needs_stop_points = pytest.mark.skipif(not stop_point.IS_NEEDED, reason="they are used from Python 3.13")
 
 
+@pytest.fixture(autouse=True)
+def restored_hook(monkeypatch):
+    monkeypatch.setattr(sys, "unraisablehook", sys.unraisablehook)  # an interrupt wraps it
+
+
 class Handler(threading.Thread):
     """Runs a loop while it holds the lock `outer`."""
 
