@@ -48,6 +48,8 @@ def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
         for name in wiped:
             brokers.kill(name)
             shutil.rmtree(brokers.data_dir(name))
+        # Until it steps down, a leader takes one new disk back as an observer, and stops refusing it.
+        wait_until(lambda: not brokers.leader(), DEADLINE_S, what=lambda: f"{keeper} to step down")
         for name in wiped:
             brokers.start(name)
         for name in wiped:
