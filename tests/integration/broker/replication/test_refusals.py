@@ -5,21 +5,85 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, suppress
 
-from tests.integration.broker.replication.transports import RecordingCallbacks, frame, transport
+import pytest
+import trustme
+
+from tests.integration.broker.replication.transports import RecordingCallbacks, frame, security_by, transport
 from tests.support.logged import logged
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.unit.broker.replication.single_core import SingleCore
 from tq.broker.replication.cluster.peer_disks import disk_mismatch_error
 from tq.broker.replication.raft.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
+from tq.broker.replication.transport import connection
 from tq.broker.replication.transport.handshake import NONCE_BYTES, PeerHello, pack_hello
 
 ONES = [(1, b"%d" % number) for number in range(1, 6)]
 
 
-async def test_refused_node_gets_the_reason_and_logs_it_once() -> None:
-    def refuse(node: str, disk: str) -> bool:
-        raise disk_mismatch_error(node)
+def refuse(node: str, disk: str) -> bool:
+    raise disk_mismatch_error(node)
 
+
+@pytest.fixture(params=["plain", "tls"])
+async def pair(request, tmp_path, monkeypatch):
+    """Return nodes a and b, and a function that makes a dial b. Their handshakes do not time out."""
+    monkeypatch.setattr(connection, "HANDSHAKE_SECONDS", 2 * DEADLINE_S)
+    a, b = transport("a", RecordingCallbacks()), transport("b", RecordingCallbacks())
+    if request.param == "tls":
+        authority = trustme.CA()
+        a.security = b.security = security_by(authority, authority, tmp_path)
+    host, port = await b.open("127.0.0.1", 0)
+    yield a, b, lambda: a.set_peers([("b", f"{host}:{port}")])
+    for each in (a, b):
+        await each.close()
+
+
+@pytest.mark.parametrize("when", ["in the handshake", "later"])
+async def test_refusal_reaches_a_node_that_writes_before_it_reads(pair, when):
+    a, b, dial = pair
+    a._callbacks.connected = lambda peer, *_: a._streams[peer]._transport.pause_reading()
+    with logged() as log:
+        dial()
+        if when == "later":
+            await async_wait_until(lambda: b.connected)
+        b._check_disk = refuse
+        b.recheck()
+        await async_wait_until(lambda: log.lines("peer_refused"))
+    for _ in range(20):
+        a.send("b", WallTime(0, 1))
+        b.send("a", WallTime(0, 2))
+        b.recheck()
+        await asyncio.sleep(0)
+    assert a._callbacks.gone == [], "a reset ended the connection before the refusal was read"
+    a._streams["b"]._transport.resume_reading()
+    await async_wait_until(lambda: a._callbacks.heard)
+    assert [type(message) for _, epoch, message in a._callbacks.heard if epoch == 1] == [Refusal]
+    assert b._callbacks.heard == []
+
+
+async def test_refused_node_that_never_reads_is_disconnected(pair, monkeypatch):
+    a, b, dial = pair
+    dial()
+    await async_wait_until(lambda: a.connected and b.connected)
+    a._streams["b"]._transport.pause_reading()
+    monkeypatch.setattr(connection, "HANDSHAKE_SECONDS", 0.01)
+    b._check_disk = refuse
+    b.recheck()
+    await async_wait_until(lambda: b._callbacks.gone)
+    assert b.connected == []
+
+
+async def test_refused_connection_ends_so_that_the_node_can_be_admitted_later(pair):
+    a, b, dial = pair
+    b._check_disk = refuse
+    dial()
+    await async_wait_until(lambda: a.refusals)
+    b._check_disk = lambda *_: True
+    await async_wait_until(lambda: b.is_connected("a"))
+    assert a._callbacks.gone[0] == ("b", 1)
+
+
+async def test_refused_node_gets_the_reason_and_logs_it_once() -> None:
     with logged() as log:
         callbacks = RecordingCallbacks()
         a, b = transport("a", callbacks), transport("b", RecordingCallbacks())

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.integration.broker.replication.live import SECRET
-from tests.integration.broker.replication.transports import RecordingCallbacks, frame, transport
+from tests.integration.broker.replication.transports import RecordingCallbacks, frame, security_by, transport
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq.broker.replication.cluster.member import configured_node_id, initial_configuration
@@ -36,7 +36,7 @@ from tq.broker.replication.transport.peers import (
     WINDOW_SECONDS,
     PeerLogLimiter,
 )
-from tq.broker.replication.transport.security import PeerSecurity, load_peer_security
+from tq.broker.replication.transport.security import load_peer_security
 from tq.config import Peer
 from tq.config.models import RaftSection
 from tq.errors import AuthenticationFailed, ProtocolError, StoreDamaged, Unsupported
@@ -224,18 +224,6 @@ async def test_outsider_is_cut_and_never_heard(words: list[bytes]) -> None:
     writer.close()
     assert (callbacks.peers, callbacks.heard) == ([], [])
     await b.close()
-
-
-def security_by(authority: trustme.CA, trusted: trustme.CA, directory: Path) -> PeerSecurity:
-    """Of a node whose certificate one authority signed, and that trusts another, or the same."""
-    files = [str(directory / f"{id(authority)}.{name}") for name in ("key", "cert", "ca")]
-    issued = authority.issue_cert("127.0.0.1")
-    issued.private_key_pem.write_to_path(files[0])
-    issued.cert_chain_pems[0].write_to_path(files[1])
-    trusted.cert_pem.write_to_path(files[2])
-    return load_peer_security(
-        RaftSection(peers=(Peer("b", "127.0.0.1:1"),), tls_key=files[0], tls_cert=files[1], tls_ca=files[2])
-    )
 
 
 async def test_mutual_tls_accepts_only_certificates_of_the_cluster_ca(tmp_path: Path) -> None:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import trustme
 
 from tests.integration.broker.replication.live import SECRET
 from tq.broker.replication.raft import messages as m
 from tq.broker.replication.transport.peers import PeerTransport
-from tq.broker.replication.transport.security import PeerSecurity
+from tq.broker.replication.transport.security import PeerSecurity, load_peer_security
+from tq.config import Peer
+from tq.config.models import RaftSection
 
 
 class RecordingCallbacks:
@@ -41,6 +46,18 @@ def transport(
         check_disk=lambda *_: True,
         client_address=client_address or (lambda: f"{name}:6379"),
         by_file=by_file or {},
+    )
+
+
+def security_by(authority: trustme.CA, trusted: trustme.CA, directory: Path) -> PeerSecurity:
+    """Of a node whose certificate one authority signed, and that trusts another, or the same."""
+    files = [str(directory / f"{id(authority)}.{name}") for name in ("key", "cert", "ca")]
+    issued = authority.issue_cert("127.0.0.1")
+    issued.private_key_pem.write_to_path(files[0])
+    issued.cert_chain_pems[0].write_to_path(files[1])
+    trusted.cert_pem.write_to_path(files[2])
+    return load_peer_security(
+        RaftSection(peers=(Peer("b", "127.0.0.1:1"),), tls_key=files[0], tls_cert=files[1], tls_ca=files[2])
     )
 
 

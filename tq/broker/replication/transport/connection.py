@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 from typing import Protocol, cast
 
 from tq.broker.replication.raft.messages import FRAME_BYTES_MAX, TEXT_CHARS_MAX, Refusal, pack_message
@@ -86,6 +87,7 @@ class PeerConnection(asyncio.Protocol):
         self._peer = ""
         self._epoch = 0
         self._deadline: asyncio.TimerHandle | None = None
+        self._is_refused = False
         self.is_handed_over = False
         self.host = ""
         """The remote IP address."""
@@ -128,7 +130,7 @@ class PeerConnection(asyncio.Protocol):
         self._end()
 
     def data_received(self, data: bytes) -> None:
-        if self._transport is None or self._transport.is_closing():
+        if self._is_refused or self.is_closed:
             return
         buffer = self._buffer
         buffer += data
@@ -173,7 +175,7 @@ class PeerConnection(asyncio.Protocol):
 
     def send(self, frame: bytes) -> None:
         transport = self._transport
-        if transport is None or transport.is_closing():
+        if self._is_refused or transport is None or transport.is_closing():
             return
         transport.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
         if transport.get_write_buffer_size() > OUT_BYTES_MAX:
@@ -189,10 +191,22 @@ class PeerConnection(asyncio.Protocol):
             self._transport.abort()
 
     def refuse(self, text: str) -> None:
-        """Send the reason and close, so that it appears in the peer's log too."""
+        """Send the reason, and discard further input until the peer closes its end.
+
+        A closed socket answers the peer's next write with a reset, and the peer then never reads the reason.
+        It must read it, because only that keeps wiped nodes from electing each other (`Elections.abstains`).
+        """
+        if self._is_refused or self.is_closed:
+            return
         assert self._transport is not None
         self.send(pack_message(Refusal(0, text[:TEXT_CHARS_MAX])))
-        self._transport.close()
+        self._is_refused = True
+        if self._transport.can_write_eof():
+            # Either error means that the connection is already lost.
+            with suppress(OSError, RuntimeError):
+                self._transport.write_eof()
+        else:
+            self._transport.close()  # TLS cannot half-close, but its shutdown waits for the peer
         if self._deadline is not None:
             self._deadline.cancel()
         # A peer that does not read would otherwise keep the connection open.
