@@ -39,6 +39,29 @@ def test_a_task_keeps_its_key_until_it_continues_as_new(tq_app, task):
     assert keys == [key_of(handle), key_of(handle), key_of(handle, restarts=1)]
 
 
+def test_a_key_is_the_id_of_a_sent_task_or_a_compensation_as_the_guide_advises(tq_app):
+    app, ran = App("tq://127.0.0.1:1/shop"), []
+    record = app.task(name="record")(lambda: ran.append(current().task_id))
+
+    def send():
+        record.options(task_id=read()).send()
+        if current().attempt == 1:
+            raise ConnectionError
+
+    @app.task(name="bill")
+    def bill():
+        ctx = current()
+        ctx.step("notify", send)
+        ctx.compensate("refund", record.options(task_id=ctx.step("id", read)).si())
+        raise Fatal("sold out")
+
+    with pytest.raises(TaskFailed, match="sold out"):
+        tq_app.finish(handle := bill.send())
+    tq_app.drain()
+
+    assert ran == [key_of(handle, "notify"), key_of(handle, "id")]
+
+
 def test_each_turn_inner_step_and_branch_has_its_own_key(tq_app, task):
     async def pay():
         return [await current().astep("auth", read), await asyncio.to_thread(read)]
