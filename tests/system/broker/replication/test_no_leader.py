@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -34,6 +35,13 @@ def until_held(brokers: Brokers, name: str, task_id: str) -> None:
     )
 
 
+def has_logged_every_disk(brokers: Brokers, name: str) -> bool:
+    """Whether the node's journal names the disks of all nodes. No API reports that."""
+    records = [json.loads((brokers.data_dir(each) / "peers.json").read_text()) for each in brokers.names]
+    journal = b"".join(path.read_bytes() for path in (brokers.data_dir(name) / "journal").glob("*.log"))
+    return all(disk.encode() in journal for record in records for disk in record["peers"].values())
+
+
 def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
     tmp_path: Path,
 ) -> None:
@@ -42,9 +50,9 @@ def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
         with Client(brokers.addresses) as client:
             task_id = client.submit_task("echo", b"kept")
         keeper, *wiped = brokers.processes
-        # A node that was never heard of may lose its disk: it has promised nothing, and helps to elect.
-        for name in brokers.processes:
-            until_held(brokers, name, task_id)
+        until_held(brokers, keeper, task_id)
+        # Until its log names the disks, the survivor takes itself for a new node, and refuses nobody.
+        wait_until(lambda: has_logged_every_disk(brokers, keeper), DEADLINE_S, what=lambda: "the disks' ids")
         for name in wiped:
             brokers.kill(name)
             shutil.rmtree(brokers.data_dir(name))
