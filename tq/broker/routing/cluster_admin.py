@@ -61,7 +61,9 @@ class ClusterAdmin:
         # This node has stepped down and may not know the new leader yet; its peers may.
         for _ in range(LEADER_POLLS_MAX):
             cluster = await self._gather()
-            if cluster.leader:
+            # A peer that has not heard of the election still names this node.
+            is_outdated = cluster.leader == self._cluster.node_id and not self._cluster.is_leader
+            if cluster.leader and not is_outdated:
                 break
             await asyncio.sleep(LEADER_POLL_SECONDS)
         return cluster

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_admin import ClusterAdmin
 from tq.errors import TqError
-from tq.messages import Cluster, GetCluster, Member, Reply
+from tq.messages import Cluster, GetCluster, Member, Reply, TransferLeadership
 
 
 def member(node: str, role: str, *, last: int, is_self: bool = False, is_joining: bool = False) -> Member:
@@ -63,3 +65,31 @@ async def test_who_votes_is_the_leaders_word_even_where_a_node_asks_itself() -> 
         "n2": ("leader", False, 0, False),
         "n3": ("follower", False, 0, False),
     }
+
+
+class HandingOver:
+    """The cluster view and peer clients of the leader n1. Its peer n3 names these leaders in turn."""
+
+    node_id, peers, is_leader = "n1", ("n3",), True
+
+    def __init__(self, leaders):
+        self.leaders = leaders
+
+    async def transfer(self, target):
+        self.is_leader = target == "n1"
+
+    def view(self):
+        return ANEW._replace(leader="n1" if self.is_leader else "")
+
+    async def call(self, peer, request, seconds):
+        return N3._replace(leader=self.leaders.pop(0))
+
+
+@pytest.mark.parametrize("named", [["n1", "", "n2"], ["n1", "n1", "n2"], ["n2"], ["n1"]])
+async def test_transfer_replies_as_soon_as_a_node_knows_who_leads_now(named):
+    cluster = HandingOver([*named, "asked too often"])
+    answered = asyncio.get_running_loop().create_future()
+    ClusterAdmin(cluster, cluster).change(TransferLeadership(named[-1]), answered.set_result)
+
+    assert (await asyncio.wait_for(answered, 60)).leader == named[-1]
+    assert cluster.leaders == ["asked too often"]
