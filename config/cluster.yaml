@@ -15,6 +15,8 @@ raft:
     node1: host1:7379
     node2: host2:7379
     node3: host3:7379
+  # Recommended once you no longer need a rollback to 0.7.0, which refuses unknown keys:
+  # failover_grace_seconds: 30  # workers keep their tasks while they look for a new leader
   # To add a node, start it with TQ_JOIN=true and run `tq-admin add-node node4 host4:7379`.
   join: ${TQ_JOIN:-false}
   election_timeout_ms: 1000

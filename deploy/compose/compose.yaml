@@ -9,6 +9,11 @@
 # Without `image`, each service tags the one cached build under its own name, and none is pulled.
 x-build: &build {context: ../.., dockerfile: deploy/compose/Dockerfile}
 
+x-raft: &raft
+  TQ_RAFT_SECRET: "${TQ_RAFT_SECRET:?the secret that the nodes share}"
+  # Workers keep their tasks for this long while they look for a new leader.
+  TQ_RAFT_FAILOVER_GRACE_SECONDS: "30"
+
 x-broker: &broker
   build: *build
   command: [tq-broker, --config, /etc/tq/cluster.yaml]
@@ -25,21 +30,21 @@ services:
   broker1:
     <<: *broker
     hostname: host1
-    environment: {TQ_NODE_ID: node1, ADVERTISE: "host1:7379", TQ_RAFT_SECRET: "${TQ_RAFT_SECRET:?the secret that the nodes share}"}
+    environment: {<<: *raft, TQ_NODE_ID: node1, ADVERTISE: "host1:7379"}
     ports: ["127.0.0.1:6381:6379", "127.0.0.1:8081:8080", "127.0.0.1:9091:9090"]
     volumes: ["../../config/cluster.yaml:/etc/tq/cluster.yaml:ro", "data1:/var/lib/tq"]
     networks: {tq: {aliases: [host1]}}
   broker2:
     <<: *broker
     hostname: host2
-    environment: {TQ_NODE_ID: node2, ADVERTISE: "host2:7379", TQ_RAFT_SECRET: "${TQ_RAFT_SECRET}"}
+    environment: {<<: *raft, TQ_NODE_ID: node2, ADVERTISE: "host2:7379"}
     ports: ["127.0.0.1:6382:6379", "127.0.0.1:8082:8080", "127.0.0.1:9092:9090"]
     volumes: ["../../config/cluster.yaml:/etc/tq/cluster.yaml:ro", "data2:/var/lib/tq"]
     networks: {tq: {aliases: [host2]}}
   broker3:
     <<: *broker
     hostname: host3
-    environment: {TQ_NODE_ID: node3, ADVERTISE: "host3:7379", TQ_RAFT_SECRET: "${TQ_RAFT_SECRET}"}
+    environment: {<<: *raft, TQ_NODE_ID: node3, ADVERTISE: "host3:7379"}
     ports: ["127.0.0.1:6383:6379", "127.0.0.1:8083:8080", "127.0.0.1:9093:9090"]
     volumes: ["../../config/cluster.yaml:/etc/tq/cluster.yaml:ro", "data3:/var/lib/tq"]
     networks: {tq: {aliases: [host3]}}

@@ -15,6 +15,7 @@ from tests.support.admin import Admin
 from tq.admin import key_hashes
 from tq.admin.deployment.directory import API_KEYS, initialize
 from tq.admin.deployment.files import Writer
+from tq.broker.bootstrap import settings_of
 from tq.broker.replication.cluster.member import initial_configuration
 from tq.config import load_broker
 
@@ -65,6 +66,23 @@ def test_hosts_agree_on_a_secured_cluster_with_backups(root):
     assert {key.rate_limit_per_second for key in keys.values()} == {None}
     for name in API_KEYS:
         assert key_hashes.matches((root / f"secrets/{name}.key").read_bytes().strip(), keys[name].key_hash)
+
+
+@pytest.mark.parametrize(("hosts", "grace_ms"), [(HOSTS, 30_000), (["a"], 0)])
+def test_only_a_cluster_gets_a_failover_grace_period(tmp_path, hosts, grace_ms):
+    initialize(tmp_path / "new", hosts, NOW)
+
+    assert settings_of(config_of(tmp_path / "new", "a")).failover_grace_ms == grace_ms
+
+
+@pytest.mark.parametrize("line", ["failover_grace_seconds: 30"])
+def test_a_rerun_adds_no_newer_setting_to_an_existing_deployment(root, line):
+    edit(root, f"  {line}\n", "")
+    initialize(root, [*HOSTS, "d"], NOW)
+
+    key = line.partition(":")[0]
+    assert not getattr(config_of(root, "d").raft, key)
+    assert not any(key.encode() in text for text in contents(root).values())
 
 
 def test_every_file_with_a_secret_is_private_and_hosts_get_no_ca_key_or_api_key(root):

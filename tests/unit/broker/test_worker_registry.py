@@ -50,3 +50,27 @@ def test_worker_that_keeps_reconnecting_extends_it_only_up_to_the_limit(fleet):
         registry.attach(flapping, object(), HEARTBEAT_MS)
         assert not lost_after(clock, registry, 1_000)
     assert lost_after(clock, registry, 1_000) == others
+
+
+@pytest.mark.parametrize(
+    ("failover_ms", "workers", "ms"),
+    [(0, 1, GRACE_MS), (1_000, 1, GRACE_MS), (30_000, 1, 30_000), (6_000, 1_000, 10_000)],
+)
+def test_a_new_leader_waits_for_the_longest_of_the_grace_periods(failover_ms, workers, ms):
+    clock = ManualClock()
+    registry = WorkerRegistry(clock, grace_ms=GRACE_MS, failover_grace_ms=failover_ms)
+    for number in range(workers):
+        registry.expect(b"%16d" % number)
+    assert not lost_after(clock, registry, ms - 1)
+    assert len(lost_after(clock, registry, 1)) == workers
+
+
+def test_a_worker_that_dies_after_it_found_the_new_leader_gets_the_usual_grace_period():
+    clock = ManualClock()
+    registry = WorkerRegistry(clock, grace_ms=GRACE_MS, failover_grace_ms=30_000)
+    registry.expect(b"killed")
+    assert not lost_after(clock, registry, 2 * GRACE_MS)
+    registry.attach(b"killed", peer := object(), HEARTBEAT_MS)
+    registry.release(peer)
+    assert not lost_after(clock, registry, GRACE_MS - 1)
+    assert lost_after(clock, registry, 1) == [b"killed"]

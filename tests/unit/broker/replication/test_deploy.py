@@ -45,10 +45,23 @@ def test_composed_brokers_read_the_sample_and_agree_on_the_cluster() -> None:
         assert "../../config/cluster.yaml:/etc/tq/cluster.yaml:ro" in broker["volumes"]
         raft = load_broker(str(SAMPLE), environment, {}).raft
         assert broker["hostname"] == (raft.advertise or "").partition(":")[0]
+        assert raft.failover_grace_seconds == 30
         found.append(initial_configuration(raft))
     assert len(found) == 3
     assert len(set(found)) == 1
     assert found[0].voters == ("node1", "node2", "node3")
+
+
+@pytest.mark.parametrize(
+    "path", ["config/cluster.yaml", "config/cluster-secure.yaml", "deploy/kubernetes/broker.yaml"]
+)
+def test_shipped_files_have_no_raft_key_that_would_prevent_a_rollback(path) -> None:
+    document = next(yaml.safe_load_all((ROOT / path).read_text()))
+    if document.get("kind") == "ConfigMap":
+        document = yaml.safe_load(document["data"]["broker.yaml"])
+    released = (ROOT / "tests/integration/compatibility/v0.6.0/settings.txt").read_text()
+    (line,) = re.findall(r"^BrokerConfig/raft .*", released, re.MULTILINE)
+    assert set(document["raft"]) <= set(re.findall(r"(\w+)=", line))
 
 
 def test_composed_workers_are_given_every_broker() -> None:
