@@ -17,6 +17,7 @@ raft:
     node3: host3:7379
   # Recommended once you no longer need a rollback to 0.7.0, which refuses unknown keys:
   # failover_grace_seconds: 30  # workers keep their tasks while they look for a new leader
+  # form_with_all: true         # empty nodes form no new cluster while another node is down
   # To add a node, start it with TQ_JOIN=true and run `tq-admin add-node node4 host4:7379`.
   join: ${TQ_JOIN:-false}
   election_timeout_ms: 1000

@@ -16,6 +16,7 @@
 - I37-I39: see `health`.
 - I40: see `exhaustion`.
 - I42, I43: see `publishing`.
+- I44-I46: see `old_disks`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from tests.sim.invariants import Violation
 from tests.sim.kv import KvClients
 from tests.sim.namespaces import NamespaceClients
 from tests.sim.node import SimNode
+from tests.sim.old_disks import check_rolled_back, check_wiped_majority
 from tests.sim.workload import Workload
 from tq.broker.machine.records import EndedRecord
 
@@ -61,6 +63,7 @@ class Checker:
         if not self._wait(lambda: self._cluster.leader is not None, leader_s):
             self._violated("I16 no leader", "", f"{leader_s:.2f} s after everything was healed")
         self._probe()
+        check_rolled_back(self._cluster, self._workload, self._wait)
         if self._cluster.options.has_health:
             check_recovery(self._cluster)
         for clients in filter(None, (self._workload.clients, self._workload.namespaces)):
@@ -79,6 +82,8 @@ class Checker:
         for node in self._cluster.nodes:
             if node.broker is not None:
                 node.broker.check()
+        if self._cluster.options.forms_with_all:
+            check_wiped_majority(self._cluster, self._workload, self._wait)
         return self._cluster.invariants.violations
 
     def _wait(self, holds: object, seconds: float) -> bool:

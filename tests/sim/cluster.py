@@ -55,7 +55,12 @@ class Cluster:
             node.start()
 
     def may_lose(self, node: SimNode) -> bool:
-        """Whether this disk may be wiped without losing a quorum: one at a time, while all nodes vote.
+        """Whether this disk may be wiped without losing a quorum: one at a time, while all nodes vote."""
+        return self.is_whole and not any(each.is_rolled_back for each in self.nodes)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether there is a leader, and all nodes vote.
 
         Both the leader's log and a majority's must say so, since the latest change may be in the leader's
         alone.

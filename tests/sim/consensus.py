@@ -94,6 +94,11 @@ class Consensus(Protocol):
         """Who voted, by each configuration that was in force since this entry was added."""
         ...
 
+    @property
+    def rolled_back(self) -> tuple[str, ...]:
+        """Leader only: the nodes that its health names for having lost acknowledged entries."""
+        ...
+
     def matches(self) -> dict[str, int]:
         """Leader only: how far each other node's log is known to equal this one's."""
         ...

@@ -31,6 +31,11 @@ class ProductionDrive:
             self._state = (record, HardState() if record is None else unpack_state(record))
         return self._state[1]
 
+    @property
+    def last_index(self) -> int:
+        rows = self.image.rows["entries"]
+        return int.from_bytes(rows[max(rows)][8:16], "big") if rows else self.state().base.index
+
     def term_at(self, index: int) -> int | None:
         record = self.image.rows["entries"].get(entry_key(index))
         if record is None:

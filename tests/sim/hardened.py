@@ -113,6 +113,7 @@ class ProductionNode:
             installed_members=around.drive.snapshots.installed_members,
             disk=around.drive.disk_id,
             unfit=self.health.reports.unfit if self.health else (),
+            forms_with_all=around.options.forms_with_all,
         )
         self._later()
         self._members.begin()
@@ -260,6 +261,10 @@ class ProductionNode:
         assert self.core is not None
         known = self.core._membership
         return {frozenset(known.as_of(at).voters) for at in range(index, self.journal.last_index + 1)}
+
+    @property
+    def rolled_back(self) -> tuple[str, ...]:
+        return self.core.status.rolled_back if self.core is not None else ()
 
     def matches(self) -> dict[str, int]:
         if self.core is None:

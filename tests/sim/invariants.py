@@ -101,6 +101,9 @@ class Invariants:
         if self.leaders.setdefault(term, node.name) != node.name:
             self.violated("I1 two leaders", node.name, f"in term {term}, the other is {self.leaders[term]}")
         self._look_at_matches(node, term)
+        for name in raft.rolled_back:
+            if not (named := self._named(name)).lost_index and not named.is_forgetful:
+                self.violated("I44 intact disk named", node.name, name)
         delivered = raft.delivered_index
         if delivered > self._checked.get(node.name, 0):
             self._checked[node.name] = delivered
@@ -114,6 +117,8 @@ class Invariants:
                 continue
             follower = self._named(name)
             if follower is None or follower.raft is None or follower.raft.term != term:
+                continue
+            if index <= follower.lost_index:
                 continue
             mine, theirs = leader.raft.term_at(index), follower.raft.durable_term_at(index)
             if mine is not None and theirs != 0 and theirs != mine:

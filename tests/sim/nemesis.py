@@ -10,6 +10,7 @@ from random import Random
 
 from tests.sim.cluster import Cluster
 from tests.sim.node import SimNode
+from tests.sim.old_disks import roll_back_later
 from tests.sim.schedule import LEADER, Fault
 from tests.sim.workload import Workload
 
@@ -199,6 +200,13 @@ class Nemesis:
             return False
         node.lose_disk()
         self._world.after(seconds, node.start)
+        return True
+
+    def _old_disk(self, node: SimNode, peer: SimNode, seconds: float) -> bool:
+        follower = peer if node is self._cluster.leader else node
+        if follower.is_forgetful:
+            return False
+        roll_back_later(self._cluster, follower, seconds)
         return True
 
     def _flip_bit(self, node: SimNode, peer: SimNode, seconds: float) -> bool:

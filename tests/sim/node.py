@@ -79,6 +79,8 @@ class SimNode:
         self.drive = make.drive(self.disk, self.disk_id)
         self.is_forgetful = False
         """Its disk lost something that it had promised, and it is not a voter again."""
+        self.lost_index = 0
+        """The end of its log before its disk was last replaced by an older copy."""
         self._is_spoiled = False
         """The next open must detect the damage."""
         self.process: Process | None = None
@@ -112,6 +114,11 @@ class SimNode:
     @property
     def has_read_corrupt_data(self) -> bool:
         return self._options.has_health and self.raft is not None and self.raft.health.disk.is_corrupt
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """It has not regained the entries that an older copy of its disk lacked."""
+        return bool(self.lost_index) and (self.raft is None or self.raft.commit_index < self.lost_index)
 
     @property
     def is_learning(self) -> bool:
@@ -186,7 +193,16 @@ class SimNode:
             self.disk_id = f"{self.name}.{self._disks}/1"
         self.drive = self._make.drive(self.disk, self.disk_id)
         self.is_forgetful = True
+        self.lost_index = 0
         self._is_spoiled = False
+
+    def restore_disk(self, drive: Any) -> None:
+        """Put back an earlier copy of its drive while it is down. Its disk id stays the same."""
+        self.lost_index = self.drive.last_index
+        self.drive = drive
+        self.disk.contents[:] = [drive.image, drive.snapshots]
+        self.disk.lose_power()  # the copy was taken from a running machine
+        self._watcher.covered("disks rolled back")
 
     def spoil(self, how: str) -> bool:
         """Corrupt the disk while the node is down. Return False if it is empty."""

@@ -38,7 +38,7 @@ FAULTS: dict[str, int] = {
     "lose_end": 1,
 }
 """Kind -> how often it is drawn, compared to the others."""
-BY_NAME: dict[str, int] = {"flip_snapshot": 4}
+BY_NAME: dict[str, int] = {"flip_snapshot": 4, "old_disk": 4}
 """Drawn only on request, so that existing seeds keep their schedules."""
 HEALTH_FAULTS = ("hung_disk", "limping_disk", "corrupt_read", "clock_jump")
 """`Schedule.with_health` adds up to two of these."""
@@ -92,6 +92,7 @@ class Options(NamedTuple):
     kv_rate: key-value writes and published messages per second. has_flow: tasks use flow control.
     workflow_rate: random workflows per second. namespace_rate: rounds of commands for named namespaces.
     has_health: nodes watch their disks and clocks, and avoid leading with a bad disk.
+    forms_with_all: nodes have `raft.form_with_all`, and the run ends by wiping a majority of them.
     """
 
     nodes: int = 3
@@ -109,6 +110,7 @@ class Options(NamedTuple):
     workflow_rate: float = 0.0
     namespace_rate: float = 0.0
     has_health: bool = False
+    forms_with_all: bool = False
 
 
 class Schedule(NamedTuple):
@@ -147,8 +149,16 @@ class Schedule(NamedTuple):
         ]
         return self._replace(options=options, faults=tuple(sorted((*self.faults, *added))))
 
+    def with_old_disks(self) -> Schedule:
+        """Roll back a follower, and in half of the seeds wipe a majority. Opt-in, like `with_kv`."""
+        rng = Random(f"{self.seed}/old disks")
+        options = self.options._replace(forms_with_all=rng.random() < 0.5)
+        copied_at, stopped_at = sorted(round(rng.uniform(1.0, options.seconds - 0.5), 3) for _ in range(2))
+        added = Fault(copied_at, "old_disk", rng.randrange(options.nodes), 0, stopped_at - copied_at)
+        return self._replace(options=options, faults=tuple(sorted((*self.faults, added))))
+
     def with_everything(self) -> Schedule:
-        return self.with_kv().with_flow().with_workflows().with_namespaces().with_health()
+        return self.with_kv().with_flow().with_workflows().with_namespaces().with_health().with_old_disks()
 
     def with_kv(self) -> Schedule:
         """Add key-value and topic traffic. It is opt-in, so that pinned seeds keep their timing."""

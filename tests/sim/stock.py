@@ -150,6 +150,11 @@ class StockNode:
     def members_since(self, index: int) -> set[frozenset[str]]:
         return {self.members}
 
+    @property
+    def rolled_back(self) -> tuple[str, ...]:
+        """The library does not notice."""
+        return ()
+
     def matches(self) -> dict[str, int]:
         return {str(node.id): index for node, index in private(self._replica, "raftMatchIndex").items()}
 

@@ -18,7 +18,7 @@ MITIGATIONS = (
     | {f"Z{number}" for number in range(1, 7)}
     | {f"D{number}" for number in range(1, 11)}
     | {f"O{number}" for number in range(1, 10)}
-    | {"ID1", "ID2", "ID3"}
+    | {"ID1", "ID2", "ID3", "ID4"}
 )
 SCENARIO_SECONDS_MAX = 120
 NOT_NOTICED = (NameError, AttributeError, TypeError, LookupError)

@@ -9,8 +9,9 @@ from __future__ import annotations
 from tests.sim.ablations.ablation import Ablation, Scenario, Seeds
 from tests.sim.ablations.consensus import CONSENSUS
 from tests.sim.ablations.messages import MESSAGES
+from tests.sim.ablations.old_disks import OLD_DISKS
 from tests.sim.ablations.storage import STORAGE
 
-ABLATIONS: tuple[Ablation, ...] = MESSAGES + STORAGE + CONSENSUS
+ABLATIONS: tuple[Ablation, ...] = MESSAGES + STORAGE + CONSENSUS + OLD_DISKS
 
 __all__ = ["ABLATIONS", "Ablation", "Scenario", "Seeds"]

@@ -240,7 +240,7 @@ MESSAGES = (
             edited(
                 Elections,
                 "may_campaign",
-                ("if self._round and self._is_majority(self._granted | {self._node_id}):", "if True:"),
+                ("if self._round and self._is_enough(self._granted | {self._node_id}):", "if True:"),
             ),
         ),
         Scenario(scenarios.node_that_cannot_win_does_not_campaign),

@@ -197,7 +197,7 @@ def test_the_backup_and_the_second_raft_secret_are_set_only_if_their_secrets_exi
     def settings(secrets):
         with Cluster(tmp_path, secrets) as cluster:
             loaded = load_broker(str(config), cluster.brokers["tq-0"].environment())
-        assert loaded.raft.failover_grace_seconds == 30
+        assert loaded.raft.failover_grace_seconds == 30 and loaded.raft.form_with_all
         return loaded.backup.directory, loaded.raft.second_secret
 
     second, url = "a-second-raft-secret", "s3://bucket/tq"

@@ -75,7 +75,7 @@ def test_only_a_cluster_gets_a_failover_grace_period(tmp_path, hosts, grace_ms):
     assert settings_of(config_of(tmp_path / "new", "a")).failover_grace_ms == grace_ms
 
 
-@pytest.mark.parametrize("line", ["failover_grace_seconds: 30"])
+@pytest.mark.parametrize("line", ["failover_grace_seconds: 30", "form_with_all: true"])
 def test_a_rerun_adds_no_newer_setting_to_an_existing_deployment(root, line):
     edit(root, f"  {line}\n", "")
     initialize(root, [*HOSTS, "d"], NOW)

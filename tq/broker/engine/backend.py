@@ -122,6 +122,7 @@ class NativeBackend:
             limit=settings.max_cluster_version,
             node_id=settings.node_id,
             peers=lambda: status.peer_versions,
+            unmet_peers=lambda: status.unmet_peers,
         )
         components = [
             NamespaceHandlers(applier, proposer, broker_depth_max=settings.queue_depth_threshold),

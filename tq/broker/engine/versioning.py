@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import TypeVar
@@ -45,10 +45,12 @@ class VersionManager(Component):
         limit: int,
         node_id: str,
         peers: Callable[[], Mapping[str, tuple[int, int] | None]],
+        unmet_peers: Callable[[], Collection[str]],
     ) -> None:
-        """limit: the operator's cap on the version; 0 for none. peers: see `ClusterStatus.peer_versions`."""
+        """limit: the operator's cap on the version; 0 for none. peers, unmet_peers: see `ClusterStatus`."""
         self._node_id = node_id
         self._peers = peers
+        self._unmet_peers = unmet_peers
         self.supported = SUPPORTED_VERSION
         self.allowed = min(limit or SUPPORTED_VERSION, SUPPORTED_VERSION)
         self._state = applier.default.machine.state
@@ -78,7 +80,11 @@ class VersionManager(Component):
     def find_obstacles(self, version: int) -> list[str]:
         """Describe each member that keeps the cluster below `version`, and what to do about it."""
         members = {self._node_id: (self.supported, self.allowed), **self._peers()}
-        found = (_describe_obstacle(node, members[node], version) for node in sorted(members))
+        unmet = self._unmet_peers()
+        found = (
+            _describe_obstacle(node, members[node], version, is_unmet=node in unmet)
+            for node in sorted(members)
+        )
         return [text for text in found if text]
 
     def problems(self) -> tuple[str, ...]:
@@ -123,7 +129,12 @@ class VersionManager(Component):
             del self._digests[next(iter(self._digests))]
 
 
-def _describe_obstacle(node: str, versions: tuple[int, int] | None, wanted: int) -> str:
+def _describe_obstacle(node: str, versions: tuple[int, int] | None, wanted: int, *, is_unmet: bool) -> str:
+    if versions is None and is_unmet:
+        return (
+            f"{node} is unreachable and may hold data that this cluster lacks, so start it and keep its disk;"
+            " see 'Form a cluster' in docs/operations/cluster.md"
+        )
     if versions is None:
         return f"{node} is unreachable, so start it or run `tq-admin remove-node {node}`"
     supported, allowed = versions

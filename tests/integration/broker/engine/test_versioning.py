@@ -166,6 +166,14 @@ async def test_errors_and_health_name_the_member_that_holds_the_version(versions
     assert cause in problem and health.passes
 
 
+async def test_health_advises_removing_only_a_member_that_has_shared_the_log() -> None:
+    cluster = MEMBER._replace(peer_versions={"n2": None, "n3": None}, unmet_peers=["n3"])
+    async with running_engine(cluster=cluster) as engine:
+        met, unmet = (await engine.call(GetHealth())).problems
+    assert "remove-node n2" in met
+    assert "n3 is unreachable" in unmet and "remove-node" not in unmet
+
+
 async def test_single_broker_names_its_own_limit() -> None:
     async with running_engine(settings=HELD) as engine:
         with pytest.raises(Unsupported, match="node1 has max_cluster_version set to 1"):

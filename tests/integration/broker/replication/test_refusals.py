@@ -16,6 +16,7 @@ from tq.broker.replication.cluster.peer_disks import disk_mismatch_error
 from tq.broker.replication.raft.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
 from tq.broker.replication.transport import connection
 from tq.broker.replication.transport.handshake import NONCE_BYTES, PeerHello, pack_hello
+from tq.broker.replication.transport.peers import SILENT_REPORTS_MAX
 
 ONES = [(1, b"%d" % number) for number in range(1, 6)]
 
@@ -59,6 +60,24 @@ async def test_refusal_reaches_a_node_that_writes_before_it_reads(pair, when):
     await async_wait_until(lambda: a._callbacks.heard)
     assert [type(message) for _, epoch, message in a._callbacks.heard if epoch == 1] == [Refusal]
     assert b._callbacks.heard == []
+
+
+async def test_silent_peer_loses_its_connections_but_part_of_a_frame_keeps_them(pair):
+    a, b, dial = pair
+    b.accept_tunnel = lambda hello: asyncio.Protocol()
+    dial()
+    await async_wait_until(lambda: a.connected and b.connected)
+    await a.open_tunnel("b", asyncio.Protocol())
+    stream, (tunnel,) = a._streams["b"], a._tunnels
+    for count, byte in enumerate(frame(bytes(100))[:6], start=1):
+        b._streams["a"]._transport.write(bytes([byte]))
+        await async_wait_until(lambda count=count: len(stream._buffer) == count)
+        for _ in range(SILENT_REPORTS_MAX):
+            a.close_silent()
+        assert not stream.is_closed and not tunnel.is_closed
+
+    a.close_silent()
+    await async_wait_until(lambda: stream.is_closed and tunnel.is_closed)
 
 
 async def test_refused_node_that_never_reads_is_disconnected(pair, monkeypatch):

@@ -14,25 +14,13 @@ from lab.processes import ProcessFailed, wait_until
 from tests.support.admin import Admin
 from tests.support.brokers import SHORT_ELECTION_MS, start_cluster
 from tests.support.waiting import DEADLINE_S
+from tests.system.broker.replication.queries import problems, until_held
 from tq import Client
-
-
-def problems(brokers: Brokers, name: str) -> str:
-    return "; ".join(brokers.ask(name, "GET", "/health")[1]["problems"])
 
 
 def submitted(brokers: Brokers) -> str:
     """The id of a new task."""
     return str(brokers.ask("n2", "POST", "/tasks", {"task_type": "echo"})[1]["task_id"])
-
-
-def until_held(brokers: Brokers, name: str, task_id: str) -> None:
-    """Return once this node's own state has the task."""
-    wait_until(
-        lambda: brokers.ask(name, "GET", f"/tasks/{task_id}?consistency=local")[0] == 200,
-        DEADLINE_S,
-        what=lambda: f"the task at {name}",
-    )
 
 
 def has_logged_every_disk(brokers: Brokers, name: str) -> bool:

@@ -46,6 +46,7 @@ def test_composed_brokers_read_the_sample_and_agree_on_the_cluster() -> None:
         raft = load_broker(str(SAMPLE), environment, {}).raft
         assert broker["hostname"] == (raft.advertise or "").partition(":")[0]
         assert raft.failover_grace_seconds == 30
+        assert raft.form_with_all and "depends_on" not in broker, "none is ready before all have started"
         found.append(initial_configuration(raft))
     assert len(found) == 3
     assert len(set(found)) == 1

@@ -309,6 +309,22 @@ def test_follower_that_lost_acknowledged_entries_gets_no_more() -> None:
     assert node.core.status.match["b"] == 6
 
 
+def test_idle_leader_names_a_follower_until_it_returns_with_its_entries() -> None:
+    node = SingleCore(ONES)
+    term = node.win_election()
+    node.hear("b", Ack(term, 1, 7, is_match=True, is_reject=False))
+    node.hear("b", Ack(term, 10**6, 7, is_match=False, is_reject=False))
+    assert (node.core.status.rolled_back, node.core.has_caught_up("b")) == ((), True)
+
+    node.hear("b", Ack(term, 10**6, 6, is_match=False, is_reject=False))
+    assert (node.core.status.rolled_back, node.core.has_caught_up("b")) == (("b",), False)
+
+    node.core.connected("b", 100)
+    node.core.propose(b"more", lambda _: None)
+    assert any(peer == "b" and isinstance(message, Append) for peer, message in node.go())
+    assert node.core.status.rolled_back == ()
+
+
 def test_answer_that_claims_more_than_the_log_holds_stops_the_node() -> None:
     node = SingleCore(ONES)
     term = node.win_election()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
@@ -53,6 +53,10 @@ class ClusterStatus(Protocol):
     def peer_versions(self) -> Mapping[str, tuple[int, int] | None]:
         """Each other member's (supported, allowed) cluster versions, or None if it is unreachable."""
 
+    @property
+    def unmet_peers(self) -> Collection[str]:
+        """The members that may never have shared this node's log, and so may hold data that it lacks."""
+
 
 class Standalone(NamedTuple):
     """The ClusterStatus of a single node, which is its own leader."""
@@ -63,6 +67,7 @@ class Standalone(NamedTuple):
     missing_nodes: tuple[str, ...] = ()
     is_catching_up: bool = False
     peer_versions: Mapping[str, tuple[int, int] | None] = MappingProxyType({})
+    unmet_peers: Collection[str] = ()
 
 
 class HealthReporter(Component):

@@ -144,7 +144,10 @@ class Reconfigurator:
             raise BrokerUnavailable("no other voting node is connected and responding")
         if target in voters:
             self._check_successor(target)
-        best = max(others, key=lambda node: (node not in self._unfit, match.get(node, 0)))
+        best = max(
+            others,
+            key=lambda node: (node not in self._unfit, self._log.has_caught_up(node), match.get(node, 0)),
+        )
         await self._log.transfer(target or best)
 
     def _is_reachable(self, node: str) -> bool:

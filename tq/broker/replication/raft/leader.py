@@ -284,7 +284,7 @@ class LeaderRequests:
     def has_caught_up(self, node: str) -> bool:
         """Whether the node is within CAUGHT_UP_ENTRIES of this leader."""
         progress = self._sender.peers.get(node)
-        if progress is None or not progress.match:
+        if progress is None or not progress.match or progress.has_lost_entries:
             return False
         return self._journal.last.index - progress.match <= CAUGHT_UP_ENTRIES
 

@@ -174,6 +174,7 @@ class Replicator:
         if progress is not None:
             # Anything in flight may have been lost.
             progress.is_connected = True
+            progress.has_lost_entries = False  # it may be back on the right disk; its next ack tells
             progress.pending = 0
             progress.pace.end()
             progress.fence = self.seq + 1
@@ -347,6 +348,9 @@ class Replicator:
             else:
                 progress.next_index = max(1, min(ack.next_index, self._journal.last.index + 1))
             progress.fence = self.seq + 1
+        elif ack.seq >= progress.fence and 0 < ack.next_index <= progress.match == self._journal.last.index:
+            # An idle leader sends nothing to reject, but the ack of a heartbeat shows where the log ends.
+            progress.has_lost_entries = True
         return False
 
     def pause_if_spare(self, peer: str, voters: Sequence[str]) -> None:
