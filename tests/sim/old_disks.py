@@ -47,8 +47,10 @@ def _may_forget(cluster: Cluster, node: SimNode) -> bool:
 
     Otherwise it could form a majority with a stale node and lose writes, which neither of them can know.
     """
+    if not cluster.may_lose(node):
+        return False
     index, term = node.drive.last_index, node.drive.state().term
-    return cluster.may_lose(node) and all(each.drive.term_at(index) == term for each in cluster.nodes)
+    return all(each.drive.term_at(index) == term for each in cluster.nodes)
 
 
 def check_rolled_back(cluster: Cluster, workload: Workload, wait: Wait) -> None:
