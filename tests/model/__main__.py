@@ -11,7 +11,6 @@ from functools import partial
 from tests.model.bugs import EXCLUSIONS, FORMS
 from tests.model.combinations import combine
 from tests.model.deploy_judge import EXCUSES
-from tests.model.features import HAS_CONTINUE_AS_NEW
 from tests.model.interpreter import PLACES
 from tests.model.programs import Generator
 from tests.model.search import Search
@@ -21,13 +20,10 @@ CHUNK_PROGRAMS = 100
 
 
 def check(options, seeds):
-    mutants = 0 if options.old_calls else options.mutants
-    search = Search(options.faults, mutants, has_bugs=not options.no_bugs)
+    search = Search(options.faults, options.mutants, has_bugs=not options.no_bugs)
     findings = []
     for seed in seeds:
-        program = Generator(seed, has_new_calls=not options.old_calls).program()
-        if not options.old_calls:
-            program = combine(program, seed, can_restart=HAS_CONTINUE_AS_NEW)
+        program = combine(Generator(seed).program(), seed)
         try:
             if finding := search.check(program, seed, duration_ms(seed) if options.warm else 0):
                 findings.append(
@@ -57,7 +53,6 @@ def parse_options():
     parser.add_argument("--warm", action="store_true", help="let each seed choose a keep_warm")
     parser.add_argument("--no-bugs", action="store_true", help="plant no bugs")
     parser.add_argument("--no-shrink", action="store_true", help="print the programs as they were generated")
-    parser.add_argument("--old-calls", action="store_true", help="use only the calls of release 0.3.0")
     return parser.parse_args()
 
 

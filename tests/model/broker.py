@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 from tests.model.warmth import WarmWorker
 from tq.broker.engine.dispatcher import TaskDispatcher
+from tq.broker.engine.handlers.streams import Streams
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.machine.commands import OpenSession, RaiseVersion, Tick
@@ -16,11 +17,6 @@ from tq.client.aio import AsyncClient
 from tq.client.sync import Client
 from tq.errors import TqError, Unsupported
 from tq.messages import ListSteps
-
-try:
-    from tq.broker.engine.handlers.streams import Streams
-except ModuleNotFoundError:  # the model also runs on release 0.3.0
-    from tq.broker.engine.streams import Streams
 
 
 def open_session(worker, task_types, code, parking_types=()):

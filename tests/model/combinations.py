@@ -10,15 +10,13 @@ CROWD_SHARE = 0.002
 ENDINGS = ("fatal", "failed_child", "stall", "unsaveable")
 
 
-def combine(program, seed, *, can_restart):
-    """Return the program, for some seeds with one more statement. can_restart: tq has `continue_as_new`."""
+def combine(program, seed):
+    """Return the program, for some seeds with one more statement."""
     rng = random.Random(f"combination {seed}")
     if (draw := rng.random()) >= COMBINED_SHARE:
         return program
     kinds = ["collision", "seats", "restart", *(() if program.is_blocking else ("beside", "fan-out"))]
     kind = "crowd" if draw < CROWD_SHARE and not program.is_blocking else rng.choice(kinds)
-    if kind == "restart" and not can_restart:
-        return program
     at = rng.randint(0, len(program.body) - has_ending(program))
     program = program._replace(body=(*program.body[:at], _statement(kind, rng), *program.body[at:]))
     return failing(program) if kind == "seats" else program

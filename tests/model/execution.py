@@ -2,10 +2,7 @@
 
 import asyncio
 import random
-from contextlib import nullcontext
 from contextvars import Context
-from importlib import import_module
-from importlib.util import find_spec
 from typing import NamedTuple
 from unittest.mock import patch
 from zlib import crc32
@@ -16,13 +13,13 @@ from tests.model import interpreter
 from tests.model.broker import BlockingClient, Broker, LoopClient
 from tests.model.deploy_judge import LATE_CAUSE
 from tests.model.dry_run import DRY_WORLD, DryWorld, predict
-from tests.model.features import HAS_DRY_RUN, HAS_PARK, HAS_STRICT, OPERATIONS_MODULE
 from tests.model.loop import VirtualLoop, VirtualTime
 from tests.model.programs import OLD, signals_needed
 from tests.model.record import Record, Run, leaf_names, saved_paths
 from tests.model.rollout import ABANDON, Deploy, Rollout
 from tq import App, Retry, ids
 from tq.app.context import CURRENT, NullReporter, TaskContext
+from tq.app.streams import buffer
 from tq.broker.machine.commands import CancelTask, SettleTasks, SubmitTasks
 from tq.broker.machine.effects import DeliverTasks, RevokeLease
 from tq.errors import TqError
@@ -74,18 +71,13 @@ class Tasks:
             retry=Retry("fixed", base=0.002),
         )
         self.registry = self.app.registry()
-        self.parking_types = getattr(self.registry, "parking_types", ())
+        self.parking_types = self.registry.parking_types
 
 
 DEFAULT_TASKS = Tasks()
-STRICT_TASKS = Tasks(replay="strict") if HAS_STRICT else None
-# A flaky child needs one retry. Release 0.5.0 runs the bugs without the option, and so fails their check.
-_PARKING = {"on_exhausted": "park"} if HAS_PARK else {}
-PARKING_TASKS = Tasks(max_retries=1, replay="strict", **_PARKING) if HAS_STRICT else None
-# Release 0.3.0 has the buffer in another package.
-_BUFFERS = import_module(
-    "tq.app.streams.buffer" if find_spec("tq.app.streams") else "tq.app.steps.emit_buffer"
-)
+STRICT_TASKS = Tasks(replay="strict")
+# A flaky child needs one retry.
+PARKING_TASKS = Tasks(max_retries=1, replay="strict", on_exhausted="park")
 
 
 class Attempt(TaskContext):
@@ -135,7 +127,7 @@ class Attempt(TaskContext):
         self._record.undone.append(path)
 
     def choose(self, path, choice):
-        checker = getattr(self.steps, "checker", None) or getattr(self.steps, "fit", None)  # `fit` in 0.5.0
+        checker = getattr(self.steps, "checker", None)
         is_parked = getattr(checker, "mismatch", "")
         if not (self.cancelled or is_parked):  # such a run can start no step
             self._record.choices[path] = choice
@@ -224,10 +216,10 @@ class Execution:
             return self.loop.time() + slept.monotonic()
 
         with (
-            patch.object(_BUFFERS._Sender, "queue", self._queue_values),
+            patch.object(buffer._Sender, "queue", self._queue_values),
             patch.object(results, "error_text", _error_text),
-            patch(f"{OPERATIONS_MODULE}.time", slept) if HAS_STRICT else nullcontext(),
-            patch("tq.app.streams.late._now_s", now_s) if HAS_STRICT else nullcontext(),
+            patch("tq.app.steps.run.operations.time", slept),
+            patch("tq.app.streams.late._now_s", now_s),
         ):
             self._play()
             self._read_outcome()
@@ -285,8 +277,7 @@ class Execution:
         app, payload = self._tasks.app, attempt.delivery.payload
         definition, runs = self._tasks.registry[attempt.task_type], self.record.timeline.runs
         if (
-            HAS_DRY_RUN
-            and self.case.is_strict
+            self.case.is_strict
             and not self.case.bug
             and attempt.is_root
             and runs

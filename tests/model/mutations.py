@@ -44,14 +44,12 @@ _FIXED = (*ENDINGS, "restart", "beside", "crowd", "collision", "seats")
 """These end the task or have fixed names, so no mutation takes them into its blocks."""
 
 
-def mutate(program, rng, *, can_patch):
-    """Return the program with one `change`, or sometimes as it is. can_patch: tq has `ctx.patched`."""
+def mutate(program, rng):
+    """Return the program with one `change`, or sometimes as it is."""
     if rng.random() < UNCHANGED_SHARE:
         return program
     mutation = rng.choice(list(MUTATIONS))
     declaration = rng.choice(MUTATIONS[mutation])
-    if declaration == PATCHED and not can_patch:
-        declaration = ""
 
     def rewrite(rest):
         movable = []

@@ -42,12 +42,9 @@ class _Place(NamedTuple):
 
 
 class Generator:
-    """has_new_calls: also use what release 0.3.0 lacks."""
-
-    def __init__(self, seed, *, has_new_calls=True):
+    def __init__(self, seed):
         self._rng = random.Random(seed)
         self._pacing = random.Random(f"pacing {seed}")
-        self._has_new_calls = has_new_calls
         self._is_blocking = self._rng.random() < 0.2
 
     def program(self):
@@ -61,9 +58,7 @@ class Generator:
         return tuple(self._statement(place) for _ in range(length or self._rng.choice((1, 1, 2))))
 
     def _statement(self, place):
-        kinds = ["step", "flaky", "emit", "emit", "sleep", "call", "book", "book"]
-        if self._has_new_calls or not place.is_in_step:
-            kinds += ["signal", "signal"]
+        kinds = ["step", "flaky", "emit", "emit", "sleep", "call", "book", "book", "signal", "signal"]
         if place.depth:
             kinds += ["fallback", "recover", "loop", "nest"]
         if place.depth and not self._is_blocking:
@@ -80,22 +75,24 @@ class Generator:
             case "step":
                 return Statement(kind, emits=self._values())
             case "flaky":
-                return Statement(kind, self._pick(["error", "retry", "snooze"]), self._values())
-            case "emit" if self._has_new_calls and not (self._is_blocking or place.is_timed):
+                return Statement(kind, self._rng.choice(["error", "retry", "snooze"]), self._values())
+            case "emit" if not (self._is_blocking or place.is_timed):
                 return Statement(kind, self._pacing.choice(("", "paced")), self._values() or "x")
             case "emit" | "feed":
                 return Statement(kind, emits=self._values() or "x")
             case "signal":
-                return Statement(kind, self._pick(["a", "b", "timeout"], ["select", "poll"]))
+                return Statement(kind, self._rng.choice(["a", "b", "timeout", "select", "poll"]))
             case "call":
-                return Statement(kind, self._pick(["plain"], ["stream", "stream flaky"]), self._values())
+                return Statement(kind, self._rng.choice(["plain", "stream", "stream flaky"]), self._values())
             case "book":
-                return Statement(kind, self._pick(["step", "step", "unique", "call", "saga"], ["compensate"]))
+                return Statement(
+                    kind, self._rng.choice(["step", "step", "unique", "call", "saga", "compensate"])
+                )
             case "fallback":
-                option = self._pick(["step", "step", "call"], ["stream"])
+                option = self._rng.choice(["step", "step", "call", "stream"])
                 return Statement(kind, option, self._values(), (self._block(inner),))
             case "recover":
-                return Statement(kind, self._pick(["retry", "snooze", "raise"]))
+                return Statement(kind, self._rng.choice(["retry", "snooze", "raise"]))
             case "loop":
                 return Statement(kind, blocks=(self._block(inner),))
             case "nest":
@@ -103,7 +100,7 @@ class Generator:
             case "gather" | "group" | "wait":
                 branch = inner._replace(is_in_branch=True, is_timed=place.is_timed or kind == "wait")
                 return Statement(
-                    kind, blocks=tuple(self._block(branch) for _ in range(self._pick([2, 2, 3])))
+                    kind, blocks=tuple(self._block(branch) for _ in range(self._rng.choice([2, 2, 3])))
                 )
             case "race" | "abort":
                 return Statement(kind, blocks=self._contestants(kind, place))
@@ -112,15 +109,12 @@ class Generator:
     def _contestants(self, kind, place):
         """A TaskGroup that fails discards what its other branches got, so it waits for no signal."""
         choices = [Statement("step", emits=self._values()), Statement("sleep"), Statement("call", "plain")]
-        if kind == "race" and (self._has_new_calls or not place.is_in_step):
+        if kind == "race":
             choices += [Statement("signal", name) for name in SIGNAL_NAMES * 2]
         if kind == "abort":
             return (Statement("refused", emits=self._values()),), (self._rng.choice(choices),)
         choices.append(Statement("refused", emits=self._values()))
         return tuple((each,) for each in self._rng.sample(choices, 2))
-
-    def _pick(self, options, new_options=()):
-        return self._rng.choice([*options, *(new_options if self._has_new_calls else ())])
 
     def _values(self):
         return "".join(self._rng.choices("xy", k=self._rng.choice((0, 1, 2))))

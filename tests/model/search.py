@@ -7,7 +7,6 @@ from typing import NamedTuple
 from tests.model.bugs import EXCLUSIONS, FORMS, Bug, BuggyExecution, Candidate, judge_bug, plant
 from tests.model.deploy_judge import is_excused, judge_case
 from tests.model.execution import FAULTS, Case, Execution
-from tests.model.features import HAS_PATCHED, HAS_STRICT
 from tests.model.interpreter import IN_NEW_ROUND
 from tests.model.judge import Violation
 from tests.model.mutations import mutate
@@ -64,7 +63,7 @@ class Search:
         self._faults_max, self._mutants = faults_max, mutants
         self.planted = Counter()
         self.holds = Counter()
-        self._has_bugs = has_bugs and HAS_STRICT
+        self._has_bugs = has_bugs
         self._points = []
         self._unbroken = []
 
@@ -74,20 +73,18 @@ class Search:
         is_sparing = self._faults_max > 0 and self._mutants > 0 and len(orders) > 1
         self._unbroken = []
         for order in orders:
-            case = Case(
-                program, order, is_strict=HAS_STRICT and self._mutants > 0 and order % 2 == 1, warm_ms=warm_ms
-            )
+            case = Case(program, order, is_strict=self._mutants > 0 and order % 2 == 1, warm_ms=warm_ms)
             kinds = () if is_sparing and order == orders[0] else FAULTS
             if finding := self._check_faults(case, kinds, has_points=is_sparing and order != orders[0]):
                 return finding
         for number in range(self._mutants):
             rng = random.Random(f"mutant {seed} {number}")
-            mutant = mutate(program, rng, can_patch=HAS_PATCHED)
+            mutant = mutate(program, rng)
             deploy = Deploy(rng.choice(PLANS), 0, rng.randint(2, POINTS_KEPT_MAX))
             case = Case(
                 mutant,
                 order,
-                is_strict=rng.random() < STRICT_SHARE and HAS_STRICT,
+                is_strict=rng.random() < STRICT_SHARE,
                 deploy=deploy,
                 warm_ms=warm_ms,
             )

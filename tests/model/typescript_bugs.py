@@ -38,7 +38,7 @@ def case_of(seed):
     """Return the case, and how many positions the new release passes before its bug."""
     for variant in count(seed * VARIANTS_MAX):
         program = Program(Generator(variant).program().body)
-        if find(combined := combine(program, variant, can_restart=True), "restart"):
+        if find(combined := combine(program, variant), "restart"):
             program = combined
         if not find(program, *ENDINGS):
             break

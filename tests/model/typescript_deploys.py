@@ -34,9 +34,9 @@ PYTHON_ONLY = {RENAMED, "select", "field", "type"}
 def case_of(seed):
     rng = random.Random(f"mutant {seed}")
     program = Program(Generator(seed).program().body)
-    if find(combined := combine(program, seed, can_restart=True), "restart"):
+    if find(combined := combine(program, seed), "restart"):
         program = combined
-    while (change := find(mutant := mutate(program, rng, can_patch=True), "change")) is not None:
+    while (change := find(mutant := mutate(program, rng), "change")) is not None:
         if PYTHON_ONLY.isdisjoint(change.option.split()):
             break
     body = _with_repeated_calls(with_nearest_calls(mutant.body))

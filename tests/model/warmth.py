@@ -6,15 +6,12 @@ from functools import partial
 from math import inf
 from types import SimpleNamespace
 
-from tests.model.features import HAS_KEEP_WARM
 from tq.app.context import NullReporter
+from tq.broker.engine.workflows.holds import Holds
 from tq.limits import PROTOCOL_VERSION
 from tq.messages import Step
 from tq.messages.workflows import WAITING
-
-if HAS_KEEP_WARM:
-    from tq.broker.engine.workflows.holds import Holds
-    from tq.worker.slots.warm_runs import WarmRun, WarmRuns
+from tq.worker.slots.warm_runs import WarmRun, WarmRuns
 
 DURATIONS_MS = (2, 5, 15, 60, 2_000)
 """From shorter than most waits of the programs to longer than all."""
@@ -22,7 +19,7 @@ LATENCY_S = 0.001
 
 
 def duration_ms(seed):
-    return random.Random(f"warm {seed}").choice(DURATIONS_MS) if HAS_KEEP_WARM else 0
+    return random.Random(f"warm {seed}").choice(DURATIONS_MS)
 
 
 class WarmWorker:

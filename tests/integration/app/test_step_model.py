@@ -54,14 +54,14 @@ def test_programs_that_once_violated_a_rule_obey_them(seed):
 def test_deployed_mutants_obey_the_rules(seeds):
     search = Search(faults_max=1, mutants=2)
     for seed in seeds:
-        finding = search.check(combine(Generator(seed).program(), seed, can_restart=True), seed)
+        finding = search.check(combine(Generator(seed).program(), seed), seed)
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
 
 
 def test_branches_that_share_the_name_of_a_sleep_are_excused_by_their_row():
     seed, search = 19233, Search(faults_max=1, mutants=2)
 
-    assert search.check(combine(Generator(seed).program(), seed, can_restart=True), seed) is None
+    assert search.check(combine(Generator(seed).program(), seed), seed) is None
     assert search.excused["swapped sleeps"] > 0
 
 
@@ -78,7 +78,7 @@ def test_the_winner_of_two_waits_for_one_name_has_the_earlier_signal(order):
 def test_a_bug_in_a_generated_program_only_parks_the_task():
     search = Search(faults_max=1, has_bugs=True)
     for seed in range(60):
-        finding = search.check(combine(Generator(seed).program(), seed, can_restart=True), seed)
+        finding = search.check(combine(Generator(seed).program(), seed), seed)
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
 
 
@@ -159,4 +159,4 @@ def test_a_resumed_step_keeps_the_order_of_its_own_values_and_those_of_a_step_in
 @pytest.mark.parametrize("seed", [7640, 15271, 27705])
 def test_a_retry_resumes_a_child_that_failed_under_asyncio_wait(seed):
     search = Search(faults_max=1, mutants=1, has_bugs=True)
-    assert search.check(combine(Generator(seed).program(), seed, can_restart=True), seed) is None
+    assert search.check(combine(Generator(seed).program(), seed), seed) is None

@@ -14,7 +14,7 @@ HOLDS = {f"{form} hold {end} an outcome" for form in ("async", "blocking") for e
 def test_warm_programs_obey_the_rules_through_faults_deploys_and_bugs():
     search = Search(faults_max=1, mutants=1, has_bugs=True)
     for seed in range(50):
-        program = combine(Generator(seed).program(), seed, can_restart=True)
+        program = combine(Generator(seed).program(), seed)
         finding = search.check(program, seed, duration_ms(seed))
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
 
