@@ -22,6 +22,16 @@ app.use(middleware);
 app.task("new", (_, ctx) => ctx.step("charge", (): string => ctx.idempotencyKey));
 app.use((call, ctx) => ctx.idempotencyKey && call());
 
+// Middleware can cast the context to an application's own extension of it.
+interface AppContext extends Context {
+  tenant: string;
+}
+app.use((call, ctx) => {
+  (ctx as AppContext).tenant = "acme";
+  (ctx as Context & { user: string }).user = "ada";
+  return call();
+});
+
 // A named task keeps its result's type, and a read has that of its schema or default.
 app.task("publishes", (_, ctx) => ctx.publish("stage", "paid"));
 const named = old.named(7).handle();
