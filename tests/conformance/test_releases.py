@@ -97,12 +97,10 @@ def current_surface():
     return {name: facts | {WIDENED.get(fact, fact) for fact in facts} for name, facts in described.items()}
 
 
-def released_module(release, module):
-    """CI takes the first release, and those modules of the last that `test_node_suite` does not run."""
-    if release not in (FIRST_RELEASE, LAST_RELEASE):
-        return pytest.param(release, module, marks=pytest.mark.long("upgrades"))
-    is_repeat = release == LAST_RELEASE and is_unchanged_since(release, PACKAGE / f"test/{module}.test.mjs")
-    return pytest.param(release, module, marks=pytest.mark.long("last-release") if is_repeat else ())
+def released_module(module):
+    """CI takes only the modules that `test_node_suite` does not run."""
+    is_repeat = is_unchanged_since(LAST_RELEASE, PACKAGE / f"test/{module}.test.mjs")
+    return pytest.param(module, marks=pytest.mark.long("last-release") if is_repeat else ())
 
 
 @pytest.mark.parametrize("release", releases_since(FIRST_RELEASE))
@@ -112,20 +110,10 @@ def test_nothing_released_was_removed_or_changed(release, current_surface):
     assert not changes, "\n".join(changes)
 
 
-@pytest.mark.parametrize(
-    ("release", "module"),
-    [
-        released_module(release, module)
-        for release in releases_since(FIRST_RELEASE)
-        for module in PUBLIC_TESTS
-    ],
-)
-def test_the_releases_own_tests_pass(release, module, env, tmp_path):
+@pytest.mark.parametrize("module", [released_module(each) for each in PUBLIC_TESTS])
+def test_the_last_releases_own_tests_pass(module, env, tmp_path):
     directory = f"{typescript.SDK}/test"
-    shutil.move(extract_release(tmp_path, release, [directory]).path / directory, tmp_path / "test")
-    # 0.4.0 took a URL as its example of a value that is refused, but a URL has a toJSON.
-    tests = tmp_path / f"test/{module}.test.mjs"
-    tests.write_text(tests.read_text().replace('new URL("tq://x")', "new (class URL {})()"))
+    shutil.move(extract_release(tmp_path, LAST_RELEASE, [directory]).path / directory, tmp_path / "test")
     (tmp_path / "node_modules").mkdir()
     (tmp_path / "node_modules/tq-sdk").symlink_to(PACKAGE)
 

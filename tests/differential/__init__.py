@@ -1,11 +1,10 @@
 """Runs generated programs on two versions of tq, and compares what they do.
 
-    python -m tests.differential 0.4.0 tree --seed 1 --programs 400
+    python -m tests.differential 0.7.0 tree --seed 1 --programs 400
 
 `programs` generates them. `runner` starts a version's broker, workers and clients. Those import
 `application`, which turns each program into a task and may use only the public API of every version compared.
 `scenarios` has further programs, on which an operator acts while they run. `corpus` runs both kinds.
 
-`comparison` lists the differences, and `accepted` names those that are intended. `restorations` and `breaks`
-name what 0.4.0 and 0.5.0 changed, which shows that the corpus can find a break.
+`comparison` lists the differences, and `accepted` names those that are intended.
 """

@@ -26,6 +26,7 @@ RELEASES = {
     "0.4.0": "b5b5c49210c5ad4c7aa8226d4f58872f56e32aba",
     "0.5.0": "e04d1659a83e814609edeed04acf3df5fbd47969",
     "0.6.0": "1ec86315b746bd73188c10799edc9b3fcad2009c",
+    "0.7.0": "4ce1370531163ae283964fdcd5b6c4d364542851",
 }
 LAST_RELEASE = list(RELEASES)[-1]
 

@@ -7,9 +7,16 @@ import asyncio
 import json
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
+from uuid import UUID
 
 import tq
+from tq.clock import SystemClock
+from tq.messages import ForgetMany
+from tq.testing.app_under_test import AppUnderTest
+from tq.version import VERSION
 
 app = tq.App()
 OUTBOX_TASK_ID = "00000000-0000-4000-8000-000000000001"
@@ -23,7 +30,7 @@ def receipt(order_id: int) -> None: ...
 
 
 async def run(action, directory, address):
-    """Run `write` or `read`, and return its result."""
+    """Run `write`, `read` or `credit`, and return its result."""
     program = f"from {__name__} import main; main()"
     command = [
         "env",
@@ -73,6 +80,27 @@ def read(celery, directory):
     return [message.headers["task"], message.decode()[0], celery.AsyncResult("finished").get(timeout=60)]
 
 
+def credit(celery, _):
+    """Run a named task with Django's `once.step`, and forget the task, so that only its row remains."""
+    from tq.integrations.django import once
+
+    address = celery.conf.broker_url
+    bank = tq.App(address)
+
+    @bank.task(name="top_up", queue="bank")
+    def top_up(cents: int) -> str:
+        return once.step("credit", lambda cents: f"{cents} credited by {VERSION}", cents)
+
+    worker = AppUnderTest(SimpleNamespace(address=address, clock=SystemClock(), next_timer_ms=lambda: None))
+    with closing(bank), closing(worker):
+        worker.serve(bank)
+        handle = top_up.named(7).send(500)
+        worker.drain()
+        result = handle.result(60)
+        bank.client.call(ForgetMany((UUID(handle.id).bytes,)))
+    return result
+
+
 def main():
     import django
     from celery import Celery
@@ -82,10 +110,14 @@ def main():
     action, directory, address = sys.argv[1:]
     settings.configure(
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": Path(directory, "outbox.db")}},
-        INSTALLED_APPS=["tq.integrations.django", "tq.integrations.django.outbox"],
+        INSTALLED_APPS=[
+            "tq.integrations.django",
+            "tq.integrations.django.outbox",
+            "tq.integrations.django.once",
+        ],
         TQ_APP=f"{__name__}:app",
     )
     django.setup()
     call_command("migrate", verbosity=0)
     celery = Celery(broker=f"tq://{address}", backend=f"tq://{address}")
-    print(json.dumps({"write": write, "read": read}[action](celery, directory)))
+    print(json.dumps({"write": write, "read": read, "credit": credit}[action](celery, directory)))

@@ -25,6 +25,7 @@ from tests.integration.compatibility.broker import (
 )
 from tests.integration.compatibility.cafe import Cafe
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup
+from tests.integration.compatibility.ledger import DATABASE, Ledger
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import Travel
 from tests.support.release import LAST_RELEASE
@@ -41,7 +42,7 @@ from tq.task import BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec,
 CONTINUOUS = "continuous"
 DIRECTORIES = (
     *("stopped", "crashed", "backup", "interrupted", "application"),
-    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS),
+    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS, DATABASE),
 )
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 BACKLOG = 2_500
@@ -214,7 +215,9 @@ async def write_diagnostics(client: AsyncClient, name: str) -> None:
     wait = messages.StepRef(task.task_id, task.token, "warm")
     await client.call(messages.AwaitStep(wait, SIGNAL))
     await client.call(messages.Signal(task.task_id, "warm", task_id("warm signal")))
+    await client.call(messages.SetCapacity(1))  # the leader holds no wait of a session without slots
     await client.call(messages.HoldWait(wait, SIGNAL, MINUTE_MS))
+    await client.call(messages.SetCapacity(0))
     failure = messages.SettleItem(task.task_id, task.token, Cause.FATAL, error="Fatal", logs="INFO last line")
     await client.call(messages.Settle((failure,)))
     (task,) = await claim("stalled")
@@ -321,7 +324,7 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
             await write_namespaces(client, name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel, Auction, Rental, Cafe):
+            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger):
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
             clock.advance(3_000)
@@ -338,6 +341,7 @@ async def write_application(directory: Path) -> None:
     """Write what the Celery and Django integrations store."""
     async with serving(directory / "data", ManualClock(RECORDED_AT_MS)) as at:
         await frameworks.run("write", directory, at["tcp"])
+        await frameworks.run("credit", directory, at["tcp"])
 
 
 async def write_interrupted(directory: Path) -> None:

@@ -24,6 +24,7 @@ from tests.integration.compatibility.broker import (
 )
 from tests.integration.compatibility.cafe import IDLE_S, Cafe
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup, ids_of
+from tests.integration.compatibility.ledger import ENDED, FAILED, WAITING, Ledger
 from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.release import RELEASES, releases_since, unpack
@@ -42,6 +43,7 @@ since_0_3_0 = pytest.mark.parametrize("release", releases_since("0.3.0"))
 since_0_4_0 = pytest.mark.parametrize("release", releases_since("0.4.0"))
 since_0_5_0 = pytest.mark.parametrize("release", releases_since("0.5.0"))
 since_0_6_0 = pytest.mark.parametrize("release", releases_since("0.6.0"))
+since_0_7_0 = pytest.mark.parametrize("release", releases_since("0.7.0"))
 COUNT_OF_RUNNING = re.compile(
     r"(running|waiting|is_holding|workers|in_progress|pending|oldest_pending_age_ms|depth_\w+)(_count)?="
     r"|longest_running\."
@@ -366,6 +368,55 @@ async def test_exhausted_tasks_stay_parked_until_a_retry_or_a_cancel(recorded: P
         assert cafe.app.client.stats().exhausted_count == 4  # those named `one`
 
     await continue_cafe(recorded / directory, ManualClock(RECORDED_AT_MS), act)
+
+
+async def continue_ledger(data_dir: Path, act: Callable[[Ledger], None]) -> None:
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(data_dir, clock) as at:
+        with Ledger(at["tcp"], clock, data_dir.parent) as ledger:
+            ledger.serve("two")
+            await asyncio.to_thread(act, ledger)
+
+
+@since_0_7_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_named_tasks_are_found_with_their_published_values(recorded: Path, directory: str) -> None:
+    def act(ledger: Ledger) -> None:
+        stages = [ledger.handle(key).read("stage") for key in (WAITING, FAILED, ENDED)]
+        assert stages == ["recorded", "recorded", "closed"]
+        assert "two.bill: 1 fit" in ledger.check_replay(source=recorded / HISTORIES / "two-ledger")
+
+        handle = ledger.bill.named(WAITING).send(WAITING)
+        handle.signal("close")
+        ledger.worker.drain()
+
+        assert (handle.result(DEADLINE_S), handle.read("stage")) == (f"entry {WAITING}", "closed")
+        assert ledger.charges == ledger.writes == []
+
+    await continue_ledger(recorded / directory, act)
+
+
+@since_0_7_0
+async def test_repeated_steps_have_the_releases_keys_and_find_its_rows(recorded: Path) -> None:
+    def act(ledger: Ledger) -> None:
+        handle = ledger.handle(FAILED)
+        first, second = handle.read("charges")
+
+        handle.retry(from_step="charge")
+        handle.signal("close")
+        ledger.worker.drain()
+
+        assert handle.result(DEADLINE_S) == f"entry {FAILED}"
+        assert (ledger.charges, ledger.writes) == ([first, second], [])
+
+    await continue_ledger(recorded / "stopped", act)
+
+
+@since_0_7_0
+async def test_a_write_that_django_committed_once_is_not_repeated(recorded: Path, release: str) -> None:
+    directory = recorded / "application"
+    async with serving(directory / "data", ManualClock(RECORDED_AT_MS)) as at:
+        assert await frameworks.run("credit", directory, at["tcp"]) == f"500 credited by {release}"
 
 
 @since_0_6_0

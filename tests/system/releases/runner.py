@@ -17,7 +17,7 @@ from tests.system.releases.suites import SUITES
 RUN_SECONDS_MAX = 1_500
 
 
-def run_suite(directory, release, suite):
+def run_suite(directory, suite):
     """Run the tests that were extracted to `directory`, and return the report of `plugin`."""
     (directory / "tq").symlink_to(ROOT / "tq")
     shutil.copy(plugin.__file__, directory / "release_plugin.py")
@@ -32,8 +32,7 @@ def run_suite(directory, release, suite):
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *options, *paths],
         cwd=directory,
-        env=environment
-        | {"PYTHONPATH": str(directory), "GIT_DIR": history, plugin.RELEASE_VARIABLE: release},
+        env=environment | {"PYTHONPATH": str(directory), "GIT_DIR": history},
         capture_output=True,
         text=True,
         timeout=RUN_SECONDS_MAX,
@@ -77,14 +76,7 @@ def changed_part(suite, released, tree):
 
 
 def differs(released_file, tree_file):
-    return not tree_file.exists() or _without_private_imports(tree_file) != _without_private_imports(
-        released_file
-    )
-
-
-def _without_private_imports(file):
-    """A test that only follows a module of `steps` to its new place still checks what the release's did."""
-    return re.sub(rb"(?m)^from tq\.app\.steps\b.*\n", b"", file.read_bytes())
+    return not tree_file.exists() or tree_file.read_bytes() != released_file.read_bytes()
 
 
 def _sources_of(module):
@@ -100,7 +92,7 @@ def surprises_of(release, directory, *, only_changed=False):
     suite = changed_part(SUITES[release], directory, ROOT) if only_changed else SUITES[release]
     if not suite.paths:
         return []
-    report = run_suite(directory, release, suite)
+    report = run_suite(directory, suite)
 
     assert report["package"] == str((ROOT / "tq").resolve()), f"the tests imported {report['package']}"
     return surprises(suite, report["outcomes"])

@@ -1,4 +1,4 @@
-"""The last release's own tests pass against this tree. `tests/campaigns` runs those of the earlier ones."""
+"""The last release's own tests pass against this tree. It inherited those of the earlier ones."""
 
 import pytest
 
