@@ -9,11 +9,15 @@ import inspect
 from contextlib import closing
 
 import pytest
-import uvloop
 
 from tq.cancelling import cancel_all
 
-LOOP_FACTORIES = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
+try:
+    from uvloop import new_event_loop
+except ModuleNotFoundError:  # only the SDK is installed
+    from asyncio import new_event_loop
+
+LOOP_FACTORIES = {"uvloop": new_event_loop, "asyncio": asyncio.new_event_loop}
 TIMEOUT_SHARE = 0.8
 """A coroutine is cancelled before pytest-timeout's signal arrives, because uvloop would swallow it."""
 TIMEOUT_S = pytest.StashKey[float]()
@@ -28,7 +32,7 @@ def loop_kind():
 @pytest.fixture(scope="session")
 def grpc_loop():
     """One uvloop that stays open: grpc has one completion queue per process and delivers events late."""
-    with closing(uvloop.new_event_loop()) as loop:
+    with closing(new_event_loop()) as loop:
         yield loop
 
 

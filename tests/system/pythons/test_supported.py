@@ -6,8 +6,9 @@ import tomllib
 import pytest
 
 from lab.builds import run
-from tests.support.environments import PYTHONS, THIS_PYTHON, empty_environment
+from tests.support.environments import PYTHONS, THIS_PYTHON, empty_environment, sdk_environment
 from tests.support.paths import ROOT
+from tq.worker.cli.checks import NEWEST_TESTED_PYTHON
 
 INTERPRETER_TESTS = (
     "tests/integration/app/test_step_model.py",
@@ -47,4 +48,19 @@ def test_the_tests_of_the_interpreters_internals_pass(python, tmp_path):
     output = run(environment.python, "-m", "pytest", *options, *INTERPRETER_TESTS, directory=ROOT)
 
     assert run(environment.python, "--version").startswith(f"Python {python}.")
+    assert re.search(r"^\d+ passed", output, re.MULTILINE), output
+
+
+@pytest.mark.long("pythons")
+@pytest.mark.timeout(900)
+def test_their_unit_tests_pass_with_only_the_sdk_on_its_newest_python(tmp_path):
+    python = ".".join(map(str, NEWEST_TESTED_PYTHON))
+    tools = ("--constraints", ROOT / "constraints.txt", "pytest", "pytest-timeout")
+    environment = sdk_environment(tmp_path / "environment", *tools, python=python)
+    # The suite's fixtures import the broker.
+    options = ("--noconftest", "-p", "tests.support.async_tests", "-p", "no:cacheprovider", "--tb=short")
+    modules = [path for path in INTERPRETER_TESTS if path.startswith("tests/unit/")]
+
+    output = run(environment.python, "-m", "pytest", *options, *modules, directory=ROOT)
+
     assert re.search(r"^\d+ passed", output, re.MULTILINE), output

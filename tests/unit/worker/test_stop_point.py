@@ -41,6 +41,8 @@ LOOPS = {
     "long": "while is_open:\n" + "    abs(1)\n" * 300,
 }
 FILTER = "for _ in [1]:\n    if here(): abs(1)"
+FILTER_HAS_GAP = sys.version_info < (3, 15)
+"""Whether the exception table leaves out the jump back of that loop."""
 TIMING_OUT = "while is_open:\n    try: items.get(timeout=0.002)\n    except Empty: abs(1)"
 
 needs_stop_points = pytest.mark.skipif(not stop_point.IS_NEEDED, reason="they are used from Python 3.13")
@@ -160,12 +162,12 @@ async def test_a_thread_is_stopped_although_other_tools_have_every_id(request):
 @pytest.mark.parametrize(
     ("body", "is_moved"),
     [
-        (FILTER, True),
+        (FILTER, FILTER_HAS_GAP),
         ("here()\ninner.acquire()\ntry: abs(1)\nfinally: inner.release()", True),
         ("here()\ntry:\n    inner.acquire()\n    abs(1)\nfinally: inner.release()", False),
         ("inner.acquire()\nhere()\ninner.release()", False),
         ("while True:\n    try:\n        if here(): continue\n        break\n    except: pass", False),
-        (f"try:\n{indent(FILTER, '    ')}\nexcept BaseException: raise", True),
+        (f"try:\n{indent(FILTER, '    ')}\nexcept BaseException: raise", FILTER_HAS_GAP),
         (f"try:\n{indent(FILTER, '    ')}\nexcept BaseException: pass", False),
         (f"try:\n{indent(FILTER, '    ')}\nexcept KeyError: pass\nexcept: pass", False),
         ("for _ in [1]:\n    try: here()\n    except BaseException: raise\n    if is_open: abs(1)", False),

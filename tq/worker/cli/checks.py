@@ -19,6 +19,8 @@ from tq.worker.runtime import Worker
 
 log = get_logger("worker")
 
+NEWEST_TESTED_PYTHON = (3, 15)
+
 
 async def check_start(worker: Worker, connect: ConnectOptions, *, submits: bool) -> bool:
     """Whether the worker would start and have the permissions that it needs. Logs the outcome."""
@@ -88,8 +90,16 @@ def green_thread_patch() -> str:
     return ""
 
 
-def warn_about_free_threading() -> None:
-    """Even with the GIL turned back on, such a build passes a task's context on to its threads."""
+def warn_about_python(version: tuple[int, int]) -> None:
+    """Warn if the interpreter's internals may differ from those that tq reads."""
+    if version > NEWEST_TESTED_PYTHON:
+        newest = ".".join(map(str, NEWEST_TESTED_PYTHON))
+        log.warning(
+            "unsupported_python",
+            f"this release of tq is tested only up to Python {newest}: timeouts and the branches of durable "
+            f"tasks may behave differently on a later one; upgrade tq, or use Python {newest}",
+        )
+    # Even with the GIL turned back on, such a build passes a task's context on to its threads.
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         log.warning(
             "unsupported_python",
