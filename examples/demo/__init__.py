@@ -1,1 +1,1 @@
-"""`make demo`: run a job on a broker and two workers, inject failures and verify every result."""
+"""`make demo`: run a job on three brokers and two workers, inject failures and verify every result."""

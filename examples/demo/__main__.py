@@ -1,4 +1,4 @@
-"""Run the demo. Exits 0 only if every task has the expected outcome and result."""
+"""Run the demo. Exits 0 only if every fault hit its target and every task has the expected result."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -17,29 +17,24 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from examples.demo.expected import Job, Verdict, judge
+from examples.demo.faults import POLL_SECONDS, Cluster, FaultMissed, Workers
 from examples.demo.tasks import app, digest_file, library_files, read_endless_file, read_missing_file
 from lab.processes import (
-    Process,
     ProcessFailed,
     broker_address,
     start_broker,
-    start_worker,
     stop_on_signals,
     wait_until,
 )
 from tq import TaskInfo, TaskNotFound
 
-ROOT = Path(__file__).parents[2]
 FAILING_TASKS = 3
-KILL_AFTER_SHARE = 0.3
-"""The fraction of the job that is done when a worker is killed."""
-POLL_SECONDS = 0.1
 DEMO_SECONDS_MAX = 300.0
 
 
 def main() -> int:
     """Return the exit code: 0 for success, 1 for failure, 130 if interrupted."""
-    console = Console()
+    console = Console(highlight=False, soft_wrap=True)
     directory = Path(tempfile.mkdtemp(prefix="tq-demo-"))
     verdict = None
     try:
@@ -48,13 +43,16 @@ def main() -> int:
     except KeyboardInterrupt:
         console.print("interrupted; everything the demo started was stopped")
         return 130
+    except (FaultMissed, ProcessFailed) as error:
+        print(f"demo failed: {error}")
+        return 1
     finally:
         if verdict is not None and verdict.is_good:
             shutil.rmtree(directory)
         else:
             console.print(f"logs and data are kept in {directory}")
     for problem in verdict.wrong[:20]:
-        console.print(f"[red]{problem}", highlight=False)
+        console.print(f"[red]{problem}")
     print(
         f"demo: {verdict.total} tasks, {verdict.completed} completed, "
         f"{verdict.dead_lettered} dead-lettered as expected, "
@@ -64,30 +62,20 @@ def main() -> int:
 
 
 def run(console: Console, directory: Path) -> Verdict:
-    """Start the broker and workers, run the job and verify the results."""
+    """Start the brokers and workers, run the job and verify the results."""
     with ExitStack() as started:
-        broker = started.enter_context(start_broker(directory))
-        address = broker_address(broker)
-
-        def start_one(name: str) -> Process:
-            options = ("examples.demo.tasks:app", "--concurrency", "auto")
-            worker = start_worker(directory, address, *options, name=name, python_path=ROOT)
-            return started.enter_context(worker)
-
-        def kill_one() -> None:
-            victim.kill()
-            replacement = start_one("worker-3")
-            console.print(f"worker {victim.pid} was killed with SIGKILL; {replacement.pid} takes its place")
-
-        _, victim = workers = start_one("worker-1"), start_one("worker-2")
-        console.print(
-            f"broker {broker.pid} at {address}, workers {', '.join(str(each.pid) for each in workers)}"
-        )
+        cluster = None if sys.platform == "win32" else Cluster(directory, started)
+        if cluster:
+            address = cluster.brokers.addresses
+            console.print(f"three brokers at {address}")
+        else:
+            address = broker_address(started.enter_context(start_broker(directory)))
+            console.print(f"one broker at {address}: Windows cannot run a cluster, so no leader is killed")
         os.environ["TQ_BROKER_ADDR"] = address
         started.callback(app.close)
+        workers = Workers(directory, address, started)
         start = time.monotonic()
-        job = submit()
-        follow(console, total=len(job.task_ids), at_share=KILL_AFTER_SHARE, then=kill_one)
+        job = run_job(console, cluster, workers)
         took = time.monotonic() - start
         ended = fetch(job)
         verdict = judge(
@@ -97,31 +85,44 @@ def run(console: Console, directory: Path) -> Verdict:
     return verdict
 
 
-def submit() -> Job:
-    """Submit one task per file, plus a few that always fail."""
-    endless = [read_endless_file.send()]
+def run_job(console: Console, cluster: Cluster | None, workers: Workers) -> Job:
+    """Send one task per file, and a few that always fail. A fault follows each of the first two thirds."""
+    unsent = library_files()
+    third = len(unsent) // 3
+    console.print(f"two workers hash and compress the {len(unsent):,} files of Python's standard library")
+    held = workers.hold(held_name := unsent.pop())
+    digests = {held_name: held}
+
+    def send(count: int) -> None:
+        for _ in range(count):
+            name = unsent.pop()
+            digests[name] = digest_file.send(name)
+
+    send(third)
+    if cluster:
+        console.print(cluster.kill_leader(lambda: send(1)))
+    send(third)
+    console.print(workers.kill_holder(held))
+    send(len(unsent))
     failing = read_missing_file.send_many((f"missing-{number}.py",) for number in range(FAILING_TASKS))
-    names = library_files()
-    return Job(
-        dict(zip(names, digest_file.send_many((name,) for name in names), strict=True)), failing, endless
-    )
+    job = Job(digests, failing, [read_endless_file.send()])
+    if cluster:
+        console.print(cluster.restart_killed())
+    follow(console, total=len(job.task_ids))
+    workers.check_interrupted(held)
+    return job
 
 
-def follow(console: Console, *, total: int, at_share: float, then: Callable[[], None]) -> None:
-    """Show progress until all tasks finish or time runs out. Call `then` once, at `at_share` of the job."""
+def follow(console: Console, *, total: int) -> None:
+    """Show progress until all tasks finish or time runs out."""
     columns = (TextColumn("working"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    is_due = True
     with Progress(*columns, console=console) as progress:
         bar = progress.add_task("", total=total)
 
         def is_done() -> bool:
-            nonlocal is_due
             stats = app.client.stats()
             ended = stats.completed_count + stats.dead_letter_count
             progress.update(bar, completed=ended)
-            if is_due and ended >= at_share * total:
-                is_due = False
-                then()
             return ended >= total
 
         with suppress(ProcessFailed):  # on timeout, unfinished tasks count as lost
@@ -147,7 +148,7 @@ def show(console: Console, ended: Mapping[str, TaskInfo], verdict: Verdict, *, t
     for kind, count in sorted(kinds.items()):
         table.add_row(*kind, f"{count:,}", f"{attempts[kind]:,}")
     console.print(table)
-    console.print(f"{verdict.rerun} tasks were leased to the killed worker and ran again elsewhere")
+    console.print(f"tasks that lost their worker and ran again: {verdict.rerun}")
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ class Verdict(NamedTuple):
     dead_lettered: tasks that were dead-lettered as expected.
     lost: tasks that did not finish or that the broker does not know.
     wrong: a message for each wrong outcome, wrong result or duplicate completion.
-    rerun: tasks that completed after losing an attempt.
+    rerun: tasks that lost an attempt with their worker.
     """
 
     total: int
@@ -60,10 +60,15 @@ def judge(job: Job, ended: Mapping[str, TaskInfo], expected: Mapping[str, Digest
         total=len(job.task_ids),
         completed=sum(task.succeeded for task in digested.values()),
         dead_lettered=sum(task.status == "dead_letter" for task in (*failed, *timed_out)),
-        rerun=sum(len(task.attempts) > 1 for task in digested.values()),
+        rerun=sum(bool(lost_workers(task)) for task in ended.values()),
         lost=len(job.task_ids) - len(ended),
         wrong=[problem for problem in problems if problem],
     )
+
+
+def lost_workers(task: TaskInfo) -> set[str]:
+    """Return the workers that died or disappeared while they held the task."""
+    return {each.worker_id for each in task.attempts if each.cause in (Cause.CRASH, Cause.LEASE_LOST)}
 
 
 def _digest_problem(name: str, task: TaskInfo, handle: Handle[Digest], expected: Digest) -> str:

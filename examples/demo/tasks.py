@@ -10,11 +10,13 @@ import zlib
 from pathlib import Path
 from typing import TypedDict
 
-from tq import App, Retry
+from lab.processes import wait_until
+from tq import App, Retry, current
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))
 EXCLUDED = frozenset({"__pycache__", "site-packages", "dist-packages"})
 """Subdirectories that are not part of the standard library."""
+HOLD_SECONDS_MAX = 600
 
 app = App(replay="strict")
 
@@ -38,6 +40,14 @@ def digest_file(name: str) -> Digest:
         lines=content.count(b"\n"),
         compressed_bytes=len(zlib.compress(content)),
     )
+
+
+@app.task(queue="demo", kind="thread", timeout=HOLD_SECONDS_MAX)
+def digest_when_released(name: str, release_file: str) -> Digest:
+    """Runs until the file exists, so that its worker is certain to hold a task when it is killed."""
+    current().publish("started", value=True)
+    wait_until(Path(release_file).exists, HOLD_SECONDS_MAX, what=lambda: f"no {release_file}", every=0.05)
+    return digest_file(name)
 
 
 @app.task(queue="demo", max_retries=2, retry=Retry("fixed", base="200ms"))
