@@ -125,18 +125,6 @@ def test_the_guide_works_as_printed(project):
         assert node_worker.stop() == 0
 
 
-def test_the_readme_works_as_printed(project):
-    _install, tasks, *_, send = blocks_of("README.md")
-    (project / "mail.py").write_text(tasks.text)
-    (project / "readme.ts").write_text(send.text)
-
-    with Newcomer(project) as reader:
-        reader.shell(f"tq-admin typescript mail:app > tasks.ts\n{TSC} readme.ts")
-        reader.start_broker("tq-broker --host 127.0.0.1 --data-dir readme")
-        reader.start("tq-worker mail:app")
-        assert reader.shell("node readme.js") == send.text.partition("// ")[2]
-
-
 def test_the_example_is_up_to_date_and_works(tmp_path):
     shutil.copy(EXAMPLE / "shop.py", tmp_path)
 

@@ -71,13 +71,22 @@ def test_the_architecture_page_lists_the_design_notes() -> None:
     assert contents_of(page, sections) == site_contents()[-1:]
 
 
-def test_the_readme_links_to_the_first_pages_and_to_each_other_group() -> None:
+def test_the_readme_links_to_the_first_pages_and_to_the_groups_for_new_users() -> None:
     readme = ROOT / "README.md"
     table = text_of(readme).partition("\n## Documentation\n")[2]
     first, *others, _design_notes = site_contents()
 
     assert contents_of(readme, re.findall(r"(?m)^\| (\w+) \| (\[.*)", table)) == [first]
-    assert re.findall(r"(?m)^\| \[(.+?)\]\(docs/index\.md#", table) == [title for title, _ in others]
+    assert re.findall(r"(?m)^\| \[(.+?)\]\(docs/index\.md#", table) == [
+        title for title, _ in others if title not in ("Compatibility", "Upgrades")
+    ]
+
+
+def test_the_readme_is_short_and_begins_with_the_demo_and_the_tests() -> None:
+    text = text_of(ROOT / "README.md")
+
+    assert len(text.split()) <= 1_250
+    assert {"make demo", "make test"} <= {line.partition("  #")[0] for line in text.splitlines()[:20]}
 
 
 def test_every_document_is_in_the_table_of_contents() -> None:

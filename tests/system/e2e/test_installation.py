@@ -15,7 +15,7 @@ from tests.support.environments import uv
 from tests.support.paths import ROOT
 from tests.system.e2e.newcomer import blocks_of
 
-WITH_UV = blocks_of("README.md")[0].text
+WITH_UV = blocks_of("README.md")[1].text
 (WITH_PIP,) = re.findall(r"`(python3 -m venv .*?)`", (ROOT / "README.md").read_text())
 DEPENDENCIES = "python3 -m venv --without-pip .venv && uv pip install --python .venv -r pyproject.toml"
 """pip would take a minute to unpack them. It still checks them, and builds and installs tq."""

@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64decode
+from functools import cache
 
 import pytest
 
+from lab.ports import ReservedPort
+from tests.support.paths import ROOT
 from tests.system.e2e.newcomer import DEFAULT_ADDRESS, Newcomer, blocks_of
 from tq import Client
 
-_INSTALL, TASK, DEV, SEND, DURABLE_TASK, SIGNAL, LIMIT, CELERY_SETTINGS, _TYPESCRIPT = blocks_of("README.md")
+_, _, TASK, DEV, SEND, CLUSTER, CLIENT, DURABLE_TASK, SIGNAL, LIMIT, CELERY_SETTINGS = blocks_of("README.md")
 REMINDERS = """
 from mail import remind
 
@@ -44,6 +47,39 @@ def reader(tmp_path_factory):
 @pytest.mark.parametrize("command", [SEND, SIGNAL], ids=["task", "durable task"])
 def test_a_command_prints_what_its_comment_says(reader, command):
     assert reader.shell(command.text) == command.text.partition("  # ")[2]
+
+
+def test_the_cluster_starts_serves_tq_admin_and_a_client_and_stops(tmp_path):
+    status, stop = re.findall(r"`(tq-admin status ID|kill .*?)`", (ROOT / "README.md").read_text())
+    status = status.replace("ID", "$(grep -Eom1 '[0-9a-f-]{36}' program.log)")
+    files = {
+        "config/trio.yaml": (ROOT / "config/trio.yaml").read_text(),
+        "send.py": CLIENT.text,
+        # Settings that a reader does not have would override the file.
+        "typed.sh": f"unset ${{!TQ_*}}\n{CLUSTER.text}python send.py\n{status}\n{stop}\nwait",
+    }
+    (tmp_path / "config").mkdir()
+    with Newcomer(tmp_path) as newcomer:
+        free_port = cache(lambda _printed: str(newcomer.enter_context(ReservedPort()).number))
+        for name, text in files.items():
+            (tmp_path / name).write_text(with_other_ports(text, free_port))
+        terminal = newcomer.start_program(["bash", "-e", "typed.sh"])
+        assert terminal.wait() == 0, terminal.log_tail()
+
+    output = terminal.log_path.read_text()
+    assert all(word in output for word in ("n1", "n2", "n3", "leader", "follower", "echo")), output
+    assert set(promised_by(CLIENT.text)) <= set(output.splitlines())
+
+
+def with_other_ports(text, port_for):
+    """Replace the cluster's ports, which are printed either in full or as in `638$n`."""
+
+    def replace(found):
+        if found[2] != "$n":
+            return port_for(found[0])
+        return "$((n == 1 ? {} : n == 2 ? {} : {}))".format(*(port_for(found[1] + n) for n in "123"))
+
+    return re.sub(r"\b(638|738|808)(\d|\$n)", replace, text)
 
 
 def test_the_limit_holds_only_the_second_task_of_a_recipient(reader):
@@ -105,6 +141,6 @@ def test_the_separate_broker_and_the_lower_level_examples_work(tmp_path):
 
 
 def promised_by(example: str) -> list[str]:
-    promised = re.findall(r"(?m)^print\(.*  # (.*)$", example)
+    promised = re.findall(r"(?m)^ *print\(.*  # (.*)$", example)
     assert promised
     return promised

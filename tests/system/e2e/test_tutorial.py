@@ -13,7 +13,7 @@ INSTALL, CHANGE_DIRECTORY, *STEPS = blocks_of("docs/tutorial.md")
 
 
 def test_the_tutorial_installs_as_the_readme_does():
-    assert blocks_of("README.md")[0] == INSTALL
+    assert blocks_of("README.md")[1] == INSTALL
     assert CHANGE_DIRECTORY.text.endswith("cd ../tq-tutorial\n")
 
 

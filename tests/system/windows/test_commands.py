@@ -15,7 +15,7 @@ from tests.support.waiting import DEADLINE_S
 from tests.system.e2e.newcomer import blocks_of
 from tests.system.windows.wine import Console, run
 
-_INSTALL, TASK, DEV, SEND, DURABLE_TASK, SIGNAL, *_ = (block.text for block in blocks_of("README.md"))
+_, _, TASK, DEV, SEND, _, _, DURABLE_TASK, SIGNAL, *_ = (block.text for block in blocks_of("README.md"))
 CLUSTER_NODE = (
     f"tq-broker --host {LOOPBACK} --port 0 --raft-enabled --node-id a --raft-secret {'s' * 32}"
     " --raft-bind {own} --raft-advertise {own} --raft-peers b={peer}"
@@ -62,7 +62,10 @@ def test_the_quick_start_works_in_cmd(tmp_path):
 
 
 def test_the_demo_verifies_every_result():
-    assert " 0 lost, 0 wrong" in run("python", "-m", "examples.demo")
+    output = run("python", "-m", "examples.demo")
+
+    assert "Windows cannot run a cluster" in output
+    assert " 0 lost, 0 wrong" in output
 
 
 def test_sending_tq_admin_and_the_fixtures_work(address, tmp_path):

@@ -301,6 +301,8 @@ def test_every_sample_file_loads_for_broker_and_worker(sample: Path) -> None:
     names = re.findall(r"\$\{(\w+_PATH|\w+(?=\}))", sample.read_text())
     env = {name: str(sample) if name.endswith("_PATH") else HASH for name in names}
     env |= {"TQ_NODE_ID": "node1", "ADVERTISE": "host1:7379"}
+    if sample.name == "trio.yaml":
+        env = {"NODE": "n1", "PORT": "6381", "RAFT_PORT": "7381", "REST_PORT": "8081"}
 
     load_broker(str(sample), env)
     load_worker(str(sample), env)
