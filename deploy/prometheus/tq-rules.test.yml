@@ -146,3 +146,16 @@ tests:
         eval_time: 50m
         exp_samples:
           - {labels: '{}', value: 1}
+
+  - name: the first refused connection alerts, and so do later ones, but old ones do not
+    interval: 1m
+    input_series:
+      - {series: 'tq_rejections_total{instance="first", code="TOO_MANY_CONNECTIONS"}', values: _x18 1x5}
+      - {series: 'tq_rejections_total{instance="later", code="TOO_MANY_CONNECTIONS"}', values: 1x17 2x5}
+      - {series: 'tq_rejections_total{instance="old", code="TOO_MANY_CONNECTIONS"}', values: 7x25}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="TqConnectionsRefused", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{instance="first"}', value: 1}
+          - {labels: '{instance="later"}', value: 1}

@@ -15,6 +15,7 @@ from tq import messages
 from tq.admin.values import usage_errors
 from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TaskNotFound, TqError
 from tq.installation import broker_required, missing_libraries
+from tq.limits import ADMIN_HELLO_NAME
 from tq.parsing import parse_location
 from tq.task import TaskView
 
@@ -75,7 +76,7 @@ def connected(options: Options) -> Iterator[Client]:
             api_key=options.api_key,
             timeout=options.timeout_s,
             tls=tls or False,
-            name="tq-admin",
+            name=ADMIN_HELLO_NAME,
             connect_timeout=connect_s / len(addresses),
         )
     if options.is_address_repeated and (warning := mixed_clusters_warning(addresses, options.api_key, tls)):

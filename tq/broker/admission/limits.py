@@ -26,6 +26,8 @@ class Limits:
     connections_max: int = 1_000
     idle_connections_max: int = 0
     """Extra connections allowed on a gRPC port, which cannot evict idle ones. Each takes 15 KB."""
+    reserve_connections_max: int = 0
+    """Extra connections for workers and tq-admin that arrive at a full TCP port."""
     refusals_max: int = 128
     """Excess connections that may be receiving a rejection at once. Further ones are dropped."""
     bytes_in_flight_max: int = 64 * MIB

@@ -46,11 +46,11 @@ class Serving:
         return await self._connect(None)
 
     async def dial(
-        self, role: str = "client", token: str = "", tls: ssl.SSLContext | None = None
+        self, role: str = "client", token: str = "", tls: ssl.SSLContext | None = None, name: str = "test"
     ) -> ProtocolClient:
         """Open a connection and complete the handshake."""
         peer = ProtocolClient(*await self._connect(tls))
-        peer.core.start_hello(role, token, "test")
+        peer.core.start_hello(role, token, name)
         peer.flush()
         await peer.next(Welcomed)
         return peer

@@ -16,6 +16,7 @@ from uvicorn.config import Config
 from uvicorn.server import ServerState
 
 from tq.broker.admission.limits import Admission
+from tq.broker.api.listening import ListeningPort
 from tq.broker.api.rest.app import RestContext, make_app
 from tq.broker.api.rest.connection import HttpConnection
 from tq.broker.api.rest.errors import ErrorResponder
@@ -78,7 +79,7 @@ class RestServer:
         self.config.load()
         self._context = context
         self._admission = admission
-        self._server: asyncio.Server | None = None
+        self._server: ListeningPort | None = None
         self._emptied = asyncio.Event()
         self._fresh: dict[HttpConnection, int] = {}
         self._idle: dict[HttpConnection, int] = {}
@@ -96,18 +97,10 @@ class RestServer:
     async def open(self, host: str, port: int, tls: TlsContext | None = None) -> tuple[str, int]:
         """Listen and return the bound address. Port 0 picks a free port. Raises OSError."""
         self._update_date()
-        self._server = await self._loop.create_server(
-            lambda: HttpConnection(self),
-            host,
-            port,
-            backlog=BACKLOG,
-            ssl=tls.context if tls else None,
-            ssl_handshake_timeout=self.limits.handshake_ms / 1000 if tls else None,
-            ssl_shutdown_timeout=self.limits.linger_ms / 1000 if tls else None,
-        )
+        self._server = ListeningPort(lambda: HttpConnection(self), self.limits, tls.context if tls else None)
+        address = await self._server.open(host, port, BACKLOG)
         self._sweeper.start()
-        address = self._server.sockets[0].getsockname()
-        return str(address[0]), int(address[1])
+        return address
 
     @property
     def connections_held(self) -> int:

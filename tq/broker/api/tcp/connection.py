@@ -27,6 +27,7 @@ from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
 from tq.host import unsent_bytes
+from tq.limits import ADMIN_HELLO_NAME
 from tq.messages import Deliver, Push, Reply, Request, Settle, Submitted, TaskEnded
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol.connection import Connection, Role
@@ -65,7 +66,9 @@ class ConnectionOwner(Protocol):
 
     def on_hello(self, connection: TcpConnection) -> None: ...
 
-    def charge(self, connection: TcpConnection, namespace: str) -> TqError | None: ...
+    def charge(
+        self, connection: TcpConnection, namespace: str, *, may_use_reserve: bool
+    ) -> TqError | None: ...
 
     def is_full_for(self, namespace: str) -> bool: ...
 
@@ -318,10 +321,13 @@ class TcpConnection(asyncio.Protocol):
 
     def _refuse_hello(self, error: TqError) -> None:
         if self._awaits_verdict:
-            self._server.counters.rejections[error.code] += 1
             self._warn("hello_refused", error)
-            self._core.refuse_hello(error)
-            self._shutdown("hello_refused")
+            self._send_refusal(error, "hello_refused")
+
+    def _send_refusal(self, error: TqError, reason: str) -> None:
+        self._server.counters.rejections[error.code] += 1
+        self._core.refuse_hello(error)
+        self._shutdown(reason)
 
     def _on_selected(self, who: Principal, named: str, service: Service | TqError) -> None:
         if isinstance(service, TqError):
@@ -329,15 +335,20 @@ class TcpConnection(asyncio.Protocol):
             return
         if not self._awaits_verdict:
             return
-        if refusal := self._server.charge(self, service.namespace) or service.connect(self):
+        may_work = Settle in who.request_types  # so may an admin
+        may_use_reserve = may_work and (self._is_worker or self._name == ADMIN_HELLO_NAME)
+        if refusal := self._server.charge(self, service.namespace, may_use_reserve=may_use_reserve):
+            self._send_refusal(
+                refusal, "hello_refused" if service.has_neighbours() else "too_many_connections"
+            )
+            return
+        if refusal := service.connect(self):
             self._refuse_hello(refusal)
             return
         self._server.reserve_bytes(service.namespace, self._bytes_in_flight)
         self._server.release_bytes(self.namespace, self._bytes_in_flight)
         self._service, self.namespace = service, service.namespace
-        self._caller = Caller(
-            self, who, self._host, is_worker=self._is_worker and Settle in who.request_types
-        )
+        self._caller = Caller(self, who, self._host, is_worker=self._is_worker and may_work)
         self._stage, self._since_ms = _OPEN, self._server.now_ms()
         is_implied = not named and service.namespace == DEFAULT_NAMESPACE
         self._core.accept_hello(self._server.node_id, namespace="" if is_implied else service.namespace)

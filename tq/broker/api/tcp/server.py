@@ -9,6 +9,7 @@ from collections.abc import Callable
 from itertools import accumulate
 
 from tq.broker.admission.limits import Admission
+from tq.broker.api.listening import ListeningPort
 from tq.broker.api.tcp.connection import TcpConnection
 from tq.broker.api.timeouts import Sweeper
 from tq.broker.metrics.request_counters import RequestCounters
@@ -26,6 +27,8 @@ BACKLOG = 8_192
 """Listen backlog, sized for a fleet of workers reconnecting at once. `net.core.somaxconn` caps it."""
 PEER_WARNINGS_MAX = 20
 """Warnings about misbehaving peers per second; further ones are only counted."""
+FULL_WARNING_MS = 10_000
+"""The least time between two warnings that the port is full."""
 EVICTABLE_MS = 250
 """A full server may evict a connection that has not sent HELLO within this time."""
 RECOUNT_SHIFT = 6
@@ -55,6 +58,9 @@ class TcpServer:
         self._in_flight = Shares(admission.limits.bytes_in_flight_total_max)
         self._slots = Shares(admission.limits.connections_max)
         self._charged: dict[TcpConnection, str] = {}
+        self._reserved: set[TcpConnection] = set()
+        """Workers and tq-admin that arrived at a full port."""
+        self._full_warning_due_ms = self.now_ms()
         self._closing: dict[TcpConnection, None] = {}
         self._unfinished_bytes = 0
         """Upper bound on the bytes in partial frames; see `on_partial_frame`."""
@@ -66,7 +72,7 @@ class TcpServer:
         self._awaiting_hello: dict[TcpConnection, int] = {}
         """Accept times of connections that have not sent HELLO, oldest first."""
         self._unflushed: list[TcpConnection] = []
-        self._server: asyncio.Server | None = None
+        self._server: ListeningPort | None = None
         self._watcher: asyncio.Future[None] | None = None
         self._loop = asyncio.get_running_loop()
         limits = admission.limits
@@ -89,19 +95,10 @@ class TcpServer:
         A TLS connection counts towards the limits after its TLS handshake, which has the same timeout as
         HELLO.
         """
-        handshake = self.limits.handshake_ms / 1000
-        self._server = await self._loop.create_server(
-            lambda: TcpConnection(self),
-            host,
-            port,
-            backlog=BACKLOG,
-            ssl=tls,
-            ssl_handshake_timeout=handshake if tls else None,
-            ssl_shutdown_timeout=self.limits.linger_ms / 1000 if tls else None,
-        )
+        self._server = ListeningPort(lambda: TcpConnection(self), self.limits, tls)
+        address = await self._server.open(host, port, BACKLOG)
         self._sweeper.start()
-        address = self._server.sockets[0].getsockname()
-        return str(address[0]), int(address[1])
+        return address
 
     def create_protocol(self) -> TcpConnection:
         """Create the protocol for a connection accepted by another listener."""
@@ -116,11 +113,11 @@ class TcpServer:
     # ------------------------------------------------------------ called by the connections
 
     def on_connected(self, connection: TcpConnection) -> None:
-        """Admit or reject a connection. Rejected ones that are still closing have a separate limit.
+        """Keep a connection until its hello, at which `charge` decides.
 
-        With several namespaces, `charge` decides once the hello has named one.
+        A full port holds only `refusals_max` further sockets that are undecided or closing.
         """
-        refusal = self._admission.refuse_connection(self.counters.connections_open)
+        refusal = self._admission.refuse_connection(self.counters.connections_open - len(self._reserved))
         if refusal is not None and self._evict_one():
             refusal = None
         self._connections.add(connection)
@@ -130,24 +127,34 @@ class TcpServer:
         if refusal is None:
             return
         held_max = max(self.limits.connections_max, self._slots.total) + self.limits.refusals_max
-        is_flooded = len(self._connections) > held_max
-        if self.service.has_neighbours() and (not is_flooded or self._abort_closing_one()):
-            return
-        self.counters.rejections[refusal.code] += 1
-        if is_flooded:
+        is_flooded = len(self._connections) - len(self._reserved) > held_max
+        if is_flooded and not self._abort_closing_one():
+            self.counters.rejections[refusal.code] += 1
+            self._warn_of_full_port("connection_cut", connection, refusal)
             connection.abort()
-        else:
-            connection.close(refusal, "too_many_connections")
 
     def on_hello(self, connection: TcpConnection) -> None:
         self._awaiting_hello.pop(connection, None)
 
-    def charge(self, connection: TcpConnection, namespace: str) -> TqError | None:
-        """Count the connection towards its namespace's share of the port. Return an error if it is over."""
-        self._charged[connection] = namespace
+    def charge(self, connection: TcpConnection, namespace: str, *, may_use_reserve: bool) -> TqError | None:
+        """Count the connection towards its namespace's share or else the reserve, or return an error."""
         self._slots.add(namespace, 1)
-        is_over = self.service.has_neighbours() and self._slots.is_full_for(namespace, 1)
-        return self._admission.refuse_connection(self.limits.connections_max) if is_over else None
+        if not self._slots.is_full_for(namespace, 1):
+            self._charged[connection] = namespace
+            return None
+        self._slots.add(namespace, -1)
+        if may_use_reserve and len(self._reserved) < self.limits.reserve_connections_max:
+            self._reserved.add(connection)
+            return None
+        refusal = self._admission.refuse_connection(self.limits.connections_max)
+        assert refusal is not None, "the port is at its limit"
+        self._warn_of_full_port("hello_refused", connection, refusal)
+        return refusal
+
+    def _warn_of_full_port(self, event: str, connection: TcpConnection, refusal: TqError) -> None:
+        if self.now_ms() >= self._full_warning_due_ms:
+            self._full_warning_due_ms = self.now_ms() + FULL_WARNING_MS
+            _log.warning(event, refusal.text, code=refusal.code, **connection.description)
 
     def _abort_closing_one(self) -> bool:
         longest = next(iter(self._closing), None)
@@ -168,6 +175,7 @@ class TcpServer:
         """Stop counting a connection. Its socket may linger."""
         self._awaiting_hello.pop(connection, None)
         self._closing[connection] = None
+        self._reserved.discard(connection)
         if connection in self._charged:
             self._slots.add(self._charged.pop(connection), -1)
         self.counters.connections_open -= 1

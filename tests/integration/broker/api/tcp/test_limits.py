@@ -54,22 +54,25 @@ async def test_only_connections_without_a_hello_are_evicted(monkeypatch: pytest.
         for peer in (first, *others):
             assert await peer.ask(Ping()) == Done()
         assert api.counters.connections_closed["made_room"] == 2
-        told, _ = await api.connect_raw()
-        assert await told.read(-1), "nobody is silent any more"
+        with pytest.raises(ConnectionError, match="TooManyConnections"):
+            await api.dial()
 
 
-async def test_rejections_over_their_limit_are_aborted() -> None:
-    async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(DEADLINE_S * 1000))) as api:
+async def test_sockets_without_a_hello_over_their_limit_are_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
+    never_ms = int(DEADLINE_S * 1000)
+    monkeypatch.setattr(server, "EVICTABLE_MS", never_ms)
+    async with serving(Limits(connections_max=1, refusals_max=1, handshake_ms=never_ms)) as api:
         kept = await api.dial()
-        told, _ = await api.connect_raw()
-        assert await told.read(-1)
+        await api.connect_raw()
+        await async_wait_until(lambda: api.server.connections_held == 2)
         dropped, _ = await api.connect_raw()
 
         with pytest.raises(ConnectionResetError):
             if not await dropped.read(-1):
                 raise ConnectionResetError
         assert await kept.ask(Ping()) == Done()
-        assert api.counters.connections_open == 1
+        assert api.server.connections_held == 2
+        assert api.counters.rejections == {TooManyConnections.code: 1}
 
 
 async def _stuff(api: Serving, client: ProtocolClient, payload_bytes: int) -> int:

@@ -1,0 +1,80 @@
+"""A port takes many connections in one iteration of the loop, but not all of a burst."""
+
+import asyncio
+import socket
+import ssl
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+
+import pytest
+import trustme
+
+from tests.support.waiting import DEADLINE_S, async_wait_until
+from tq.broker.admission.limits import Limits
+from tq.broker.api import listening
+from tq.broker.api.listening import ACCEPTS_MAX, ListeningPort
+
+BURST = 5 * ACCEPTS_MAX
+
+
+@asynccontextmanager
+async def burst(tls=None):
+    """Yield a port, the clients that wait in its queue, and the protocols that it has created."""
+    protocols = []
+
+    class Closer(asyncio.Protocol):
+        def __init__(self):
+            protocols.append(self)
+
+        def connection_made(self, transport):
+            transport.close()
+
+    limits = Limits(handshake_ms=int(DEADLINE_S * 1000))
+    with closing(ListeningPort(Closer, limits, tls)) as port, ExitStack() as stack:
+        address = await port.open("127.0.0.1", 0, BURST)
+        clients = [stack.enter_context(socket.create_connection(address, DEADLINE_S)) for _ in range(BURST)]
+        yield port, clients, protocols
+
+
+async def most_per_iteration(protocols):
+    most = 0
+    async with asyncio.timeout(DEADLINE_S):
+        while (before := len(protocols)) < BURST:
+            await asyncio.sleep(0)
+            most = max(most, len(protocols) - before)
+    return most
+
+
+async def test_a_burst_is_accepted_in_bounded_parts():
+    async with burst() as (_, _, protocols):
+        assert ACCEPTS_MAX <= await most_per_iteration(protocols) <= ACCEPTS_MAX + 1
+
+
+async def test_tls_clients_that_connect_first_and_then_speak_together_are_bounded_too(linux, monkeypatch):
+    monkeypatch.setattr(listening, "DEFERRAL_S_MAX", DEADLINE_S)
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    trustme.CA().issue_cert("127.0.0.1").configure_cert(tls)
+    async with burst(tls) as (_, clients, protocols):
+        for _ in clients:
+            await asyncio.sleep(0)
+        assert not protocols
+
+        for client in clients:
+            client.send(b"\x16")  # begins a TLS handshake
+        assert await most_per_iteration(protocols) <= ACCEPTS_MAX + 1
+
+
+async def test_a_closed_port_serves_none_of_the_sockets_that_it_has_just_accepted():
+    async with burst() as (port, clients, protocols):
+        address = clients[0].getpeername()
+        while not port._adopting:
+            await asyncio.sleep(0)
+        port.close()
+        served = len(protocols)
+
+        await async_wait_until(lambda: not port._adopting)
+        for client in clients:
+            with suppress(ConnectionResetError):
+                assert await asyncio.to_thread(client.recv, 1) == b""
+        assert len(protocols) == served < BURST
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address)
