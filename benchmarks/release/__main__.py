@@ -7,8 +7,6 @@ They take short samples in turns, so that drift in the machine's speed affects b
 from __future__ import annotations
 
 import argparse
-import shutil
-import subprocess
 import tempfile
 from pathlib import Path
 
@@ -16,7 +14,7 @@ from benchmarks.harness import ROOT, SCRATCH, in_turns
 from benchmarks.release import LAST_RELEASE, RELEASES
 from benchmarks.release.measures import MEASURES
 from benchmarks.release.report import Samples, format_rows
-from benchmarks.release.side import sampling
+from benchmarks.release.side import extract, sampling
 from lab.processes import stop_on_signals
 
 
@@ -38,18 +36,11 @@ def main() -> None:
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with stop_on_signals(), tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         baseline = Path(directory)
-        _extract(RELEASES.get(arguments.baseline, arguments.baseline), baseline)
+        extract(RELEASES.get(arguments.baseline, arguments.baseline), baseline)
         print(f"| measure | {arguments.baseline} | this tree | median ratio | range |")
         print("|---|--:|--:|--:|---|")
         for name in arguments.only:
             print(*_compare(baseline, name, arguments.rounds), sep="\n", flush=True)
-
-
-def _extract(commit: str, tree: Path) -> None:
-    archive = subprocess.check_output(["git", "archive", commit, "tq"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
-    for package in ("benchmarks", "lab"):
-        shutil.copytree(ROOT / package, tree / package, ignore=shutil.ignore_patterns("node_modules"))
 
 
 def _compare(baseline: Path, name: str, rounds: int) -> list[str]:

@@ -8,16 +8,26 @@ from __future__ import annotations
 import json
 import os
 import select
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from benchmarks.harness import ROOT
 from benchmarks.release.measures import MEASURES, Sampler
 from lab.processes import stop_on_signals
 
 SAMPLE_SECONDS_MAX = 600
+
+
+def extract(commit: str, tree: Path) -> None:
+    """Put a commit's `tq` into `tree`, beside this tree's benchmarks."""
+    archive = subprocess.check_output(["git", "archive", commit, "tq"], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
+    for package in ("benchmarks", "lab"):
+        shutil.copytree(ROOT / package, tree / package, ignore=shutil.ignore_patterns("node_modules"))
 
 
 @contextmanager
