@@ -66,7 +66,7 @@ async def test_tls_clients_that_connect_first_and_then_speak_together_are_bounde
 async def test_a_closed_port_serves_none_of_the_sockets_that_it_has_just_accepted():
     async with burst() as (port, clients, protocols):
         address = clients[0].getpeername()
-        while not port._adopting:
+        while not port._adopting:  # noqa: ASYNC110 - it must stop in that very iteration
             await asyncio.sleep(0)
         port.close()
         served = len(protocols)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from lab.network import Direct
-from lab.processes import broker_address
+from lab.processes import TCP_ONLY, broker_address
 from tests.support.admin import Admin
 from tests.support.brokers import NAMES, SHORT_ELECTION_MS, define_cluster, start_broker, start_cluster
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -33,7 +33,7 @@ def submit(brokers):
 
 
 def test_empty_nodes_wait_for_the_node_that_has_the_data(tmp_path, stack):
-    with start_broker(tmp_path / "single") as single, Client(broker_address(single)) as client:
+    with start_broker(tmp_path / "single", *TCP_ONLY) as single, Client(broker_address(single)) as client:
         task_id = client.submit_task("echo", b"")
         client.backup(str(tmp_path / "copy"))
     brokers = define_cluster(tmp_path, stack, **WITH_ALL | {"election_ms": 1_000})
