@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tests.support.waiting import DEADLINE_S
+from tq.broker.engine.settings import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
@@ -276,6 +277,20 @@ async def test_nothing_is_leased_to_a_session_from_before_a_restart_until_its_wo
         assert (await engine.call(GetTask(task_id))).state == PENDING
         again = await engine.worker(session_id=session_id)
         assert (await again.delivered(1))[0].task_id == task_id
+
+
+async def test_an_inherited_session_keeps_its_lease_for_the_failover_grace_period() -> None:
+    shared = {"store": MemoryStore(), "log": MemoryLog(), "clock": ManualClock()}
+    async with running_engine(**shared) as engine:
+        [task_id] = await engine.submit(spec())
+        await (await engine.worker()).delivered(1)
+
+    async with running_engine(settings=EngineSettings(failover_grace_ms=30_000), **shared) as engine:
+        for passed_ms, leases_lost in ((29_000, 0), (1_000, 1)):
+            engine.clock.advance(passed_ms)
+            engine.backend.default._sweep()
+            await engine.submit(spec())  # commits after any close of the session
+            assert (await engine.call(GetTask(task_id))).counters.leases_lost == leases_lost
 
 
 async def test_a_worker_that_is_back_before_its_old_connection_is_missed_gets_work(engine: Engine) -> None:
