@@ -64,6 +64,9 @@ def measure(clients: int) -> Outcome:
         seconds = time.perf_counter() - began
         for sender in senders:
             sender.wait_for_event("finished", WAIT_S)
+        wait_until(
+            lambda: client.stats().worker_count == WORKERS, WAIT_S, what=lambda: "the workers", every=0.1
+        )
         lost = sum(client.get_task(each).counters.leases_lost for each in task_ids)
         return Outcome(seconds, _count_elections(deployment) - elections, lost)
 

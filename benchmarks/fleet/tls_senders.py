@@ -15,6 +15,7 @@ import uvloop
 from tq import AsyncClient
 from tq.host import raise_file_limit
 
+TIMEOUT_S = 100
 LATER_SENDS = 6
 """One a second. They outlast the workers' grace period."""
 
@@ -24,7 +25,10 @@ async def run(addresses: str, count: int) -> None:
     tls = ssl.create_default_context(cafile=os.environ["TQ_TLS_CA"])
     killed = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, killed.set)
-    clients = [AsyncClient(addresses, api_key=os.environ["TQ_API_KEY"], tls=tls) for _ in range(count)]
+    clients = [
+        AsyncClient(addresses, api_key=os.environ["TQ_API_KEY"], tls=tls, timeout=TIMEOUT_S)
+        for _ in range(count)
+    ]
     async with AsyncExitStack() as stack:
         for client in clients:
             await stack.enter_async_context(client)

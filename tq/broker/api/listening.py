@@ -9,15 +9,20 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from tq.broker.admission.limits import Limits
-from tq.host import defer_accepts
+from tq.host import defer_accepts, has_peer_closed
 
 ACCEPTS_MAX = 16
-"""Per iteration, beside the loop's own. Their TLS handshakes must take much less than an election timeout."""
+"""Per iteration, beside the loop's own."""
+TLS_ACCEPTS_MAX = 2
+"""The same with TLS. A handshake takes milliseconds, and a round trip of Raft takes several iterations."""
+ABANDONED_MAX = 64
+"""Per iteration: TLS connections that are closed unread, because their clients have given up waiting."""
 DEFERRAL_S_MAX = 3
 """How long a TLS connection may stay in the kernel before its first byte."""
 
@@ -73,11 +78,21 @@ class ListeningPort:
 
     def _accept(self, listening: socket.socket) -> None:
         with suppress(OSError):  # none is left, or the loop's own accept will handle the error
-            for _ in range(ACCEPTS_MAX):
-                accepted, _ = listening.accept()
+            for accepted in islice(self._waiting(listening), TLS_ACCEPTS_MAX if self._tls else ACCEPTS_MAX):
                 task = self._loop.create_task(self._adopt(accepted))
                 self._adopting[task] = accepted
                 task.add_done_callback(self._forget)
+
+    def _waiting(self, listening: socket.socket) -> Iterator[socket.socket]:
+        """Handshakes with clients that have left would delay the others until those time out too."""
+        abandoned = 0
+        while abandoned < ABANDONED_MAX:
+            accepted, _ = listening.accept()
+            if self._tls and has_peer_closed(accepted):
+                accepted.close()
+                abandoned += 1
+            else:
+                yield accepted
 
     async def _adopt(self, accepted: socket.socket) -> None:
         try:

@@ -11,9 +11,10 @@ import trustme
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api import listening
-from tq.broker.api.listening import ACCEPTS_MAX, ListeningPort
+from tq.broker.api.listening import ACCEPTS_MAX, TLS_ACCEPTS_MAX, ListeningPort
 
 BURST = 5 * ACCEPTS_MAX
+HANDSHAKE_START = b"\x16"
 
 
 @asynccontextmanager
@@ -49,18 +50,36 @@ async def test_a_burst_is_accepted_in_bounded_parts():
         assert ACCEPTS_MAX <= await most_per_iteration(protocols) <= ACCEPTS_MAX + 1
 
 
-async def test_tls_clients_that_connect_first_and_then_speak_together_are_bounded_too(linux, monkeypatch):
+@pytest.fixture
+def tls(linux, monkeypatch):
     monkeypatch.setattr(listening, "DEFERRAL_S_MAX", DEADLINE_S)
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(tls)
+    return tls
+
+
+async def test_tls_clients_that_have_given_up_do_not_hold_up_the_next(tls):
+    async with burst(tls) as (_, clients, protocols):
+        *gone, waiting = clients
+        for client in gone:
+            client.send(HANDSHAKE_START)
+            client.close()
+        waiting.send(HANDSHAKE_START * 5)  # a whole header, which the port will refuse
+
+        with suppress(ConnectionResetError):
+            await asyncio.to_thread(waiting.recv, 1)
+        assert 0 < len(protocols) < BURST // 2, "only the loop's own accepts may serve the others"
+
+
+async def test_tls_clients_that_connect_first_and_then_speak_together_are_bounded_too(tls):
     async with burst(tls) as (_, clients, protocols):
         for _ in clients:
             await asyncio.sleep(0)
         assert not protocols
 
         for client in clients:
-            client.send(b"\x16")  # begins a TLS handshake
-        assert await most_per_iteration(protocols) <= ACCEPTS_MAX + 1
+            client.send(HANDSHAKE_START)
+        assert await most_per_iteration(protocols) <= TLS_ACCEPTS_MAX + 1
 
 
 async def test_a_closed_port_serves_none_of_the_sockets_that_it_has_just_accepted():
