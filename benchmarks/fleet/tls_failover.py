@@ -67,7 +67,7 @@ def measure(clients: int) -> Outcome:
         wait_until(
             lambda: client.stats().worker_count == WORKERS, WAIT_S, what=lambda: "the workers", every=0.1
         )
-        lost = sum(client.get_task(each).counters.leases_lost for each in task_ids)
+        lost = sum(any(client.get_task(each).counters) for each in task_ids)
         return Outcome(seconds, _count_elections(deployment) - elections, lost)
 
 

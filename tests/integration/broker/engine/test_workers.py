@@ -286,11 +286,11 @@ async def test_an_inherited_session_keeps_its_lease_for_the_failover_grace_perio
         await (await engine.worker()).delivered(1)
 
     async with running_engine(settings=EngineSettings(failover_grace_ms=30_000), **shared) as engine:
-        for passed_ms, leases_lost in ((29_000, 0), (1_000, 1)):
+        for passed_ms, is_requeued in ((29_000, False), (1_000, True)):
             engine.clock.advance(passed_ms)
             engine.backend.default._sweep()
             await engine.submit(spec())  # commits after any close of the session
-            assert (await engine.call(GetTask(task_id))).counters.leases_lost == leases_lost
+            assert ((await engine.call(GetTask(task_id))).state == PENDING) is is_requeued
 
 
 async def test_a_worker_that_is_back_before_its_old_connection_is_missed_gets_work(engine: Engine) -> None:
