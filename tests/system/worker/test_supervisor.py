@@ -221,3 +221,25 @@ def test_dev_names_redis_and_the_remedy_when_the_port_is_taken(project):
     worker = project.start("--dev")
     assert worker.wait() == 2
     assert re.search("Redis.*TQ_BROKER_ADDR=", worker.log_path.read_text())
+
+
+def test_max_abandoned_runs_later_tasks_in_a_new_process(project):
+    project.write("""
+        import threading
+
+        @app.task
+        def hang():
+            current().extend(0.001)
+            threading.Event().wait()
+
+        @app.task
+        def process_id():
+            return os.getpid()
+    """)
+    worker = project.start("--max-abandoned", "1", "--concurrency", "1")
+    first = project.result(project.send("process_id"))
+
+    assert project.finished(project.send("hang")).status == "dead_letter"
+
+    assert project.result(project.send("process_id")) != first
+    assert "--max-abandoned" in worker.wait_for_event("handler_abandoned")["message"]
