@@ -35,7 +35,8 @@ spec:
             - {name: TQ_API_KEY, valueFrom: {secretKeyRef: {name: tq, key: worker-key}}}
             - {name: TQ_WORKER_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: TQ_QUEUES, value: default}
-            # Set TQ_MAX_CONCURRENCY to each pod's share if tasks use a database with few connections.
+            # Set TQ_MAX_CONCURRENCY to each pod's share of the database's connections,
+            # or to its memory divided by one task's peak.
             - {name: TQ_CONCURRENCY, value: auto}
             - {name: TQ_GRACEFUL_SHUTDOWN_TIMEOUT, value: "60"}
             - {name: TQ_METRICS_HOST, value: 0.0.0.0}

@@ -132,5 +132,6 @@ def test_processes_auto_starts_one_for_each_usable_core(project):
 def test_a_fixed_worker_with_a_backlog_and_an_idle_cpu_names_the_flag(project):
     send(project, "wait", 1_000, 0.2)
     worker = project.start()
-    assert "--concurrency auto" in worker.wait_for_event("slots_full", 90)["message"]
+    advice = worker.wait_for_event("slots_full", 90)["message"]
+    assert "--concurrency auto" in advice and "--max-concurrency" in advice
     assert [worker.capacity for worker in sessions(project)] == [4]

@@ -43,7 +43,8 @@ def slots_advice(count: int) -> str:
     """count: the workers that need more slots."""
     workers, them = ("1 worker has", "it") if count == 1 else (f"{number(count)} workers have", "them")
     remedy = f"start {them} with --concurrency auto, or a higher number"
-    return f"{workers} full slots and an idle CPU while tasks wait; {remedy}"
+    cap = "set --max-concurrency to what your database and memory allow"
+    return f"{workers} full slots and an idle CPU while tasks wait; {remedy}; {cap}"
 
 
 def _capped(lines: list[str], what: str) -> Iterator[str]:

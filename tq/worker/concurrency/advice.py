@@ -17,6 +17,9 @@ log = get_logger("worker")
 WINDOW_S = 2.0
 BUSY_SHARE_MIN = 0.75
 IDLE_CORES_MAX = 0.3
+_AUTO_REMEDY = (
+    "--concurrency auto, or a higher number; set --max-concurrency to what your database and memory allow"
+)
 
 
 class ConcurrencyAdvisor:
@@ -54,7 +57,7 @@ class ConcurrencyAdvisor:
                 self._on_change()
 
     def _log(self, *, uses_processes: bool) -> None:
-        remedy = "a higher --concurrency" if uses_processes else "--concurrency auto, or a higher number"
+        remedy = "a higher --concurrency" if uses_processes else _AUTO_REMEDY
         log.warning(
             "slots_full",
             f"tasks are waiting for this worker's {self._slots} slots while its CPU is idle; "

@@ -14,6 +14,8 @@ export function slotsAdvice(count, subject = (text) => text) {
     subject(pluralize(count, 'worker')),
     ` ${have} full slots and an idle CPU while tasks wait. Start ${them} with `,
     mono('--concurrency auto'),
-    ', or a higher number.',
+    ', or a higher number. Set ',
+    mono('--max-concurrency'),
+    ' to what your database and memory allow.',
   ];
 }
