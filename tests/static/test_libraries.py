@@ -13,7 +13,11 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "aio_pika": ("tq/integrations/rustq/rabbitmq/connection.py",),
     "aiormq": ("tq/integrations/rustq/",),
     "amqp": ("tq/integrations/celery/channels/channel.py",),
-    "asgiref": ("tq/integrations/django/connections.py", "tq/integrations/django/once/__init__.py"),
+    "asgiref": (
+        "tq/integrations/django/connections.py",
+        "tq/integrations/django/once/__init__.py",
+        "tq/integrations/django/runner.py",
+    ),
     "asyncpg": ("tq/broker/stackduck/stores/",),
     "bcrypt": ("tq/admin/key_hashes.py", "tq/broker/auth/api_keys.py"),
     "billiard": ("tq/integrations/celery/",),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import ssl
-import threading
 import weakref
 from collections.abc import Sequence
 from dataclasses import replace
@@ -16,6 +15,7 @@ from tq.app.address_hints import cure_for, warn_if_module_name
 from tq.app.hints import warn_once
 from tq.app.namespace_checks import Destination
 from tq.app.send_hooks import SendHooks
+from tq.app.shared_locks import new_shared_lock
 from tq.app.values.encrypted_text import AnyClient, give_keys
 from tq.credentials import mask_address, optional_key
 from tq.errors import BadRequest, BrokerUnavailable, TqError
@@ -103,7 +103,7 @@ class AppConnection:
         tls: ssl.SSLContext | bool | None = None,
         send_timeout: Duration | None = None,
     ) -> None:
-        self._client_lock = threading.Lock()
+        self._client_lock = new_shared_lock()
         self._client: Client | None = None
         self._async_client: AsyncClient | None = None
         self._send_hooks = SendHooks()

@@ -12,6 +12,7 @@ from tq.worker.cli.checks import NEWEST_TESTED_PYTHON
 
 INTERPRETER_TESTS = (
     "tests/integration/app/test_step_model.py",
+    "tests/integration/worker/test_stopped_locks.py",
     "tests/system/worker/test_cleanup.py",
     "tests/system/worker/test_surviving_subprocesses.py",
     "tests/unit/app/test_asyncio_internals.py",

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from tq.app.handle import ClientProvider
+from tq.app.shared_locks import new_shared_lock
 from tq.app.steps.exchanges import Exchange, request
 from tq.errors import Outcome, TqError
 from tq.limits import EMIT_VALUES_MAX, STEP_BYTES_MAX
@@ -127,7 +128,7 @@ class EmitBuffer:
 class _Sender:
     """One thread per App. Each round pipelines one request for each attempt that has values."""
 
-    _lock = threading.Lock()
+    _lock = new_shared_lock()
     _running: dict[ClientProvider, _Sender] = {}  # noqa: RUF012  shared by design
 
     def __init__(self, app: ClientProvider) -> None:

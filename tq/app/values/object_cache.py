@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import threading
-
+from tq.app.shared_locks import new_shared_lock
 from tq.limits import OFFLOADED_BYTES_MAX
 
 CACHE_BYTES_MAX = OFFLOADED_BYTES_MAX
@@ -15,7 +14,7 @@ class ObjectCache:
     def __init__(self) -> None:
         self._objects: dict[bytes, bytes] = {}
         self._size = 0
-        self._lock = threading.Lock()
+        self._lock = new_shared_lock()
 
     def get(self, digest: bytes) -> bytes | None:
         with self._lock:

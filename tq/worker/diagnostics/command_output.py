@@ -15,7 +15,6 @@ import asyncio
 import os
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, wraps
@@ -23,6 +22,7 @@ from typing import Any, TypeAlias
 
 from tq import host
 from tq.app.context import CURRENT, TaskContext
+from tq.app.shared_locks import new_shared_lock
 from tq.worker.diagnostics.relay_link import RelayLink
 
 STARTING_MAX = 32
@@ -40,7 +40,7 @@ class _Capture:
     own_files: frozenset[tuple[int, int]] = frozenset()
     relay: RelayLink | None = None
     can_start_relay = True
-    lock = threading.Lock()
+    lock = new_shared_lock()
 
 
 _starting: set[int] = set()

@@ -13,6 +13,7 @@ from itertools import count
 from subprocess import DEVNULL, run
 from time import monotonic
 
+from tq.app.shared_locks import new_shared_lock
 from tq.worker.diagnostics import relay_process
 from tq.worker.diagnostics.relay_process import CLOSED, DATA, FINISH, HEADER, OPEN
 from tq.worker.signals import signals_blocked
@@ -43,7 +44,7 @@ class RelayLink:
         """Those that the relay has not closed."""
         self._streams_max = min(STREAMS_MAX, descriptors_max // 3)
         self._numbers = count(1)
-        self._sending = threading.Lock()
+        self._sending = new_shared_lock()
         self._socket, theirs = socket.socketpair()
         try:
             with theirs, signals_blocked():

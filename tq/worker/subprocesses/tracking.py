@@ -27,6 +27,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from tq import host
 from tq.app.context import CURRENT, TaskContext
 from tq.app.control import Stopped
+from tq.app.shared_locks import new_shared_lock
 from tq.app.steps.subprocess_checks import Killed, Subprocesses
 from tq.ids import to_text
 from tq.telemetry.logs import get_logger
@@ -140,7 +141,7 @@ class Command:
             raise Stopped("its command was ended")
 
 
-_lock = threading.RLock()
+_lock = new_shared_lock()
 _commands: WeakKeyDictionary[TaskContext, list[Command]] = WeakKeyDictionary()
 _pool_calls: WeakKeyDictionary[TaskContext, set[Future[Any]]] = WeakKeyDictionary()
 _stopped: WeakSet[TaskContext] = WeakSet()

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from tq.app.handle import ClientProvider
+from tq.app.shared_locks import new_shared_lock
 from tq.app.steps.exchanges import REQUEST_SECONDS
 from tq.clock import sleep_interruptibly
 from tq.errors import TqError
@@ -27,7 +28,7 @@ class PublishingRun(Protocol):
     def on_reply(self, sent: Request, reply: Reply | TqError) -> None: ...
 
 
-_lock = threading.Lock()
+_lock = new_shared_lock()
 _runs: dict[ClientProvider, dict[PublishingRun, None]] = {}
 """The runs that have work, for each App that has a thread."""
 _threads: dict[ClientProvider, threading.Thread] = {}

@@ -19,6 +19,7 @@ from celery.worker import state
 from celery.worker.request import Request
 
 from tq import Cause, Client, Snooze, TqError, current
+from tq.app.shared_locks import new_shared_lock
 from tq.errors import Outcome as ErrorOutcome
 from tq.integrations.celery.leases.lease import Lease
 from tq.integrations.celery.leases.message import Message
@@ -102,7 +103,7 @@ class Runner:
         self._strategies: dict[str, Strategy] = {}
         self._started: dict[tuple[bytes, int], Any] = {}
         self._revocations: Revocations | None = None
-        self._lock = threading.Lock()
+        self._lock = new_shared_lock()
 
     def run(self, payload: bytes) -> AttemptResult:
         run = _Run(current(), self._start_records)
