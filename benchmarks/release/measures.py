@@ -9,6 +9,7 @@ from functools import partial
 from statistics import mean
 from typing import NamedTuple
 
+import psutil
 import uvloop
 
 from benchmarks import cluster, drain, production, senders, submit_many, unbatched
@@ -121,6 +122,26 @@ def _drain_rate() -> Iterator[Sampler]:
 
 
 @contextmanager
+def _thread_tasks(task_type: str, count: int) -> Iterator[Sampler]:
+    async def sample() -> list[float]:
+        async with AsyncClient(running.address) as client:
+            await client.pause_queue(DEFAULT_QUEUE)
+            for _ in range(count // 1_000):
+                await client.submit_tasks([Task(task_type)] * 1_000)
+            total = (await client.stats()).completed_count + count
+            cpu_s = sum(worker.cpu_times()[:2])
+            started_s = time.perf_counter()
+            await client.resume_queue(DEFAULT_QUEUE)
+            _, ended_s = await drain.completed_at_least(client, total, poll_s=0.01)
+        return [count / (ended_s - started_s), 1e6 * (sum(worker.cpu_times()[:2]) - cpu_s) / count]
+
+    with lab() as running:
+        app = "benchmarks.release.thread_tasks:app"
+        worker = psutil.Process(running.start_worker("--kind", "thread", concurrency=4, app=app).pid)
+        yield lambda: uvloop.run(sample())
+
+
+@contextmanager
 def _step_rate() -> Iterator[Sampler]:
     with lab() as running, workflows.serving(running.directory, running.address):
         yield lambda: [workflows.steps_per_second(workflows.run_on_tq)]
@@ -211,6 +232,16 @@ MEASURES = {
         ("submit in batches, per second", "submit with 256 in flight, per second"), _submit_rates
     ),
     "drain": Measure(("drain by one worker, per second",), _drain_rate),
+    "threads": Measure(
+        ("empty `def` tasks, per second", "worker CPU per task, µs"),
+        partial(_thread_tasks, "noop", 10_000),
+        samples_per_round=4,
+    ),
+    "sqlalchemy": Measure(
+        ("`def` tasks with one SQLAlchemy transaction, per second", "worker CPU per task, µs"),
+        partial(_thread_tasks, "query", 3_000),
+        samples_per_round=4,
+    ),
     "steps": Measure(("steps of 100 concurrent tasks, per second",), _step_rate),
     "signals": Measure(
         ("signals that wake one of 100 tasks, per second",), _signal_rate, samples_per_round=4
