@@ -42,3 +42,12 @@ def test_shown_commands_use_automatic_concurrency() -> None:
 
     assert len(commands) >= 20
     assert [(name, command) for name, command in commands if not IS_AUTOMATIC.search(command)] == []
+
+
+def test_the_pages_about_databases_and_production_cap_the_slots() -> None:
+    pages = [f"docs/integrations/{name}.md" for name in ("django", "flask", "sqlalchemy")]
+    automatic = [command for name, command in shown_commands() if name in pages and " auto" in command]
+    (production,) = sources("docs/operations/production.md")
+
+    assert automatic and all("--max-concurrency" in command for command in automatic)
+    assert re.search(r"TQ_CONCURRENCY=auto .*\necho TQ_MAX_CONCURRENCY=", text_of(production))
