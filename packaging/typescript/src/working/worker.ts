@@ -195,7 +195,11 @@ export class Worker implements AttemptOwner {
       } catch (error) {
         if (!(error instanceof TqError) || error.outcome === "rejected") throw error;
         if (failures % 30 === 3)
-          this.program.log("warning", "broker_unreachable", `still trying: ${error.message}`);
+          this.program.log(
+            "warning",
+            "broker_unreachable",
+            `still trying: ${this.client.explained(error).message}`,
+          );
         await pause(backoffMs(error, failures++), signal);
       }
     }
