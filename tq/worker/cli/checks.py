@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import sys
 import sysconfig
+from collections import deque
 from collections.abc import Sequence
+from math import inf
 
 from tq import ids
 from tq.app.app import App
-from tq.client.routing import Address
+from tq.client.dial_history import FIRST_TRY_S
 from tq.client.transport.aio_connection import ClientConnection
+from tq.dialling.routes import Dial, Failure, Route
 from tq.errors import PermissionDenied, TqError
 from tq.messages import Heartbeat, Ping, Request, Retry
 from tq.telemetry.logs import get_logger
@@ -42,23 +45,28 @@ async def check_start(worker: Worker, connect: ConnectOptions, *, submits: bool)
 async def _check_access(connect: ConnectOptions, submits: bool) -> list[str]:
     """Return the problem with each address, or none if one of them grants the permissions."""
     problems: list[str] = []
-    for address in connect.addresses:
+    dials = deque(Dial(Route(address), FIRST_TRY_S) for address in connect.addresses)
+    while dials:
+        dial = dials.popleft()
         try:
-            await _probe(address, connect, submits)
+            await _probe(dial, connect, submits)
         except TqError as error:
-            problems.append(f"{address}: {error.text}")
+            if dial.failure is Failure.SILENT and dial.reach_s < inf:
+                dials.append(Dial(dial.route))  # it gets a long try after the others' brief ones
+            else:
+                problems.append(f"{dial.address}: {error.text}")
         else:
             return []
     return problems
 
 
-async def _probe(address: Address, connect: ConnectOptions, submits: bool) -> None:
+async def _probe(dial: Dial, connect: ConnectOptions, submits: bool) -> None:
     # Permissions are checked first. Past that, these fail harmlessly: there is no such session or task.
     probes: dict[str, Request] = {"run tasks": Heartbeat()}
     if submits:
         probes["submit periodic tasks"] = Retry(ids.new_id())
     connection = await ClientConnection.open(
-        address,
+        dial,
         role="worker",
         token=connect.api_key,
         name="check",

@@ -83,9 +83,10 @@ def _with_logs(item: SettleItem, file: CrashFile | None) -> SettleItem:
 async def _take_over(sessions: KeptSessions, session: KeptSession) -> ClientConnection:
     """Register the session, and wait until its tasks have been redelivered."""
     while True:
-        address, connection = session.rotation.current, None
+        dial = session.rotation.next_dial()
+        connection = None
         try:
-            connection = await sessions.connect(session, address, session.note_push)
+            connection = await sessions.connect(session, dial, session.note_push)
             await connection.request(session.register)
             count = -1
             while count != len(session.leases):  # large payloads arrive in several pushes
@@ -95,7 +96,6 @@ async def _take_over(sessions: KeptSessions, session: KeptSession) -> ClientConn
         except TqError as error:
             if connection is not None:
                 connection.close()
-            if error.outcome is Outcome.REJECTED:
+            if session.note_failure(dial, error).outcome is Outcome.REJECTED:
                 raise
-            session.note_failure(address, error)
         await asyncio.sleep(RETRY_S)

@@ -10,6 +10,7 @@ from typing import Any
 from tq.client.routing import Address, NodeSelector
 from tq.client.tls import client_context
 from tq.client.transport.aio_connection import ClientConnection
+from tq.dialling.routes import Dial
 from tq.errors import NotLeader, TqError
 from tq.messages import Deliver, Delivery, Drain, Push, Register
 from tq.parameters import Parameters
@@ -47,12 +48,14 @@ class KeptSession:
         elif isinstance(push, Drain):
             self.is_draining = True
 
-    def note_failure(self, address: Address, error: TqError) -> None:
-        """Choose the next address."""
+    def note_failure(self, dial: Dial, error: TqError) -> TqError:
+        """Choose the next address, and return the error to act on."""
+        error = self.rotation.review(dial, error)
         if isinstance(error, NotLeader) and error.leader:
-            self.rotation.redirect(address, error.leader)
+            self.rotation.redirect(dial.address, error.leader)
         else:
-            self.rotation.failed(address, random.Random())
+            self.rotation.failed(dial.address, random.Random())
+        return error
 
 
 class KeptSessions:
@@ -71,16 +74,15 @@ class KeptSessions:
             self._tls = client_context() if isinstance(own, bool) else own
 
     async def connect(
-        self, session: KeptSession, address: Address, on_push: Callable[[Push], None]
+        self, session: KeptSession, dial: Dial, on_push: Callable[[Push], None]
     ) -> ClientConnection:
         session.leases = {}
         return await ClientConnection.open(
-            address,
+            dial,
             role="worker",
             token=self._api_key,
             name=session.register.worker_id,
             namespace=self._namespace,
             tls=self._tls,
-            reach_s=session.rotation.reach_s,
             on_push=on_push,
         )

@@ -1,0 +1,1 @@
+"""Opens TCP and TLS connections for clients, workers and Raft peers. `DESIGN.md` states the rules."""

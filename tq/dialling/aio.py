@@ -1,0 +1,118 @@
+"""Carries out a `Dial` on an event loop. `blocking` does the same in the calling thread."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections import deque
+from collections.abc import Awaitable, Sequence
+from math import inf
+from typing import TypeVar
+
+from tq.dialling.lookups import literal, look_up_in_background
+from tq.dialling.routes import LOOKUP_S_MAX, STAGGER_S, Dial, Endpoint, Failure
+from tq.host import socket_error
+
+LAST_POLL_S = 0.005
+"""Added to a timeout once it has passed, so that a loop that was blocked first sees what has arrived."""
+
+_T = TypeVar("_T")
+
+
+async def connect(
+    dial: Dial,
+    protocol: asyncio.Protocol,
+    tls: ssl.SSLContext | None,
+    timeout_s: float,
+    deadline: float = inf,
+) -> float:
+    """Connect the protocol, and return the deadline for its own handshake. Raises OSError.
+
+    timeout_s: for TCP, TLS and that handshake. It starts after the lookup.
+    deadline: for everything, on the loop's clock.
+    """
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+    found = literal(dial.address) or await _look_up(dial, deadline - began_s)
+    now_s = loop.time()
+    dial.found(found, now_s - began_s)
+    deadline = min(deadline, now_s + timeout_s)
+    tcp_s = dial.tcp_timeout_s(max(deadline - now_s, 0.0))
+    try:
+        sock, dial.reached = await _within(tcp_s, _open(found[0]) if len(found) == 1 else _race(dial))
+    except OSError as error:
+        raise dial.tcp_failed(error, tcp_s) from None
+    # From here on, the loop owns the socket.
+    if tls is None:
+        await loop.create_connection(lambda: protocol, sock=sock)
+        return deadline
+    try:
+        async with asyncio.timeout_at(deadline):
+            await loop.create_connection(
+                lambda: protocol, sock=sock, ssl=tls, server_hostname=dial.address.host
+            )
+    except TimeoutError:
+        raise dial.tls_timed_out() from None
+    except ssl.SSLCertVerificationError:
+        dial.failure = Failure.UNTRUSTED
+        raise
+    return deadline
+
+
+async def _look_up(dial: Dial, left_s: float) -> Sequence[Endpoint]:
+    lookup = asyncio.wrap_future(look_up_in_background(dial.route))
+    try:
+        return await _within(min(dial.reach_s, LOOKUP_S_MAX, left_s), lookup)
+    except TimeoutError:
+        raise dial.lookup_timed_out() from None
+
+
+async def _within(seconds: float, step: Awaitable[_T]) -> _T:
+    """Raises TimeoutError."""
+    loop = asyncio.get_running_loop()
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_later(seconds, lambda: timeout.reschedule(loop.time() + LAST_POLL_S))
+        try:
+            return await step
+        finally:
+            timer.cancel()
+
+
+async def _open(endpoint: Endpoint) -> tuple[socket.socket, Endpoint]:
+    # The loop turns Nagle's algorithm off only if the socket names its protocol.
+    sock = socket.socket(endpoint.family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, endpoint.sockaddr)
+    except BaseException as error:
+        sock.close()
+        if isinstance(error, OSError) and error.errno and "Connect call failed" in str(error):
+            raise socket_error(error.errno) from None  # the loop's own text does not say why
+        raise
+    return sock, endpoint
+
+
+async def _race(dial: Dial) -> tuple[socket.socket, Endpoint]:
+    """Return the first connection that opens. Each endpoint starts after STAGGER_S or after a failure."""
+    waiting = deque(dial.endpoints)
+    opening: dict[asyncio.Task[tuple[socket.socket, Endpoint]], Endpoint] = {}
+    try:
+        while waiting or opening:
+            if waiting:
+                endpoint = waiting.popleft()
+                opening[asyncio.create_task(_open(endpoint))] = endpoint
+            done, _ = await asyncio.wait(
+                opening, timeout=STAGGER_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
+            )
+            for task in done:
+                endpoint = opening.pop(task)
+                try:
+                    return task.result()
+                except OSError as error:
+                    dial.refusals[endpoint] = error
+        raise OSError("no address accepted the connection")
+    finally:
+        for task in opening:
+            if not task.cancel() and not task.cancelled() and task.exception() is None:
+                task.result()[0].close()

@@ -1,0 +1,146 @@
+"""What a program knows about one address, and one attempt to connect to it. No I/O; callers pass the time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from tq.parsing import Address, parse_address
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+STAGGER_S = 0.25
+"""How long one endpoint of a name is tried alone, before the next is tried beside it, as in RFC 8305."""
+SLOW_LOOKUP_S = 0.25
+"""The result of a lookup that took this long is kept, because the attempt that began it may have given up."""
+KEEP_ANSWER_S = 30.0
+"""Covers one search for the leader."""
+KEEP_FAILURE_S_MAX = 5.0
+LOOKUP_S_MAX = 30.0
+"""The longest that one attempt waits for a lookup."""
+DEMOTED_MAX = 64
+
+
+class Endpoint(NamedTuple):
+    """One IP address of a name, with the port, as `socket.connect` takes them."""
+
+    family: int
+    sockaddr: tuple[Any, ...]
+
+
+class Route:
+    """The endpoints behind one address, and the order in which to try them."""
+
+    def __init__(self, address: Address) -> None:
+        self.address = address
+        self.lookup: Future[Sequence[Endpoint]] | None = None
+        """The latest lookup in the background. It outlives the attempt that began it."""
+        self._kept: Sequence[Endpoint] | OSError = ()
+        self._kept_until_s = -inf
+        self._demoted: list[Endpoint] = []
+
+    def looked_up(self, result: Sequence[Endpoint] | OSError, began_s: float, now_s: float) -> None:
+        """Keep the result of a slow lookup. A quick one is repeated, so that a changed address is noticed."""
+        took_s = now_s - began_s
+        if took_s >= SLOW_LOOKUP_S:
+            keep_s = min(took_s, KEEP_FAILURE_S_MAX) if isinstance(result, OSError) else KEEP_ANSWER_S
+            self._kept = result
+            self._kept_until_s = now_s + keep_s
+
+    def kept(self, now_s: float) -> Sequence[Endpoint]:
+        """Return the answer of a recent slow lookup, or nothing. Raises its OSError if it failed."""
+        kept = self._kept if now_s < self._kept_until_s else ()
+        if isinstance(kept, OSError):
+            raise kept
+        return kept
+
+    def forget_answer(self) -> None:
+        self._kept_until_s = -inf
+
+    def demote(self, endpoint: Endpoint) -> None:
+        """Try this endpoint last from now on."""
+        others = [each for each in self._demoted if each != endpoint]
+        self._demoted = [*others, endpoint][-DEMOTED_MAX:]
+
+    def in_order(self, found: Sequence[Endpoint]) -> list[Endpoint]:
+        """Sort an answer: first in the resolver's order, and then the demoted endpoints, oldest first."""
+        demoted = self._demoted
+        return [each for each in found if each not in demoted] + [each for each in demoted if each in found]
+
+
+class Failure(StrEnum):
+    """The ways to fail that the choice of the next attempt depends on."""
+
+    SILENT = "silent"
+    """The lookup or TCP got no answer in time."""
+    UNTRUSTED = "untrusted"
+    """The node's certificate did not verify."""
+
+
+@dataclass(slots=True)
+class Dial:
+    """One attempt to connect. The caller sets its limits, and the dialler records what happened."""
+
+    route: Route
+    reach_s: float = inf
+    """A shorter timeout for the lookup, and again for TCP, because there is another address to try."""
+    distrusted: frozenset[Endpoint] | None = None
+    """The endpoints at which an untrusted certificate ends the search. None stands for all."""
+    endpoints: Sequence[Endpoint] = ()
+    """The lookup's answer, in the order in which to try it."""
+    lookup_s: float = 0.0
+    refusals: dict[Endpoint, OSError] = field(default_factory=dict)
+    """The endpoints of a race that failed before the timeout."""
+    reached: Endpoint | None = None
+    """The endpoint that accepted the TCP connection."""
+    failure: Failure | None = None
+
+    @classmethod
+    def of(cls, target: Dial | Address | str) -> Dial:
+        """Return the given attempt, or a single one on an address. Raises BadRequest."""
+        if isinstance(target, Dial):
+            return target
+        return cls(Route(parse_address(target) if isinstance(target, str) else target))
+
+    @property
+    def address(self) -> Address:
+        return self.route.address
+
+    def found(self, endpoints: Sequence[Endpoint], lookup_s: float) -> None:
+        self.endpoints = self.route.in_order(endpoints)
+        self.lookup_s = lookup_s
+
+    def tcp_timeout_s(self, left_s: float) -> float:
+        """Return the time for TCP, in which even the last endpoint gets `reach_s`."""
+        return min(self.reach_s + STAGGER_S * (len(self.endpoints) - 1), left_s)
+
+    def lookup_timed_out(self) -> DialTimeout:
+        self.failure = Failure.SILENT
+        return DialTimeout(f"the DNS lookup of {self.address.host} did not finish in time")
+
+    def tcp_failed(self, error: OSError, timeout_s: float) -> OSError:
+        """Return the error to raise when no endpoint accepted the connection."""
+        self.route.forget_answer()  # the node may have moved
+        tried = ", ".join(
+            f"{each.sockaddr[0]}: {self.refusals.get(each, 'no answer')}" for each in self.endpoints
+        )
+        if not isinstance(error, TimeoutError):
+            return OSError(tried) if self.refusals else error
+        self.failure = Failure.SILENT
+        text = f"no connection to {self.address} within {round(timeout_s, 2):g} s"
+        if len(self.endpoints) > 1:
+            text += f" ({tried})"
+        if self.lookup_s >= SLOW_LOOKUP_S:
+            text += f", after a DNS lookup of {self.lookup_s:.1f} s"
+        return DialTimeout(text)
+
+    def tls_timed_out(self) -> DialTimeout:
+        return DialTimeout(f"no connection to {self.address}: the TLS handshake did not finish in time")
+
+
+class DialTimeout(OSError):
+    """A step of an attempt took too long. The message names the step and the address."""
