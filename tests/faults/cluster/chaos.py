@@ -13,10 +13,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.harness import percentile
+from lab import network_namespaces
 from lab.cluster import Brokers
+from lab.network_namespaces import Namespaces
 from lab.processes import stop_on_signals
 from lab.proxy_network import ProxyNetwork
-from tests.faults.cluster import namespaces
 from tests.faults.cluster.campaign import Options, Stage, run
 from tests.faults.cluster.clocks import Clocks
 from tests.faults.cluster.disk_faults import DISK_FAULTS, FILE_FAULTS
@@ -26,7 +27,6 @@ from tests.faults.cluster.health_faults import HEALTH_FAULTS
 from tests.faults.cluster.history import History
 from tests.faults.cluster.log_faults import LOG_FAULTS
 from tests.faults.cluster.member_faults import MEMBER_FAULTS
-from tests.faults.cluster.namespaces import Namespaces
 from tests.faults.cluster.restore import continuous_backup
 from tests.support.paths import ROOT
 
@@ -36,10 +36,10 @@ SCRATCH = ROOT / "build" / "chaos"
 def main() -> int:
     arguments = _arguments()
     has_namespaces = arguments.network == "namespaces" or (
-        arguments.network == "auto" and namespaces.possible()
+        arguments.network == "auto" and network_namespaces.possible()
     )
-    if has_namespaces and not namespaces.is_inside():
-        namespaces.enter("tests.faults.cluster.chaos", [*sys.argv[1:], "--seed", str(arguments.seed)])
+    if has_namespaces and not network_namespaces.is_inside():
+        network_namespaces.enter("tests.faults.cluster.chaos", [*sys.argv[1:], "--seed", str(arguments.seed)])
     print(f"chaos: {arguments.minutes:g} minutes, {arguments.nodes} nodes, seed {arguments.seed}", flush=True)
     SCRATCH.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(dir=SCRATCH))

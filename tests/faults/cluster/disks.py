@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.faults.cluster.shell import run, try_to
+from lab.shell import run, try_to
 
 IMAGE_BYTES = 1024**3
 """Sparse: costs what is written."""

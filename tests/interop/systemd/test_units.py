@@ -12,9 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from lab import network_namespaces
 from lab.builds import run
 from lab.processes import Process, program
-from tests.faults.cluster import namespaces
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -108,7 +108,7 @@ class Host:
 @pytest.fixture
 def group():
     """A cgroup v2 group inside this process's own, for systemd to manage."""
-    if not (namespaces.possible() and shutil.which("systemctl")):
+    if not (network_namespaces.possible() and shutil.which("systemctl")):
         pytest.skip("needs systemd, root and permission to create namespaces")
     mount = next(each.mountpoint for each in psutil.disk_partitions(all=True) if each.fstype == "cgroup2")
     own = Path("/proc/self/cgroup").read_text().partition("0::/")[2].strip()

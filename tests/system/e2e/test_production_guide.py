@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from lab import network_namespaces
 from lab.processes import Process
-from tests.faults.cluster import namespaces
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
@@ -116,7 +116,7 @@ class Operator:
 
 @pytest.fixture
 def operator(tmp_path):
-    if not namespaces.possible():
+    if not network_namespaces.possible():
         pytest.skip("needs root and permission to create namespaces")
     # The hosts cannot write bytecode there, so every build of tq would compile setuptools three times.
     compileall.compile_dir(Path(sysconfig.get_path("purelib"), "setuptools"), quiet=2)

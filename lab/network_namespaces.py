@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from lab.network import CLIENTS, Direction, NodeAddress
-from tests.faults.cluster.shell import run, try_to
+from lab.shell import run, try_to
 
 INSIDE = "CHAOS_INSIDE"
 """Environment variable: this process is in namespaces of its own already."""
