@@ -66,7 +66,7 @@ def options_of(context: typer.Context) -> Options:
 def connected(options: Options) -> Iterator[Client]:
     """Yield a connected client. Raises BrokerUnavailable or AuthenticationFailed."""
     from tq.client.clusters import mixed_clusters_warning
-    from tq.client.first_contact import reach_broker
+    from tq.client.first_contact import look_up_nodes
     from tq.client.sync import Client
 
     with usage_errors():
@@ -83,7 +83,8 @@ def connected(options: Options) -> Iterator[Client]:
     if options.is_address_repeated and (warning := mixed_clusters_warning(addresses, options.api_key, tls)):
         print_message(f"tq-admin: {warning}")
     try:
-        reach_broker(client, connect_s)
+        look_up_nodes(client)
+        client.ping(call_timeout=connect_s)
         hint = Timer(NO_LEADER_HINT_SECONDS, _report_missing_leader, (client,))
         hint.daemon = True
         if options.watch_s is None:

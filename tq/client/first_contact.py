@@ -1,4 +1,4 @@
-"""Checks that there is a broker, for programs that give up on that sooner than on a call."""
+"""Serves programs that give up on finding a broker sooner than on a call, as Celery and `tq-admin` do."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ from tq.client.sync import Client
 from tq.dialling.lookups import look_up_ahead
 
 
-def reach_broker(client: Client, connect_timeout_s: float | None) -> None:
-    """Ping a broker. As with the client's `connect_timeout`, a slow DNS lookup does not use up the time."""
-    if routes := client._pool().routes_to_dial():
+def look_up_nodes(client: Client) -> int:
+    """Wait for a slow name server before a short timeout starts, and return how many nodes the client has.
+
+    They are its addresses, or the hosts behind its one name.
+    """
+    pool = client._pool()
+    routes = pool.routes()
+    if not pool.is_connected:
         look_up_ahead(*routes)
-    client.ping(call_timeout=connect_timeout_s)
+    return max(len(routes), routes[0].host_count)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -39,12 +40,20 @@ class Route:
         self.address = address
         self.lookup: Future[Sequence[Endpoint]] | None = None
         """The latest lookup in the background. It outlives the attempt that began it."""
+        self._latest: Sequence[Endpoint] = ()
         self._kept: Sequence[Endpoint] | OSError = ()
         self._kept_until_s = -inf
         self._demoted: list[Endpoint] = []
 
+    @property
+    def host_count(self) -> int:
+        """How many hosts the latest answer named. One host may have both an IPv4 and an IPv6 address."""
+        return max(Counter(each.family for each in self._latest).values(), default=0)
+
     def looked_up(self, result: Sequence[Endpoint] | OSError, began_s: float, now_s: float) -> None:
         """Keep the result of a slow lookup. A quick one is repeated, so that a changed address is noticed."""
+        if not isinstance(result, OSError):
+            self._latest = result
         took_s = now_s - began_s
         if took_s >= SLOW_LOOKUP_S:
             keep_s = min(took_s, KEEP_FAILURE_S_MAX) if isinstance(result, OSError) else KEEP_ANSWER_S

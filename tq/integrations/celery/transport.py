@@ -11,7 +11,7 @@ from celery import signals
 from kombu.transport import base
 
 from tq import BadRequest, BrokerUnavailable, OutcomeUnknown, QueueFull, RateLimited, __version__
-from tq.client.first_contact import reach_broker
+from tq.client.first_contact import look_up_nodes
 from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.channel import Channel
 from tq.integrations.celery.channels.declarations import Declarations
@@ -20,7 +20,6 @@ from tq.integrations.celery.channels.inbox import Inbox
 from tq.integrations.celery.channels.priorities import PriorityOrders
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
 from tq.integrations.celery.separation import SharedQueueCheck
-from tq.parsing import parse_location
 
 if TYPE_CHECKING:
     from tq.integrations.celery.channels.poller import QueuePoller
@@ -77,10 +76,10 @@ class Transport(base.Transport):  # type: ignore[misc]
         return with_key(split_key(uri)[0], key if include_password else key and mask)
 
     def establish_connection(self) -> Transport:
-        # Celery's timeout is meant for one address, and a frozen node can use all of it.
-        addresses = parse_location(self.endpoint.settings["addresses"]).addresses
+        # Celery's timeout is meant for one node, and a frozen node can use all of it.
+        nodes = look_up_nodes(self.endpoint.client)
         timeout_s = self.client.connect_timeout
-        reach_broker(self.endpoint.client, timeout_s * len(addresses) if timeout_s else None)
+        self.endpoint.client.ping(call_timeout=timeout_s * nodes if timeout_s else None)
         return self
 
     def close_connection(self, connection: Transport) -> None:
