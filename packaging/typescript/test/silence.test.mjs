@@ -57,3 +57,12 @@ test("a slow upload is not taken for a hung node", async (t) => {
   await sending;
   assert.deepEqual([first.links.length, second.links.length], [1, 0]);
 });
+
+test("many unanswered requests do not keep a sender on a hung node", async (t) => {
+  const { second, task } = await hungCluster(t);
+  const sending = Array.from({ length: 100 }, () => task.send({ data: new Uint8Array(40 << 10) }));
+  await new Promise(setImmediate);
+  t.mock.timers.tick(DETECTION_MS_MAX);
+  await Promise.all(sending);
+  assert.equal(second.links.length, 1);
+});

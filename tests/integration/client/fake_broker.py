@@ -40,9 +40,16 @@ class FakeBroker:
     """`with FakeBroker() as broker: Client(broker.address)`.
 
     `script` replaces the built-in replies to everything but Ping. If it returns None, no reply is sent.
+    `at` is a loopback host and port to listen on.
     """
 
-    def __init__(self, tls: ssl.SSLContext | None = None, *, script: Script | None = None) -> None:
+    def __init__(
+        self,
+        tls: ssl.SSLContext | None = None,
+        *,
+        script: Script | None = None,
+        at: tuple[str, int] | None = None,
+    ) -> None:
         self._tls = tls
         self._script = script
         self.tasks: dict[bytes, TaskView] = {}
@@ -60,13 +67,14 @@ class FakeBroker:
         self._plans: dict[type[messages.Request], deque[Plan | None]] = defaultdict(deque)
         self._changed = threading.Condition()
         self._port = ReservedPort()
+        self._at = at or ("127.0.0.1", self._port.number)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="fake-broker")
         self._server: asyncio.Server | None = None
 
     @property
     def address(self) -> str:
-        return f"127.0.0.1:{self._port.number}"
+        return "{}:{}".format(*self._at)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -97,9 +105,7 @@ class FakeBroker:
         """Listen, reusing the previous port."""
 
         async def start() -> None:
-            self._server = await self._loop.create_server(
-                lambda: _Peer(self), "127.0.0.1", self._port.number, ssl=self._tls
-            )
+            self._server = await self._loop.create_server(lambda: _Peer(self), *self._at, ssl=self._tls)
 
         asyncio.run_coroutine_threadsafe(start(), self._loop).result(DEADLINE_S)
 

@@ -108,7 +108,10 @@ function lookUp(route: Route, resolver: net.LookupFunction, options: dns.LookupO
   if (kept) return Promise.resolve(kept);
   return (route.lookup ??= new Promise<Endpoint[]>((resolve, reject) => {
     resolver(route.address.host, { ...options, all: true }, (error, address, family) => {
-      if (error) return reject(error);
+      if (error) {
+        reject(error);
+        return;
+      }
       const found = typeof address === "string" ? [{ address, family: family ?? 0 }] : address;
       route.lookedUp(found, beganMs, performance.now());
       resolve(found);

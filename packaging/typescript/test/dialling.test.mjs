@@ -1,0 +1,74 @@
+// The rules of tq/dialling/DESIGN.md: first the cases that Python is held to as well, and then real sockets.
+import assert from "node:assert/strict";
+import dns from "node:dns";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+
+import * as tq from "tq-sdk";
+
+import { AuthenticationFailed, BrokerUnavailable, NotLeader } from "../dist/errors.js";
+import { NodeSelector } from "../dist/transport/selector.js";
+import { parseAddress } from "../dist/transport/settings.js";
+
+const CASES = new URL("../../../tests/conformance/vectors/dialling.json", import.meta.url);
+const ERRORS = { follower: NotLeader, untrusted: AuthenticationFailed, "wrong key": AuthenticationFailed };
+const [HOST, PORT] = process.env.TQ_BROKER_ADDR.split(":");
+
+for (const { name, addresses, hosts, steps } of JSON.parse(readFileSync(CASES))) {
+  test(name, () => {
+    let nowMs = 0;
+    const selector = new NodeSelector(addresses.map(parseAddress), () => nowMs);
+    for (const { outcome, leader = "", ...step } of steps) {
+      nowMs += step.after_ms ?? 0;
+      const dial = selector.nextDial();
+      const { text, host } = dial.route.address;
+      assert.deepEqual([text, dial.reachMs], [step.dial, step.reach_ms ?? Infinity]);
+      dial.endpoints = dial.route.inOrder((hosts ?? [host]).map((address) => ({ address, family: 4 })));
+      assert.equal(dial.endpoints[0].address, step.host ?? host);
+      if (!["silent", "refused"].includes(outcome)) dial.reached = dial.endpoints[0].address;
+      if (["silent", "untrusted"].includes(outcome)) dial.failure = outcome;
+      if (["leader", "follower", "lost"].includes(outcome)) selector.answered(dial);
+      if (outcome === "leader") continue;
+      const error = Object.assign(new (ERRORS[outcome] ?? BrokerUnavailable)(outcome), { leader });
+      assert.equal(selector.leave(dial, error).outcome === "rejected", step.is_final ?? false);
+    }
+  });
+}
+
+/** Resolve each of these names to the broker after its delay. The lookup of any other never ends. */
+function resolve(t, delaysMs) {
+  return t.mock.method(dns, "lookup", (name, _, callback) => {
+    if (name in delaysMs) setTimeout(callback, delaysMs[name], null, [{ address: HOST, family: 4 }]);
+  }).mock;
+}
+
+function send(t, options) {
+  const app = new tq.App(options);
+  t.after(() => app.close());
+  return app.external("unserved", { queue: "unserved" }).send();
+}
+
+test("a lookup that hangs gives way, and a slow one is made once", async (t) => {
+  const lookups = resolve(t, { "slow.test": 700 });
+  await send(t, { address: [`hung.test:${PORT}`, `slow.test:${PORT}`], sendTimeout: 20 });
+  assert.deepEqual(
+    lookups.calls.map((call) => call.arguments[0]),
+    ["hung.test", "slow.test"],
+  );
+});
+
+test("a lookup does not count against the time to connect", async (t) => {
+  const lookups = resolve(t, { "slow.test": 5_100 });
+  await send(t, { address: `slow.test:${PORT}` });
+  assert.equal(lookups.callCount(), 1);
+});
+
+test("the error says what went wrong at each address", async (t) => {
+  resolve(t, {});
+  const error = await send(t, { address: [`127.0.9.1:${PORT}`, "hung.test"], sendTimeout: 2 }).catch(
+    (e) => e,
+  );
+  assert.ok(error instanceof tq.BrokerUnavailable);
+  assert.match(error.message, /cannot reach 127\.0\.9\.1:\d+: connect ECONNREFUSED/);
+  assert.match(error.message, /the DNS lookup of hung\.test did not finish/);
+});
