@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from lab.network import CLIENTS, Direction, NodeAddress
@@ -20,6 +21,8 @@ REST_PORT, GRPC_PORT = 8080, 9090
 TCP_PORT, RAFT_PORT = 6379, 7379
 CUT, LOCAL = "100", "200"
 """Priorities of routing rules: those that cut come before the one that delivers."""
+NOBODY = "02:00:00:00:00:99"
+"""A hardware address that no link has."""
 SEGMENT_BITS = 12_000
 QUEUE_BYTES = 200_000
 
@@ -66,6 +69,19 @@ class Namespaces:
             if resets:
                 # Reset both ends. Not every kernel supports this.
                 try_to(*_in(receiver), "ss", "-K", "dst", self._seen_by(sender, receiver))
+
+    @contextmanager
+    def vanished(self, nodes: Collection[str]) -> Iterator[None]:
+        """Drop every packet from and to these hosts. No reset and no ICMP error tells anyone."""
+        ends = [(CLIENTS, self._address(node), self._link(node)) for node in nodes]
+        ends += [(node, self._router(node), "eth0") for node in nodes]
+        for place, neighbour, link in ends:
+            run(*_in(place), "ip", "neighbour", "replace", neighbour, "dev", link, "lladdr", NOBODY)
+        try:
+            yield
+        finally:
+            for place, neighbour, link in ends:
+                run(*_in(place), "ip", "neighbour", "del", neighbour, "dev", link)
 
     def slow(self, ways: Collection[Direction], seconds: float) -> None:
         """Use a token bucket of one segment per `seconds`, shared by all traffic to the node."""

@@ -1,0 +1,1 @@
+"""The chaos campaign for lost hosts, name servers and certificates, with default settings everywhere."""
