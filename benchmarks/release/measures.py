@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
@@ -29,6 +30,7 @@ Sampler = Callable[[], Sequence[float]]
 
 BATCHED_TASKS = 15_000
 SENDS = 500
+CONNECTIONS = 100
 KILLS = 6
 COSTS = (
     "CPU of all three brokers per task, µs",
@@ -58,6 +60,28 @@ def _send_rates(*kinds: Callable[[Deployment], AbstractContextManager[senders.Se
     with senders.serving(1) as deployment, ExitStack() as stack:
         opened = [stack.enter_context(kind(deployment)) for kind in kinds]
         yield lambda: [sender.rate(SENDS) for sender in opened]
+
+
+@contextmanager
+def _connection_rates() -> Iterator[Sampler]:
+    def blocking() -> None:
+        for _ in range(CONNECTIONS):
+            with Client(running.address) as client:
+                client.submit_task("noop")
+
+    async def asynchronous() -> None:
+        for _ in range(CONNECTIONS):
+            async with AsyncClient(running.address) as client:
+                await client.submit_task("noop")
+
+    def rate(connect: Callable[[], None]) -> float:
+        started_s = time.perf_counter()
+        connect()
+        return CONNECTIONS / (time.perf_counter() - started_s)
+
+    ways = (blocking, lambda: asyncio.run(asynchronous()), lambda: uvloop.run(asynchronous()))
+    with lab() as running:
+        yield lambda: list(map(rate, ways))
 
 
 @contextmanager
@@ -209,6 +233,11 @@ MEASURES = {
     ),
     "send": Measure(("`send` one at a time, per second",), partial(_send_rates, senders.blocking)),
     "production": Measure(("the same with TLS, a key, quotas and limits",), _production_rate),
+    "connect": Measure(
+        ("new clients that send one task, per second", "the same, on asyncio", "the same, on uvloop"),
+        _connection_rates,
+        samples_per_round=6,
+    ),
     "senders": Measure(
         ("`asend` one at a time, per second", "Django's `enqueue`", "Celery's `apply_async`"),
         partial(_send_rates, senders.asynchronous, senders.with_django, senders.with_celery),
