@@ -11,7 +11,7 @@ OFFLOAD_ABOVE_BYTES = 64 * 1024
 _KEY, _STORE = os.environ.get("TASK_KEY"), os.environ.get("OFFLOAD_URL")
 
 app = tq.App(
-    send_timeout="5s",
+    send_timeout="10s",
     replay="strict",
     on_exhausted="park",
     encryption=tq.Encryption(keys={"k1": bytes.fromhex(_KEY)}) if _KEY else None,
