@@ -108,9 +108,7 @@ def main() -> int:
     clients = parser.parse_args().clients
     with stop_on_signals():
         seconds, elections, lost = measure(clients)
-    print(
-        f"{clients} clients had sent {seconds:.1f} s after the kill; elections: {elections}, tasks lost: {lost}"
-    )
+    print(f"{clients} clients had sent after {seconds:.1f} s; elections: {elections}, tasks lost: {lost}")
     return 0 if (elections, lost) == (1, 0) else 1
 
 
