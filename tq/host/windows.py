@@ -189,11 +189,18 @@ def signal_behind(return_code: int) -> int:
 # Starting a Python process
 
 UNTIL_STDIN_CLOSES = """
-import os, subprocess, sys, threading
+import ctypes, os, struct, subprocess, sys, threading
+KILL_ON_JOB_CLOSE, EXTENDED_LIMITS, THIS_PROCESS = 0x2000, 9, ctypes.c_void_p(-1)
+kernel = ctypes.WinDLL("kernel32")
+job = ctypes.c_void_p(kernel.CreateJobObjectW(None, None))
+limits = struct.pack("16xI124x" if sys.maxsize > 2**32 else "16xI92x", KILL_ON_JOB_CLOSE)
+kernel.SetInformationJobObject(job, EXTENDED_LIMITS, limits, len(limits))
+kernel.AssignProcessToJobObject(job, THIS_PROCESS)
 command = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL)
 threading.Thread(target=lambda: (os.read(0, 1), command.kill()), daemon=True).start()
 os._exit(min(command.wait(), 255))
 """
+"""Windows has no `exec`, so the command is a child. A job object ends it if this program is killed."""
 
 
 class ChildEnd(ExitStack):

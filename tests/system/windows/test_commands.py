@@ -7,6 +7,7 @@ import socket
 from urllib.parse import urljoin
 from urllib.request import urlopen
 
+import psutil
 import pytest
 
 from lab.ports import LOOPBACK, ReservedPort
@@ -59,6 +60,24 @@ def test_the_quick_start_works_in_cmd(tmp_path):
     assert "Traceback" not in dev.log_path.read_text()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((LOOPBACK, tcp.number))
+
+
+def test_dev_exits_and_starts_again_after_the_process_that_runs_its_broker_is_killed(tmp_path):
+    with ReservedPort() as tcp:
+        place = {"directory": tmp_path, "env": {"TQ_BROKER_ADDR": tcp.address, "TQ_REST_PORT": "0"}}
+    (tmp_path / "mail.py").write_text(TASK)
+
+    with Console(*DEV.split(), **place) as dev:
+        dev.wait_for_event("ready")
+        # Wine detaches its processes from their parents.
+        own = [each for each in psutil.process_iter(["cwd"]) if each.info["cwd"] == str(tmp_path)]
+        (parent,) = [each for each in own if re.search(r"(?s) -c .*tq\.broker", " ".join(each.cmdline()))]
+        parent.kill()
+        dev.wait_for_event("broker_exited")
+        assert dev.wait() != 0
+
+    with Console(*DEV.split(), **place) as again:
+        again.wait_for_event("ready")
 
 
 def test_the_demo_verifies_every_result():
