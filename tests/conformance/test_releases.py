@@ -94,6 +94,8 @@ def built(tmp_path_factory):
 @pytest.fixture(scope="module")
 def current_surface():
     described = typescript.describe(PACKAGE)
+    # Required members are recorded only beside optional ones, and up to 0.7.0, `Context` had none of those.
+    described["Context"] -= {name.replace("Context.", "!") for name in surface.load("0.7.0", "typescript")}
     return {name: facts | {WIDENED.get(fact, fact) for fact in facts} for name, facts in described.items()}
 
 
