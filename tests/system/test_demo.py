@@ -18,13 +18,17 @@ from tests.support.waiting import wait_until
 
 DEMO_SECONDS_MAX = 240
 WITHOUT_A_KILL = """
-import sys
+import atexit, sys
 from unittest.mock import patch
 from examples.demo.__main__ import Cluster, Workers, main
+from lab.processes import Process
+
+def kill_later(process):
+    atexit.register(lambda: Process.kill(process))
 
 owner = Cluster if sys.argv[1] == "leader" else Workers
 name = f"kill_{sys.argv[1]}"
-harmless = patch.multiple("lab.processes.Process", kill=lambda _: None, send=lambda *_: None)
+harmless = patch.multiple("lab.processes.Process", send=lambda *_: None, kill=kill_later)
 setattr(owner, name, harmless(getattr(owner, name)))
 sys.exit(main())
 """
@@ -76,6 +80,7 @@ def test_the_demo_fails_if_a_kill_hits_nothing(tmp_path: Path, fault: str, probl
         assert demo.wait(DEMO_SECONDS_MAX) == 1
 
     assert problem in demo.log_tail()
+    wait_until(lambda: not _processes_in(tmp_path))
 
 
 def test_make_demo_runs_the_demo() -> None:
