@@ -14,7 +14,7 @@ from tq.dialling.lookups import literal, look_up_in_background
 from tq.dialling.routes import LOOKUP_S_MAX, STAGGER_S, Dial, Endpoint, Failure
 from tq.host import socket_error
 
-LAST_POLL_S = 0.005
+LAST_POLL_S = 0.02
 """Added to a timeout once it has passed, so that a loop that was blocked first sees what has arrived."""
 
 _T = TypeVar("_T")
@@ -34,24 +34,26 @@ async def connect(
     """
     loop = asyncio.get_running_loop()
     began_s = loop.time()
-    found = literal(dial.address) or await _look_up(dial, deadline - began_s)
+    found = literal(dial.address)
+    if not (is_literal := bool(found)):
+        found = await _look_up(dial, deadline - began_s)
     now_s = loop.time()
     dial.found(found, now_s - began_s)
     deadline = min(deadline, now_s + timeout_s)
     tcp_s = dial.tcp_timeout_s(max(deadline - now_s, 0.0))
     try:
+        if tls is None and is_literal:
+            # TCP is the only step, and the loop opens a socket of its own much faster.
+            await _within(tcp_s, loop.create_connection(lambda: protocol, *dial.address))
+            dial.reached = found[0]
+            return deadline
         sock, dial.reached = await _within(tcp_s, _open(found[0]) if len(found) == 1 else _race(dial))
     except OSError as error:
-        raise dial.tcp_failed(error, tcp_s) from None
-    # From here on, the loop owns the socket.
-    if tls is None:
-        await loop.create_connection(lambda: protocol, sock=sock)
-        return deadline
+        raise dial.tcp_failed(_with_reason(error), tcp_s) from None
     try:
-        async with asyncio.timeout_at(deadline):
-            await loop.create_connection(
-                lambda: protocol, sock=sock, ssl=tls, server_hostname=dial.address.host
-            )
+        async with asyncio.timeout_at(deadline if tls else None):
+            name = dial.address.host if tls else None
+            await loop.create_connection(lambda: protocol, sock=sock, ssl=tls, server_hostname=name)
     except TimeoutError:
         raise dial.tls_timed_out() from None
     except ssl.SSLCertVerificationError:
@@ -85,12 +87,15 @@ async def _open(endpoint: Endpoint) -> tuple[socket.socket, Endpoint]:
     try:
         sock.setblocking(False)
         await asyncio.get_running_loop().sock_connect(sock, endpoint.sockaddr)
-    except BaseException as error:
+    except BaseException:
         sock.close()
-        if isinstance(error, OSError) and error.errno and "Connect call failed" in str(error):
-            raise socket_error(error.errno) from None  # the loop's own text does not say why
         raise
     return sock, endpoint
+
+
+def _with_reason(error: OSError) -> OSError:
+    """Replace the loop's own text, which does not say why."""
+    return socket_error(error.errno) if error.errno and "Connect call failed" in str(error) else error
 
 
 async def _race(dial: Dial) -> tuple[socket.socket, Endpoint]:
@@ -110,7 +115,7 @@ async def _race(dial: Dial) -> tuple[socket.socket, Endpoint]:
                 try:
                     return task.result()
                 except OSError as error:
-                    dial.refusals[endpoint] = error
+                    dial.refusals[endpoint] = _with_reason(error)
         raise OSError("no address accepted the connection")
     finally:
         for task in opening:

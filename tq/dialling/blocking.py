@@ -9,7 +9,7 @@ import time
 from collections import deque
 from typing import cast
 
-from tq.dialling.lookups import look_up
+from tq.dialling.lookups import literal, look_up
 from tq.dialling.routes import SLOW_LOOKUP_S, STAGGER_S, Dial, Endpoint, Failure
 from tq.host import socket_error
 
@@ -26,7 +26,7 @@ def connect(
     deadline: for everything, on time.monotonic. A lookup may overrun it.
     """
     began_s = time.monotonic()
-    found = look_up(dial.route)
+    found = literal(dial.address) or look_up(dial.route)
     now_s = time.monotonic()
     dial.found(found, now_s - began_s)
     if now_s >= deadline and dial.lookup_s >= SLOW_LOOKUP_S:
