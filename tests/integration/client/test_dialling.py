@@ -24,6 +24,7 @@ from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker
 from tests.support.waiting import DEADLINE_S
 from tq import AsyncClient, Client, messages
+from tq.client.transport import aio_connection
 from tq.client.transport.sync_connection import ClientConnection
 from tq.errors import AuthenticationFailed, BrokerUnavailable, NotLeader
 
@@ -164,6 +165,15 @@ def test_a_lookup_that_hangs_holds_up_no_async_call(flavour, nodes):
     with ClientDriver(flavour, nodes.one_name, timeout=0.1) as client, pytest.raises(BrokerUnavailable):
         client.ping()
     assert len(second.order) == 1
+
+
+async def test_a_single_attempt_outlasts_a_slow_lookup(nodes):
+    broker = nodes.add_broker()
+    nodes.delays_s["a.tq.test"] = 2.1
+    connection = await aio_connection.ClientConnection.open(f"a.tq.test:{nodes.port}", timeout_s=2)
+    connection.close()
+    await connection.wait_closed()
+    assert len(broker.hellos) == 1
 
 
 async def test_a_blocked_loop_is_not_taken_for_a_silent_host(nodes):
