@@ -10,6 +10,7 @@ import ssl
 from collections.abc import Callable
 from typing import cast
 
+from tq.broker.auth.expiry import expiry_s_of
 from tq.broker.replication.cluster.member import ClusterMember
 from tq.clock import Clock
 from tq.dialling.aio import connect
@@ -63,8 +64,6 @@ async def _hand_over(member: ClusterMember, now_s: float) -> bool:
 
 async def _served_expiry_s(address: str) -> float | None:
     """Return when the certificate that clients get at this address expires, or None if it cannot be read."""
-    from cryptography import x509  # deferred: a broker without TLS never needs it
-
     # A broker need not have its clients' CA. Nothing is sent, and the date only chooses among the voters.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -72,7 +71,7 @@ async def _served_expiry_s(address: str) -> float | None:
     reader = _CertificateReader()
     try:
         await connect(Dial.of(address), reader, context, PROBE_S)
-        return x509.load_der_x509_certificate(reader.certificate).not_valid_after_utc.timestamp()
+        return expiry_s_of(reader.certificate)
     except (OSError, ValueError, TqError):
         return None
 

@@ -34,6 +34,13 @@ def check_expiry(config: BrokerConfig, now_ms: int) -> dict[str, int]:
     return found
 
 
+def expiry_s_of(certificate: bytes) -> float:
+    """Return when a certificate in DER form expires, in Unix seconds. Raises ValueError."""
+    from cryptography import x509
+
+    return x509.load_der_x509_certificate(certificate).not_valid_after_utc.timestamp()
+
+
 def _files_of(config: BrokerConfig) -> dict[str, str]:
     api, raft = config.api, config.raft
     files: dict[str, str | None] = {}
