@@ -105,6 +105,7 @@ nav:
       - Replication: tq/broker/replication/DESIGN.md
       - Continuous backup: tq/broker/backup/DESIGN.md
       - Routing: tq/broker/routing/DESIGN.md
+      - Dialling: tq/dialling/DESIGN.md
       - Protocol: tq/protocol/DESIGN.md
       - Worker: tq/worker/DESIGN.md
       - Dashboard: tq/broker/api/dashboard/DESIGN.md
