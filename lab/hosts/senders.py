@@ -14,7 +14,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 SDK = "packaging/typescript"
 KINDS = ("blocking", "async", "node", "celery")
-PAUSES_S = {"busy": 0.1, "new": 1.0, "idle": 12.0}
+PAUSES_S = {"busy": 0.1, "new": 2.0, "idle": 12.0}
 """The time between two sends, by habit. A `new` sender has another client for each."""
 
 

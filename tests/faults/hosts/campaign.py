@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from itertools import product
 from pathlib import Path
+from statistics import median
 
 from lab.hosts.senders import KINDS, PAUSES_S, Sender, sdk_of
 from lab.hosts.site import python_of
@@ -110,8 +111,9 @@ class Campaign:
             self.violations += [f"{name}: no call of {each} ended" for each in self._stuck(began_s)]
         for sender in self.senders:
             key = sender.name, name
-            self.longest_s[key] = max(self.longest_s[key], _longest_s(sender.sends(before_s)))
-            took_s = _longest_s(sender.sends(began_s + ELECTION_S))
+            self.longest_s[key] = max(self.longest_s[key], *_durations_s(sender.sends(before_s)))
+            # A dead host delays every new client alike, whereas a busy machine delays only a few.
+            took_s = median(_durations_s(sender.sends(began_s + ELECTION_S)))
             if FAULTS[name] in VANISHING and sender.habit == "new" and took_s > self._new_client_s:
                 self.violations.append(f"{name}: {sender.name} needed {took_s:.1f} s")
 
@@ -170,5 +172,5 @@ class Campaign:
         return path.read_text().count("started") if path.exists() else 0
 
 
-def _longest_s(sends):
-    return max((each.ended_s - each.began_s for each in sends), default=0.0)
+def _durations_s(sends):
+    return [each.ended_s - each.began_s for each in sends] or [0.0]
