@@ -71,7 +71,7 @@ def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
     wait_until(lambda: not _processes_in(tmp_path))
 
 
-@pytest.mark.long("app")
+@pytest.mark.long("hosts")
 @pytest.mark.parametrize(
     ("fault", "problem"), [("leader", "caused no election"), ("holder", "interrupted no task")]
 )
