@@ -30,7 +30,7 @@ def warn_if_module_name(broker_addr: object) -> None:
 def cure_for(error: TqError, broker_addr: object, addresses: Sequence[Address]) -> str:
     """Return text to append to a connection error, or an empty string."""
     is_local = all(each.host in _LOOPBACK_NAMES or each.host.startswith("127.") for each in addresses)
-    if is_local and f"[Errno {errno.ECONNREFUSED}]" in error.text:
+    if is_local and error.text.count(f"[Errno {errno.ECONNREFUSED}]") >= len(addresses):
         return "; no broker runs there. To start one with a worker, run `tq-worker MODULE:APP --dev`"
     if not is_local and isinstance(broker_addr, str) and ":" not in broker_addr:
         return f"; {_first_argument(broker_addr)}"
