@@ -65,8 +65,10 @@ class ListeningPort:
                 self._loop.remove_reader(listening)
         if self._server is not None:
             self._server.close()
-        for task in self._adopting:
-            task.cancel()
+        # Without TLS nothing waits, and uvloop would close the transport but not tell its protocol.
+        if self._tls:
+            for task in self._adopting:
+                task.cancel()
 
     def _watch(self, listening: socket.socket) -> None:
         self._duplicates.append(listening)
@@ -95,6 +97,9 @@ class ListeningPort:
                 yield accepted
 
     async def _adopt(self, accepted: socket.socket) -> None:
+        if not self._duplicates:  # the port has closed
+            accepted.close()
+            return
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await self._loop.connect_accepted_socket(self._create_protocol, accepted, **self._tls)

@@ -97,3 +97,28 @@ async def test_a_closed_port_serves_none_of_the_sockets_that_it_has_just_accepte
         assert len(protocols) == served < BURST
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(address)
+
+
+@pytest.mark.parametrize("iterations", range(1, 6))
+@pytest.mark.parametrize("is_secure", [False, True])
+async def test_closing_the_port_ends_no_connection_without_telling_its_protocol(iterations, is_secure, tls):
+    connected = set()
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+
+    class Tracker(asyncio.Protocol):
+        def connection_made(self, transport):
+            connected.add(self)
+
+        def connection_lost(self, error):
+            connected.remove(self)
+
+    with ExitStack() as stack, closing(ListeningPort(Tracker, Limits(), tls if is_secure else None)) as port:
+        address = await port.open("127.0.0.1", 0, BURST)
+        for _ in range(BURST):
+            stack.enter_context(socket.create_connection(address, DEADLINE_S)).send(HANDSHAKE_START)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+
+    await async_wait_until(lambda: not port._adopting and not connected)
+    assert not errors
