@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from math import inf
+from types import BuiltinFunctionType
 from typing import TypeVar
 
-from tq.dialling.lookups import literal, look_up_in_background
-from tq.dialling.routes import LOOKUP_S_MAX, STAGGER_S, Dial, Endpoint, Failure
+from tq.dialling.lookups import literal, look_up_in_background, record_answer
+from tq.dialling.routes import LOOKUP_S_MAX, STAGGER_S, Dial, Endpoint, Failure, Route
 from tq.host import socket_error
 
 LAST_POLL_S = 0.02
@@ -63,11 +66,29 @@ async def connect(
 
 
 async def _look_up(dial: Dial, left_s: float) -> Sequence[Endpoint]:
-    lookup = asyncio.wrap_future(look_up_in_background(dial.route))
     try:
-        return await _within(min(dial.reach_s, LOOKUP_S_MAX, left_s), lookup)
+        return await _within(min(dial.reach_s, LOOKUP_S_MAX, left_s), _join_lookup(dial.route))
     except TimeoutError:
         raise dial.lookup_timed_out() from None
+
+
+def _join_lookup(route: Route) -> Awaitable[Sequence[Endpoint]]:
+    """Wait for the route's running lookup, or start one. Cancelling the wait does not end the lookup."""
+    if isinstance(_thread.start_new_thread, BuiltinFunctionType):
+        return asyncio.wrap_future(look_up_in_background(route))
+    # Under gevent or eventlet, a new thread is a greenlet, which uvloop would never let run.
+    if route.loop_lookup is None or route.loop_lookup.done():
+        route.loop_lookup = asyncio.create_task(_look_up_on_loop(route))
+        route.loop_lookup.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return asyncio.shield(route.loop_lookup)
+
+
+async def _look_up_on_loop(route: Route) -> Sequence[Endpoint]:
+    began_s = time.monotonic()
+    if kept := route.kept(began_s):
+        return kept
+    rows = await asyncio.get_running_loop().getaddrinfo(*route.address, type=socket.SOCK_STREAM)
+    return record_answer(route, rows, began_s)
 
 
 async def _within(seconds: float, step: Awaitable[_T]) -> _T:

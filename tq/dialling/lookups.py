@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from typing import Any
 
 from tq.dialling.routes import LOOKUP_S_MAX, SLOW_LOOKUP_S, Endpoint, Route
 from tq.parsing import Address
@@ -33,6 +34,11 @@ def look_up(route: Route) -> Sequence[Endpoint]:
     except OSError as error:
         route.looked_up(error, began_s, time.monotonic())
         raise
+    return record_answer(route, rows, began_s)
+
+
+def record_answer(route: Route, rows: Sequence[tuple[Any, ...]], began_s: float) -> Sequence[Endpoint]:
+    """Tell the route what `getaddrinfo` has just returned, and return those endpoints."""
     found = list(dict.fromkeys(Endpoint(row[0], row[4]) for row in rows))
     route.looked_up(found, began_s, time.monotonic())
     return found

@@ -40,6 +40,8 @@ class Route:
         self.address = address
         self.lookup: Future[Sequence[Endpoint]] | None = None
         """The latest lookup in the background. It outlives the attempt that began it."""
+        self.loop_lookup: Any = None
+        """The same as an asyncio task, in a program whose threads are greenlets."""
         self._latest: Sequence[Endpoint] = ()
         self._kept: Sequence[Endpoint] | OSError = ()
         self._kept_until_s = -inf

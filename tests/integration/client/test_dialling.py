@@ -243,6 +243,28 @@ def test_greenlets_pass_over_a_silent_host(nodes):
     assert len(broker.order) == 3
 
 
+GREEN_SESSION = """
+from gevent import monkey; monkey.patch_all()
+import ssl, sys, tq, uvloop
+
+async def send():
+    async with tq.AsyncClient(sys.argv[1], tls=ssl.create_default_context(cafile=sys.argv[2])) as client:
+        await client.submit_task("mail")
+
+uvloop.run(send())
+"""
+
+
+def test_uvloop_finds_a_name_under_gevent_as_in_a_celery_worker(authority):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.issue("broker", host="localhost"))
+    with FakeBroker(context) as broker:
+        address = broker.address.replace("127.0.0.1", "localhost")
+        command = [sys.executable, "-c", GREEN_SESSION, address, authority.path]
+        subprocess.run(command, check=True, timeout=DEADLINE_S)
+    assert len(broker.order) == 1
+
+
 def connect_celery(addresses, **options):
     with Celery(broker=f"tq://{addresses}", set_as_current=False).connection(**options) as connection:
         try:
