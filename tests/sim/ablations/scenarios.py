@@ -127,12 +127,9 @@ def deposed_leader_waits_a_whole_timeout() -> None:
     node = leader_of_two_followers()
     for _ in range(5):
         node.wait(0.5)
-        node.hear(
-            "F",
-            Ack(
-                node.core.status.term, node.sent(LeaderHeartbeat)[-1].seq, 1, is_match=False, is_reject=False
-            ),
-        )
+        status = node.core.status
+        seq = node.sent(LeaderHeartbeat)[-1].seq
+        node.hear("F", Ack(status.term, seq, status.last_index + 1, is_match=False, is_reject=False))
     assert node.core.is_leader
     node.hear("F", TermNotice(node.core.status.term + 1))
 

@@ -65,7 +65,7 @@ class Ack(NamedTuple):
 
     is_match: all entries below next_index match the leader's and are durable.
     is_reject: the append did not match; retry from next_index.
-    With neither set, it only shows that the follower is alive.
+    With neither set, it shows that the follower is alive and, unless next_index is 0, where its log ends.
     """
 
     term: int
