@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Task
+from tq.worker.concurrency.resources import CPU_WINDOW_S_MAX
 
 JOBS = """
 @app.task
@@ -112,6 +113,8 @@ def test_a_worker_that_uses_a_whole_core_gets_no_more_threads(project):
     """The CPU clock is replaced, because a thread that a busy machine does not run looks idle."""
     project.write(f"time.process_time = time.monotonic\n{JOBS}")
     project.start("--concurrency", "auto")
+    # Until it has measured its CPU time once, a worker counts as idle.
+    project.result(project.send("wait", 2 * CPU_WINDOW_S_MAX))
 
     project.client.wait_for_results(send(project, "wait", 24, 0.3), DEADLINE_S)
 
