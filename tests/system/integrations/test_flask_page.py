@@ -15,12 +15,36 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 
 PAGE = (ROOT / "docs/integrations/flask.md").read_text()
-APPLICATION, ITS_TEST = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+APPLICATION, ONCE, ITS_TEST = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 ORDERS = 6
 SEND_BEFORE_FORK = """
 def when_ready(server):
     import web
     web.charge.options(delay="1d").send(0)
+"""
+REPEATED_REFUND = """
+def test_a_repeated_refund(tq_app, monkeypatch, tmp_path):
+    monkeypatch.setenv("FLASK_SQLALCHEMY_DATABASE_URI", f"sqlite:///{tmp_path}/test.db")
+    tq_app.serve(web.create_queue())
+    with web.create_app().app_context():
+        web.db.create_all()
+        web.db.session.add(web.Order(id=7, item="tea", is_charged=True))
+        web.db.session.commit()
+        runs = []
+
+        @web.queue.task(name="refund_and_fail")
+        def refund_and_fail():
+            runs.append(web.refund(7))
+            if len(runs) == 1:
+                raise web.tq.Fatal("after the commit")
+
+        handle = refund_and_fail.send()
+        tq_app.drain()
+        handle.retry(from_step="check")
+        tq_app.finish(handle)
+
+        assert len(runs) == 2
+        assert [each.order_id for each in web.Refund.query] == [7]
 """
 
 
@@ -32,7 +56,7 @@ def command(name):
 
 @pytest.fixture
 def project(tmp_path):
-    (tmp_path / "web.py").write_text(APPLICATION)
+    (tmp_path / "web.py").write_text(APPLICATION + ONCE)
     return tmp_path
 
 
@@ -74,8 +98,8 @@ def test_requests_send_tasks_that_use_the_database_in_every_executor(project, fl
         assert sorted(logged) == sorted(f"r{number}" for number in range(ORDERS) for _ in range(tasks))
 
 
-def test_the_pages_own_test_passes(project):
-    (project / "test_web.py").write_text(ITS_TEST)
+def test_the_pages_own_test_passes_and_a_repeated_refund_writes_once(project):
+    (project / "test_web.py").write_text(ITS_TEST + REPEATED_REFUND)
     # In the shared temporary directory, pytest would end by deleting what earlier runs have left.
     arguments = [program("pytest"), "-q", "--basetemp", project / "temporary"]
 

@@ -17,7 +17,7 @@ from functools import cache
 from typing import Any
 from weakref import ref
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, event, update
 from sqlalchemy.orm import Session, SessionTransaction
 
 from tq import BadRequest
@@ -125,7 +125,8 @@ class SessionRows:
         late, self._late = self._late, []
         if not late:
             return
-        bind = session.get_bind(type(late[0]))
+        model = type(late[0])
+        bind = session.get_bind(model, clause=update(model))  # a routing session's writer
         try:
             with nullcontext(bind) if isinstance(bind, Connection) else bind.connect() as connection:
                 is_joined = connection.in_transaction()

@@ -1,0 +1,285 @@
+"""`Once` with the sessions that applications have: routing, scoped, and bound to several databases."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import Delete, MetaData, NullPool, Update, create_engine, event, insert, orm, select, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from tests.support.logged import logged
+from tests.system.integrations.once.contract import CONFLICTS, fail
+from tests.system.integrations.once.databases import query, with_driver
+from tq import App, TaskFailed
+from tq.app.hints import warn_once
+from tq.integrations.sqlalchemy import Once, Outbox
+
+
+class Base(orm.DeclarativeBase): ...
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    stage: orm.Mapped[int]
+
+
+class Program:
+    """Runs a blocking body as a blocking task, or as an async task on an async driver."""
+
+    def __init__(self, tq_app, url, is_async):
+        self.tq_app = tq_app
+        self.url = url
+        self.is_async = is_async
+        self.app = App()
+        self.connections = set()
+
+    def engine(self, url=None):
+        url = with_driver(url or self.url, self.is_async)
+        engine = (create_async_engine if self.is_async else create_engine)(url, poolclass=NullPool)
+        event.listen(blocking(engine), "checkout", lambda _, record, __: self.connections.add(record))
+        event.listen(blocking(engine), "checkin", lambda _, record: self.connections.discard(record))
+        return engine
+
+    def use(self, cls=orm.Session, **options):
+        if self.is_async:
+            factory = async_sessionmaker(sync_session_class=cls, **options)
+            self.sessions = async_scoped_session(factory, asyncio.current_task)
+        else:
+            self.sessions = orm.scoped_session(orm.sessionmaker(class_=cls, **options))
+        self.once = Once(self.sessions, Base.metadata)
+
+    def route(self, reader_url=None):
+        writer = blocking(self.engine())
+        reader = blocking(self.engine(reader_url))
+
+        class Routing(orm.Session):
+            def get_bind(self, mapper=None, clause=None):
+                return writer if self._flushing or isinstance(clause, Update | Delete) else reader
+
+        self.use(Routing)
+
+    def step(self, name, function, *args):
+        if self.is_async:
+            return await_only(self.once.astep(name, lambda db, *args: db.run_sync(function, *args), *args))
+        return self.once.step(name, function, *args)
+
+    def run(self, body):
+        def task():
+            session = self.sessions()
+            with getattr(session, "sync_session", session) as db:
+                return body(db)
+
+        async def async_task():
+            return await greenlet_spawn(task)
+
+        declare = self.app.task(name="fulfil", max_retries=0)
+        return self.tq_app.finish(declare(async_task if self.is_async else task).send())
+
+    def stages(self):
+        return query(self.url, "SELECT stage FROM orders")
+
+
+def blocking(engine):
+    return getattr(engine, "sync_engine", engine)
+
+
+@pytest.fixture
+def database():
+    return "postgresql"
+
+
+@pytest.fixture(params=["blocking", "async"])
+def program(request, tq_app, url):
+    warn_once.cache_clear()
+    query(
+        url,
+        "DROP TABLE IF EXISTS orders, tq_once, tq_outbox",
+        "CREATE TABLE orders (id INT PRIMARY KEY, stage INT UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+        "INSERT INTO orders VALUES (1, 0)",
+    )
+    program = Program(tq_app, url, request.param == "async")
+    program.use(bind=program.engine())
+    program.once.table.create(create_engine(with_driver(url), poolclass=NullPool))
+    return program
+
+
+def load(db):
+    order = db.get(Order, 1)
+    db.commit()
+    return order
+
+
+def set_stage(_, order, stage):
+    order.stage = stage
+
+
+def advance(db):
+    db.get(Order, 1).stage += 1
+
+
+WRITES = {
+    "object": lambda db, stage: db.add(Order(id=2, stage=stage)),
+    "insert": lambda db, stage: db.execute(insert(Order).values(id=2, stage=stage)).close(),
+    "text": lambda db, stage: db.execute(text("INSERT INTO orders VALUES (2, :n)"), {"n": stage}).close(),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_two_engines_with_one_url_commit_the_row_and_the_write_together(program, url, write):
+    program.route()
+
+    def fulfil(db):
+        reader = db.get_bind()
+        with pytest.raises(IntegrityError):
+            program.step("duplicate", WRITES[write], 0)
+        program.step("new", WRITES[write], 1)
+        assert db.get_bind() is reader
+
+    program.run(fulfil)
+
+    assert program.stages() == [0, 1]
+    assert query(url, "SELECT step FROM tq_once, orders WHERE tq_once.xmin = orders.xmin") == ["new"]
+
+
+def test_only_the_applications_reads_go_to_a_replica(program, url, tmp_path):
+    replica = url.create("sqlite", database=f"{tmp_path}/replica.db")
+    query(replica, "CREATE TABLE orders AS SELECT 1 AS id, 7 AS stage")
+    program.route(replica)
+
+    def fulfil(_):
+        program.step("paid", advance)
+        query(url, "UPDATE tq_once SET created_at = '2020-01-01'")
+        return await_only(program.once.aprune()) if program.is_async else program.once.prune()
+
+    assert program.run(fulfil) == 1
+    assert program.stages() == [8]
+
+
+def test_a_task_that_is_sent_after_the_commit_is_stored_by_the_writer(tq_app, program, url):
+    program.route(url.create("sqlite"))
+    outbox = Outbox(program.app, MetaData())
+    outbox.table.create(create_engine(with_driver(url), poolclass=NullPool))
+    receipt = program.app.task(name="receipt")(lambda: "sent")
+    handles = []
+
+    def fulfil(db):
+        event.listen(db, "after_commit", lambda _: handles.append(outbox.send(db, receipt.prepare())))
+        program.step("new", WRITES["object"], 1)
+
+    program.run(fulfil)
+
+    assert tq_app.finish(*handles) == "sent"
+
+
+def test_the_table_may_have_its_own_bind(program, url):
+    binds = dict.fromkeys([program.once.table, Order], program.engine())
+    program.use(bind=program.engine(url.create("sqlite")), binds=binds)
+
+    program.run(lambda _: program.step("paid", advance))
+
+    assert program.stages() == [1]
+
+
+@pytest.mark.parametrize("program", ["blocking"], indirect=True)
+def test_a_flask_metadata_may_have_a_bind_key(program, url):
+    web = Flask(__name__)
+    web.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+    web.config["SQLALCHEMY_BINDS"] = {"shop": {"url": with_driver(url), "poolclass": NullPool}}
+    db = SQLAlchemy(web)
+    once = Once(db.session, db.metadatas["shop"])
+    orders = db.Table("orders", db.Column("stage", db.Integer), bind_key="shop")
+
+    def fulfil(_):
+        with web.app_context():
+            once.step("paid", lambda session: session.execute(orders.update().values(stage=1)).rowcount)
+
+    program.run(fulfil)
+
+    assert program.stages() == [1]
+
+
+@pytest.mark.parametrize("save", [orm.Session.add, orm.Session.merge])
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_step_saves_what_the_task_has_assigned_since_the_last_one(program, save, reads):
+    def fulfil(db):
+        order = load(db)
+        program.step("paid", set_stage, order, 1)
+        order.stage = 2
+        if reads:
+            db.scalar(select(Order.id))
+            db.rollback()
+        program.step("shipped", lambda db: save(db, order) and None)
+
+    program.run(fulfil)
+
+    assert program.stages() == [2]
+
+
+@pytest.mark.parametrize("function", [advance, fail])
+def test_a_step_returns_its_connection_and_leaves_no_stale_object(program, url, function):
+    program.use(bind=program.engine(), expire_on_commit=False)
+
+    def fulfil(db):
+        order = load(db)
+        with suppress(LookupError):
+            program.step("paid", function)
+        assert not program.connections
+        query(url, "UPDATE orders SET stage = 5")
+        program.step("shipped", advance)
+        assert order not in db
+
+    program.run(fulfil)
+
+    assert program.stages() == [6]
+
+
+@pytest.mark.parametrize("keeps_objects", [False, True])
+def test_steps_warn_once_if_they_detach_the_tasks_objects(program, keeps_objects):
+    def fulfil(db):
+        orders = []
+        for name in ("paid", "shipped"):
+            if keeps_objects:
+                orders.append(load(db))
+            program.step(name, advance)
+
+    with logged() as log:
+        program.run(fulfil)
+
+    assert log.text.count("detaches the Order objects") == int(keeps_objects)
+    assert program.stages() == [2]
+
+
+def test_the_try_after_a_conflict_still_has_the_tasks_objects(program):
+    conflicts = [text(CONFLICTS["postgresql"])]
+
+    def pay(db, order):
+        order.stage = 1
+        if conflicts:
+            db.execute(conflicts.pop())
+
+    program.run(lambda db: program.step("paid", pay, load(db)))
+
+    assert program.stages() == [1]
+
+
+BEGINNINGS = {
+    "a read": lambda db: db.get(Order, 1),
+    "an expired attribute": lambda db: load(db).id,
+    "a write": lambda db: WRITES["text"](db, 5),
+}
+
+
+@pytest.mark.parametrize("beginning", BEGINNINGS)
+def test_an_open_transaction_is_refused_with_the_cure(program, beginning):
+    def fulfil(db):
+        BEGINNINGS[beginning](db)
+        program.step("paid", advance)
+
+    with pytest.raises(TaskFailed, match=r"inside another; any read begins one.*commit\(\)"):
+        program.run(fulfil)
+    assert program.stages() == [0]
