@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections import OrderedDict
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from typing import Annotated, Any, TypedDict
 from uuid import UUID
@@ -175,3 +175,12 @@ def test_a_failed_member_is_a_value_whatever_classes_the_task_names():
     for each in (failure, copy):
         assert (type(each), str(each)) == (TaskFailed, "task id is dead_letter: KeyError: 7")
         assert (each.task_id, each.status, each.error) == ("id", "dead_letter", "KeyError: 7")
+
+
+def test_a_datetime_whose_text_is_no_date_gets_the_usual_advice():
+    class NotATime(datetime):  # as in pandas
+        def isoformat(self):
+            return "NaT"
+
+    with pytest.raises(BadRequest, match=r"NotATime\); convert it, or call app.register_type"):
+        pack_result(NotATime(1, 1, 1))

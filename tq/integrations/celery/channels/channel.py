@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from amqp.exceptions import NotFound, RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
@@ -49,6 +49,14 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     @property
     def closed(self) -> bool:
         return self.connection is None
+
+    @property
+    def client(self) -> NoReturn:
+        """Raises AttributeError, because applications take a channel with a client for one of Redis."""
+        raise AttributeError(
+            "the channel has no 'client', because tq is not Redis; for the length of a queue, use"
+            " channel.queue_declare(queue, passive=True).message_count"
+        )
 
     def close(self) -> None:
         """Requeue the unsettled tasks and drop the temporary queues."""

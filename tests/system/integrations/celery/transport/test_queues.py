@@ -51,6 +51,13 @@ def test_a_declaration_counts_waiting_messages_and_consumers(site, app, passive)
         wait_until(lambda: counts()[1] == 0)
 
 
+def test_asking_for_the_client_of_redis_names_the_way_to_count(site):
+    with Connection(site.url) as connection:
+        assert not hasattr(connection.default_channel, "client")
+        with pytest.raises(AttributeError, match=r"not Redis.*\(queue, passive=True\).message_count"):
+            connection.default_channel.client.llen("celery")
+
+
 def exists(site, name):
     with Connection(site.url) as connection:
         try:
