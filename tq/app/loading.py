@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from tq.app.app import App
 from tq.app.task_function import TaskFunction
+from tq.app.values.classes import own_annotations, signature_of
 from tq.errors import BadRequest
 
 DEFAULT_ATTRIBUTE = "app"
@@ -108,19 +109,11 @@ class _Target:
     def _factory_names(self) -> list[str]:
         """The module's functions that are annotated to return an App."""
         values = getattr(sys.modules.get(self._module_name), "__dict__", {})
-        names = []
-        for name, value in values.items():
-            with suppress(NameError):  # Python 3.14 evaluates annotations now
-                if type(value) is FunctionType and value.__annotations__.get("return") in (
-                    App,
-                    "App",
-                    "tq.App",
-                ):
-                    names.append(name)
         return [
             name
-            for name in names
-            if name != self._expression and values[name].__module__ == self._module_name
+            for name, value in values.items()
+            if type(value) is FunctionType and value.__module__ == self._module_name
+            if name != self._expression and _returns_app(value)
         ]
 
     def _app_names(self) -> list[str]:
@@ -164,6 +157,11 @@ def _is_function(found: object) -> bool:
     return inspect.isroutine(found) or isinstance(found, type | partial)
 
 
+def _returns_app(function: FunctionType) -> bool:
+    hint = own_annotations(function).get("return")
+    return getattr(hint, "__forward_arg__", hint) in (App, "App", "tq.App")
+
+
 def _may_give_app(found: object) -> bool:
     """False if it is missing, or an object such as a command line, which must not be run to find out."""
     is_proxy = hasattr(type(found), "_get_current_object")
@@ -175,11 +173,9 @@ def _is_factory(found: object, args: list[object], kwargs: dict[str, object]) ->
     if not callable(found) or isinstance(found, App | TaskFunction):
         return False
     try:
-        inspect.signature(found, follow_wrapped=False).bind(*args, **kwargs)
+        signature_of(found, follow_wrapped=False).bind(*args, **kwargs)
     except TypeError:
         return False
-    except ValueError:
-        pass  # a built-in may have no signature
     return True
 
 

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
+from tq.app.values.classes import signature_of
 from tq.errors import BadRequest
 from tq.limits import METADATA_ITEMS_MAX
 from tq.task import METADATA_BYTES_MAX, TaskSpec
@@ -25,11 +26,9 @@ class SendHooks(list[SendHook]):
         if not callable(hook) or any(map(inspect.iscoroutinefunction, (hook, type(hook).__call__))):
             raise BadRequest(f"before_send needs a plain def of (task_type, metadata), not {hook!r:.80}")
         try:
-            inspect.signature(hook).bind("", {})
+            signature_of(hook).bind("", {})
         except TypeError as error:
             raise BadRequest(f"{_describe(hook)} must take (task_type, metadata): {error}") from None
-        except ValueError:
-            pass  # a built-in may have no signature
         if hook not in self:  # an application factory may run more than once
             self.append(hook)
 

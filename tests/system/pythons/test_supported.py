@@ -11,6 +11,7 @@ from tests.support.paths import ROOT
 from tq.worker.cli.checks import NEWEST_TESTED_PYTHON
 
 INTERPRETER_TESTS = (
+    "tests/integration/app/test_lazy_annotations.py",
     "tests/integration/app/test_step_model.py",
     "tests/integration/worker/test_stopped_locks.py",
     "tests/system/worker/test_cleanup.py",

@@ -27,7 +27,7 @@ from typing import (
 
 from tq.admin.typescript.generics import alias_value, field_hints, upper_bound
 from tq.admin.typescript.pydantic_types import AwareDatetime, value_hint
-from tq.app.values.classes import signature_of
+from tq.app.values.classes import is_alias, signature_of
 from tq.errors import TaskFailed
 from tq.payloads import SCALARS
 
@@ -160,7 +160,7 @@ def _unwrap(hint: Any) -> tuple[Any, list[object]]:
             hint = hint.type
         elif isinstance(hint, TypeVar):
             hint = upper_bound(hint)
-        elif type(origin or hint).__name__ == "TypeAliasType":  # of typing, or of typing_extensions
+        elif is_alias(origin or hint):
             hint = alias_value(hint)
         elif hint is LiteralString:
             hint = str

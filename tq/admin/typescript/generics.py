@@ -9,7 +9,7 @@ from dataclasses import InitVar
 from types import SimpleNamespace, UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from tq.app.values.classes import class_hints, own_annotations
+from tq.app.values.classes import EVALUATION_ERRORS, class_hints, own_annotations
 
 _NESTING_MAX = 8
 """A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown."""
@@ -34,14 +34,19 @@ def field_hints(hint: Any) -> dict[str, Any]:
 def alias_value(hint: Any) -> Any:
     """Return what the alias of a `type` statement stands for, with or without arguments."""
     alias = get_origin(hint) or hint
-    return _substitute(alias.__value__, _arguments(hint, alias.__type_params__))
+    try:
+        value = alias.__value__
+    except EVALUATION_ERRORS:
+        return Any
+    return _substitute(value, _arguments(hint, alias.__type_params__))
 
 
 def upper_bound(variable: TypeVar) -> Any:
     """Return what a variable without an argument can be."""
-    if variable.__constraints__:
-        return Union[variable.__constraints__]  # noqa: UP007
-    return variable.__bound__ or Any
+    try:
+        return Union[variable.__constraints__ or variable.__bound__ or Any]  # noqa: UP007
+    except EVALUATION_ERRORS:
+        return Any
 
 
 def _declared_hints(cls: type) -> dict[str, Any]:
@@ -53,7 +58,7 @@ def _declared_hints(cls: type) -> dict[str, Any]:
     for name, (text, base) in texts.items():
         if parameters := {each.__name__: each for each in vars(base).get("__type_params__", ())}:
             names = getattr(sys.modules.get(base.__module__), "__dict__", {})
-            with suppress(NameError, AttributeError, SyntaxError, TypeError):
+            with suppress(*EVALUATION_ERRORS):
                 field = SimpleNamespace(__annotations__={name: text})
                 hints |= get_type_hints(field, names, parameters, include_extras=True)
     return hints | _copied_hints(cls)
