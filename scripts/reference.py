@@ -37,7 +37,7 @@ SECTIONS = {
     "Defining and sending tasks": """tq.App TaskFunction BatchFunction tq.Handle SubmitOptions TaskOptions
         OptionChanges tq.Retry""",
     "Inside a task": """tq.current tq.in_task TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal
-        tq.if_uncaught tq.Suspended""",
+        tq.if_uncaught tq.Stopped tq.Suspended""",
     "Asking a running task": "tq.Message tq.Rejected tq.NoReply Answers",
     "Published values": "PublishedReader",
     "Streams": "tq.Restarted Streams",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.context import current, in_task
-    from tq.app.control import Fatal, RetryLater, Snooze, Suspended, if_uncaught
+    from tq.app.control import Fatal, RetryLater, Snooze, Stopped, Suspended, if_uncaught
     from tq.app.handle import Handle
     from tq.app.message import Message
     from tq.app.options import Retry
@@ -62,6 +62,7 @@ _EXPORTS = {
     "Snooze": "tq.app.control:Snooze",
     "RetryLater": "tq.app.control:RetryLater",
     "Fatal": "tq.app.control:Fatal",
+    "Stopped": "tq.app.control:Stopped",
     "Suspended": "tq.app.control:Suspended",
     "if_uncaught": "tq.app.control:if_uncaught",
     "in_task": "tq.app.context:in_task",
@@ -132,6 +133,7 @@ __all__ = [
     "Signature",
     "Snooze",
     "State",
+    "Stopped",
     "Suspended",
     "Task",
     "TaskFailed",
