@@ -109,6 +109,8 @@ def start_request(backend: Backend, peer: Peer, request: Request) -> asyncio.Fut
     future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
     def answer(reply: Reply | TqError) -> None:
+        if future.cancelled():  # the test has timed out, and an error here would interrupt the engine's stop
+            return
         assert not future.done(), "answered twice"
         if isinstance(reply, TqError):
             future.set_exception(reply)
