@@ -11,8 +11,9 @@ import pytest
 from tq import App, BadRequest, DecryptionFailed, Encryption, Offload, PayloadTooLarge, TaskFailed, current
 from tq.app.steps.primitives import publish_thread
 from tq.app.steps.primitives.run_values import RunValues
+from tq.client.sync_published import PublishedReader
 from tq.limits import PUBLISHED_BYTES_MAX
-from tq.messages import SearchTasks
+from tq.messages import LINEARIZABLE, SearchTasks
 
 
 class Stage(StrEnum):
@@ -42,6 +43,25 @@ def test_a_loop_writes_its_last_value_as_it_was_when_published(tq_app, app, writ
 
     assert count.send().read("done") == [999]
     assert len(writes) == 1
+
+
+def test_reads_are_linearizable_so_that_a_deposed_leader_cannot_answer(tq_app, app, monkeypatch):
+    handle = app.task(name="pay")(lambda: current().publish("stage", "paid")).send()
+    tq_app.finish(handle)
+    levels = []
+    read = PublishedReader._read
+
+    def note(self, request, timeout_s):
+        levels.append(request.consistency)
+        return read(self, request, timeout_s)
+
+    monkeypatch.setattr(PublishedReader, "_read", note)
+    reader = app.client.published
+    reader.read(handle.id, "stage")
+    reader.read(handle.id, "stage", timeout="1m")
+    reader.read_all(handle.id)
+
+    assert set(levels) == {LINEARIZABLE}
 
 
 def test_unchanged_values_are_not_written_by_replays_steps_or_rounds(tq_app, app, writes):

@@ -1,6 +1,7 @@
 """`Once` keeps the shared contract, and copes with the ways in which a session can be set up."""
 
 import asyncio
+import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -10,6 +11,7 @@ from sqlalchemy import MetaData, event, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.integrations.once.contract import (
     Forms,
     ServerContract,
@@ -19,7 +21,7 @@ from tests.system.integrations.once.contract import (
     write,
 )
 from tests.system.integrations.once.databases import entries, query
-from tq import BadRequest, TaskFailed, current
+from tq import BadRequest, Stopped, TaskFailed, current
 from tq.integrations.sqlalchemy import Once, Outbox
 
 INSERT = text("INSERT INTO entries VALUES ('paid')")
@@ -62,6 +64,23 @@ class TestLease(Forms):
             event.remove(Session, "after_begin", take_away)
 
         assert (handle.status(), calls, entries(url)) == ("cancelled", [], [])
+
+    def test_a_task_that_is_cancelled_during_the_function_writes_nothing(self, tq_app, url, send):
+        def record(db):
+            write(db)
+            event.listen(db.session, "after_transaction_end", lambda *_: ended.set())
+            ctx = current()
+            # Only the flag is left to tell of a stop that the function has swallowed.
+            with suppress(Stopped, asyncio.CancelledError):
+                handle.cancel(force=True)
+                db.block(lambda: wait_until(lambda: ctx.cancelled))
+
+        ended = threading.Event()
+        handle = send(lambda step: step("record", record))
+        tq_app.drain()
+
+        assert ended.wait(DEADLINE_S)
+        assert entries(url) == query(url, "SELECT id FROM tq_once") == []
 
 
 @pytest.mark.parametrize("database", ["postgresql", "sqlite"])
