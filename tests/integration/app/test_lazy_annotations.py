@@ -32,7 +32,8 @@ type Nested = list[Ids] | Nested
 type Many[T] = Sequence[T]
 type InSubmodule = xml.unimported.Ids
 type OnlyInStubs = int[str]
-type Points = list[Point]
+type Page[T: Unimported] = list[T]
+type Points = Page[Point]
 type Item = Later
 def variables[Bound: Sequence, Constrained: (Sequence, str), Default = Sequence](): ...
 Bound, Constrained, Default = variables.__type_params__
@@ -113,6 +114,10 @@ def records(ids: HINT, points: Points, record: Record, fields: Fields, box: Box,
     assert points == [record.point] == [fields["point"]] == [box.point] == [Point(1)]
     return [ids, record.ids, fields["ids"], box.ids]
 
+@app.task
+def either(row: Row | Ids):
+    return row.point
+
 def job(record: Record) -> HINT: ...
 
 def create(ids: HINT = ()) -> App:
@@ -157,6 +162,7 @@ def test_tasks_and_steps_take_and_return_records(tq_app, lazy):
     assert tq_app.finish(handle) == lazy.app.handle(handle.id).result() == expected
     assert handle.info().metadata["tag"] == "set"
     assert tq_app.finish(lazy.batch.send(point)) == point
+    assert tq_app.finish(lazy.either.send(lazy.Row([1], point))) == point
 
 
 def test_json_is_converted_where_the_annotation_can_be_evaluated(lazy):
