@@ -22,6 +22,11 @@ CELERY_OPTIONS = {
     "eta": "use schedule_at=",
     "headers": "use metadata=",
 }
+OPTION_HINTS = CELERY_OPTIONS | {
+    "cron": 'declare the task with @app.cron("0 3 * * *")',
+    "every": 'declare the task with @app.every("5m")',
+    "schedule": "declare the task with @app.cron or @app.every",
+}
 CELERY_ATTRIBUTES = {
     "apply_async": "use .options(delay=..., queue=...).send(*args)",
     "delay_on_commit": "use .send_on_commit(*args)",

@@ -243,3 +243,9 @@ def test_a_task_is_not_called_as_an_app_factory() -> None:
 def test_a_module_may_give_an_app_or_a_function_that_makes_one() -> None:
     assert load_app(f"{__name__}:APP") is APP
     assert isinstance(load_app("tq.worker.builtin:make_app"), App)
+
+
+@pytest.mark.parametrize("option", ["cron", "every"])
+def test_a_timing_among_a_tasks_options_names_its_decorator(option):
+    with pytest.raises(BadRequest, match=f"no such option.*@app.{option}"):
+        App().task(name="report", **{option: "1h"})(lambda: None)
