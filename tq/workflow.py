@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import count
 from typing import NamedTuple, TypeAlias
 
 from tq import limits
@@ -122,6 +123,29 @@ def map_calls(node: Node, change: Callable[[Call], Call]) -> Node:
     return node._replace(members=members, on_error=node.on_error and change(node.on_error))
 
 
+def with_ids(root: Node, id_at: Callable[[int], bytes]) -> Node:
+    """Return the tree with an id for each node that has none.
+
+    id_at: takes the node's number. All nodes count from 0: a chain or group, its error handler, and then
+    each member with the nodes below it.
+    """
+    numbers = count()
+
+    def of_call(call: Call) -> Call:
+        number = next(numbers)
+        return call._replace(task=_with_id(call.task, lambda: id_at(number)))
+
+    def of_node(node: Node) -> Node:
+        if isinstance(node, Call):
+            return of_call(node)
+        number = next(numbers)
+        on_error = node.on_error and of_call(node.on_error)
+        members = tuple(map(of_node, node.members))
+        return node._replace(task_id=node.task_id or id_at(number), on_error=on_error, members=members)
+
+    return of_node(root)
+
+
 def check_node(node: WorkflowNode) -> BadRequest | PayloadTooLarge | None:
     """Return an error if the node is invalid in any workflow."""
     task = node.task
@@ -129,7 +153,7 @@ def check_node(node: WorkflowNode) -> BadRequest | PayloadTooLarge | None:
         return BadRequest(
             f"{task.task_type}: a task in a workflow cannot be unique or debounced, because it could be"
             " merged with a task outside it; turn the option off for this call, as with"
-            " .options(unique=None), or send it in a step"
+            " .options(unique=None), or send it alone, with ctx.send in a task"
         )
     if node.tolerates_failures and node.role != GROUP:
         return BadRequest(f"return_exceptions applies only to a group, not to a {NAME_OF_ROLE[node.role]}")

@@ -7,8 +7,9 @@ import pytest
 
 from tests.conformance.python_values import TYPES, evaluate
 from tq import App, BadRequest
-from tq.app.idempotency import derive_key
+from tq.app.idempotency import derive_id, derive_key
 from tq.app.values.serialization import pack_result, unpack_result
+from tq.ids import to_text
 from tq.parsing import duration_ms
 
 
@@ -39,6 +40,11 @@ def test_idempotency_keys(vector):
     *parts, key = vector.values()
 
     assert derive_key(*parts) == key
+
+
+@vectors("sent_ids")
+def test_the_ids_that_a_step_sends(vector):
+    assert to_text(derive_id(vector["key"], vector["number"])) == vector["id"]
 
 
 @vectors("keys")

@@ -218,6 +218,16 @@ def mismatched_links() -> None:
     _ = group(count.s("a"), count.s("b")) | join.s()  # type: ignore[operator]
 
 
+async def sends() -> None:
+    ctx = current()
+    handle = assert_type(ctx.send("count", count.s("a")), Handle[int])
+    assert_type(await ctx.asend("counts", group(count.s("a"))), Handle[list[int]])
+    ctx.send_signal("tell", handle, "go")
+    await ctx.asend_signal("tell", count.s("a"), "go", 1)
+    ctx.send("count", count)  # type: ignore[arg-type]
+    ctx.send_signal("tell", group(count.s("a")), "go")  # type: ignore[arg-type]
+
+
 async def named_types(task_id: str) -> None:
     assert_type(app.handle(task_id), Handle[Any])
     assert_type(app.handle(task_id, type=Page), Handle[Page])

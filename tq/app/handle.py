@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, c
 from tq.app.asking import Question, SignalValue, check_not_own, key_keyword
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.namespace_checks import Origin, check_reference
+from tq.app.plain_sends import note_signal
 from tq.app.reading import NO_DEFAULT, Reading
 from tq.app.running import RUNNING
 from tq.app.values.classes import ValueTypes
@@ -223,11 +224,13 @@ class Handle(Generic[R]):
         Raises InvalidStatus if the task has finished, and PayloadTooLarge if the value exceeds 1 MiB and the
         App has no `offload`. May also raise BadRequest or OffloadFailed.
         """
+        note_signal(name, key)
         stored = SignalValue(self._app, self._types, value).store()
         self._app.client.signal(self._id, name, stored, **key_keyword(key))
 
     async def asignal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """`signal` for async code."""
+        note_signal(name, key)
         stored = await SignalValue(self._app, self._types, value).astore()
         await self._app.async_client.signal(self._id, name, stored, **key_keyword(key))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from tq.clock import Clock
 from tq.messages import Delivery, HoldWait
@@ -25,6 +25,17 @@ class Warmth(Protocol):
 
     def interrupt(self) -> None:
         """Make the broker end the hold, if there is one, because another branch has begun an operation."""
+
+
+class PlainSend(NamedTuple):
+    """The first send or signal that a run has made outside steps, without an id or a key."""
+
+    action: str
+    """Such as "sends mail"."""
+    remedy: str
+    """The call of `ctx` that does it once."""
+    reached_steps: int
+    """How many steps the run had come to by then."""
 
 
 class RunningTask(Protocol):
@@ -56,6 +67,14 @@ class RunningTask(Protocol):
 
     @property
     def _warmth(self) -> Warmth | None: ...
+
+    @property
+    def _plain_send(self) -> PlainSend | None: ...
+
+    @property
+    def idempotency_key(self) -> str: ...
+
+    def _note_plain_send(self, action: str, remedy: str) -> None: ...
 
     def extend(self, duration: float) -> None: ...
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Generic, Protocol, TypeVar
 
 from tq.app.handle import ClientProvider, Handle
 from tq.app.namespace_checks import Origin, check_task
+from tq.app.plain_sends import note_plain_send
 from tq.app.send_hooks import SendHooks
 from tq.app.values.classes import ValueTypes
 from tq.app.values.offload import Uploads
@@ -28,7 +29,7 @@ class Prepared(Generic[R]):
     `draft` is the task without one.
     """
 
-    __slots__ = ("_has_run_hooks", "app", "draft", "is_raw", "types", "unpack", "upload")
+    __slots__ = ("_has_random_id", "_has_run_hooks", "app", "draft", "is_raw", "types", "unpack", "upload")
 
     def __init__(
         self,
@@ -39,6 +40,7 @@ class Prepared(Generic[R]):
         app: Origin | None = None,
         upload: Callable[..., bytes] | None = None,
         unpack: Unpack = unpack_result,
+        has_random_id: bool = False,
     ) -> None:
         self.app = app
         self.draft = task
@@ -46,6 +48,7 @@ class Prepared(Generic[R]):
         self.types = types
         self.upload = upload
         self.unpack = unpack
+        self._has_random_id = has_random_id
         self._has_run_hooks = False
 
     @property
@@ -90,8 +93,11 @@ def upload_calls(calls: Iterable[Prepared[R]]) -> None:
         call.upload = None
 
 
-def check_calls(sender: Origin, calls: Iterable[Prepared[R]], sent_with: str) -> None:
-    """Apply `check_task` to the calls that other Apps have prepared."""
+def check_calls(sender: Origin, calls: Sequence[Prepared[R]], sent_with: str) -> None:
+    """Note a plain send, and apply `check_task` to the calls that other Apps have prepared."""
+    plain = (call.draft for call in calls if call._has_random_id and not call.draft.unique_key)
+    if (task := next(plain, None)) is not None:
+        note_plain_send(task.task_type)
     others = {(call.app, call.draft.task_type): None for call in calls if call.app is not sender}
     for owner, task_type in others:
         if owner is not None:

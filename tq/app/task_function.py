@@ -30,6 +30,7 @@ from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
 from tq.app.named_ids import named_id
 from tq.app.options import OptionChanges, SubmitOptions
+from tq.app.plain_sends import note_plain_send
 from tq.app.submitter import Prepared as Prepared
 from tq.app.submitter import Submitter
 from tq.app.values.classes import ValueTypes
@@ -165,6 +166,7 @@ class Sender(Generic[P, R]):
             app=self._app,
             upload=upload,
             unpack=self._unpack,
+            has_random_id=not self._options.task_id,
         )
 
     @overload
@@ -243,7 +245,11 @@ class Sender(Generic[P, R]):
         spec = tuple.__new__(TaskSpec, (task_id, self._definition.name, payload, *fields))
         if self._app._send_hooks:
             spec = self._app._send_hooks.apply(spec)
-        return [spec if self._keys is None else self._keys.apply(spec, args, kwargs)]
+        if self._keys is not None:
+            spec = self._keys.apply(spec, args, kwargs)
+        if not (given_id or spec.unique_key):
+            note_plain_send(spec.task_type)
+        return [spec]
 
     def _batch(self, calls: Iterable[tuple[object, ...]]) -> list[TaskSpec]:
         calls = [args if type(args) is tuple else _positional(args) for args in calls]
@@ -254,9 +260,11 @@ class Sender(Generic[P, R]):
                 "sent; use app.submit_many with .options(unique_key=...).prepare(...) for each"
             )
         specs = self._app._send_hooks.apply_to_all(self._specs(payloads))
-        if self._keys is None:
-            return specs
-        return [self._keys.apply(spec, args, {}) for spec, args in zip(specs, calls, strict=True)]
+        if self._keys is not None:
+            specs = [self._keys.apply(spec, args, {}) for spec, args in zip(specs, calls, strict=True)]
+        if specs and not (self._options.task_id or specs[0].unique_key):
+            note_plain_send(self._definition.name)
+        return specs
 
     def _stored(self, specs: list[TaskSpec]) -> list[TaskSpec]:
         if self._is_plain:

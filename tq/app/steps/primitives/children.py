@@ -26,7 +26,7 @@ from tq.app.steps.run.stream_events import StreamEvents
 from tq.app.steps.saved import digests
 from tq.app.steps.saved.fingerprints import StepFingerprint
 from tq.app.values.classes import ValueTypes
-from tq.app.workflows import Composition, Workflow, calls_of, converting
+from tq.app.workflows import Composition, Workflow, converting
 from tq.errors import BadRequest, TaskFailed, Unsupported
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
 from tq.payloads import OFFLOADED_PREFIX
@@ -110,15 +110,8 @@ class Children:
         self, op: Operation, saved: Step, workflow: Workflow[Any], undo: Workflow[Any] | None
     ) -> None:
         """Compare a call with the call or step that was saved for it."""
-        keys, fingerprint = (
-            self._replay.values.encryption,
-            self._replay.fingerprint(self._replay.stored(op.key)),
-        )
-        arguments = digests.of_workflow(workflow, keys) if fingerprint.arguments else b""
-        if digests.differ(fingerprint.arguments, arguments):  # some of its tasks may have been renamed
-            aliases = max((len(definition.aliases) for definition, _ in calls_of(workflow)), default=0)
-            earlier = (digests.of_workflow(workflow, keys, alias=each) for each in range(aliases))
-            arguments = fingerprint.arguments if fingerprint.arguments in earlier else arguments
+        has_digest = self._replay.fingerprint(self._replay.stored(op.key)).arguments
+        arguments = self._flows.digest(op.key, workflow) if has_digest else b""
         self._checker.check_saved(op, saved, types_of(workflow), arguments)
         await self._compensations.reconcile(op, saved, workflow, undo)
 

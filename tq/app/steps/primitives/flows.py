@@ -1,4 +1,4 @@
-"""Converts the workflow of a call or compensation to the tree that is sent."""
+"""Converts the workflow of a call, send or compensation to the tree that is sent."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from tq.app.steps.exchanges import StepApp
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved import digests
 from tq.app.steps.saved.transfers import transfer
 from tq.app.workflows import NeedsUpload, Workflow, calls_of, check_workflow
 from tq.errors import BadRequest, TqError
@@ -33,6 +34,10 @@ class Flows:
 
     async def of_call(self, op: Operation, workflow: Workflow[Any]) -> Node:
         return await self._node(op, workflow, INHERITED_BYTES_MAX)
+
+    async def of_send(self, op: Operation, workflow: Workflow[Any]) -> Node:
+        """Its tasks are no children, so they inherit no metadata."""
+        return self._hooked(op.key, await self._built(op, workflow, has_input=False))
 
     async def of_compensation(
         self, op: Operation, workflow: Workflow[Any], *, has_input: bool = False
@@ -56,25 +61,39 @@ class Flows:
             await self._node(op, workflow, STEP_BYTES_MAX // 4, has_input=has_input), without_merging
         )
 
+    def digest(self, key: Key, workflow: Workflow[Any]) -> bytes:
+        """Return the digest of a workflow's calls. It is the saved one if only its tasks were renamed."""
+        keys = self._replay.values.encryption
+        saved = self._replay.fingerprint(self._replay.stored(key)).arguments
+        present = digests.of_workflow(workflow, keys)
+        if not digests.differ(saved, present):
+            return present
+        aliases = max((len(definition.aliases) for definition, _ in calls_of(workflow)), default=0)
+        earlier = (digests.of_workflow(workflow, keys, alias=each) for each in range(aliases))
+        return saved if saved in earlier else present
+
     async def _node(
         self, op: Operation, workflow: Workflow[Any], bytes_max: int, *, has_input: bool = False
     ) -> Node:
-        """Build the tree of a workflow, and upload its large values.
-
-        bytes_max: the metadata that its tasks may inherit.
-        """
-        key, task_type = op.key, self._context.delivery.task_type
-        build = partial(workflow.to_node, sender=self._app, sent_with=task_type, has_input=has_input)
-        try:
-            root = build(may_block=False)
-        except NeedsUpload:
-            root = await op.run(transfer(key, partial(build, attempt=self._context)), is_save=True)
-        except TqError as error:
-            raise refusal(key, error) from None
+        """Return the tree of a child, whose tasks may inherit `bytes_max` of metadata."""
+        root = await self._built(op, workflow, has_input=has_input)
         entries = application_entries(self._context.delivery.metadata)
         for name in (TRACEPARENT, TRACESTATE):  # the submit adds those of its own span
             entries.pop(name, None)
-        root = self._inheriting(key, root, entries, bytes_max) if entries else root
+        return self._hooked(op.key, self._inheriting(op.key, root, entries, bytes_max) if entries else root)
+
+    async def _built(self, op: Operation, workflow: Workflow[Any], *, has_input: bool) -> Node:
+        """Build the tree of a workflow, and upload its large values."""
+        key, task_type = op.key, self._context.delivery.task_type
+        build = partial(workflow.to_node, sender=self._app, sent_with=task_type, has_input=has_input)
+        try:
+            return build(may_block=False)
+        except NeedsUpload:
+            return await op.run(transfer(key, partial(build, attempt=self._context)), is_save=True)
+        except TqError as error:
+            raise refusal(key, error) from None
+
+    def _hooked(self, key: Key, root: Node) -> Node:
         try:
             return self._app._send_hooks.apply_to_tree(root)
         except BadRequest as error:

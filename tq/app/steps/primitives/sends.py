@@ -1,0 +1,191 @@
+"""`ctx.send` and `ctx.send_signal`, which are steps whose functions talk to the broker.
+
+The ids of the tasks and the key of the signal follow from the step's idempotency key, so the broker
+recognizes a send that was made but not saved. The arguments play no part, because one may be a timestamp.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from operator import call, methodcaller
+from typing import Any, Protocol, TypeAlias, TypeVar
+
+from tq import ids
+from tq.app.asking import SignalValue
+from tq.app.handle import Handle, blocking_handle_class, check_handle
+from tq.app.hints import warn_of_own_key
+from tq.app.idempotency import derive_id
+from tq.app.running import RunningTask
+from tq.app.steps.exchanges import REQUEST_SECONDS, StepApp, once
+from tq.app.steps.keys import Key, refusal
+from tq.app.steps.primitives.flows import Flows, check_flow, types_of
+from tq.app.steps.run.operations import AsyncOperation, Operation, complete
+from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved import digests
+from tq.app.steps.saved.transfers import transfer
+from tq.app.workflows import Signature, Workflow, receiver_of
+from tq.errors import TqError
+from tq.messages.workflows import STEP
+from tq.workflow import Call, Node, with_ids
+
+R = TypeVar("R")
+Work: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
+
+CLOSED_RECEIVER_TIMEOUT = "30s"
+"""How long one attempt waits for a unique task that has closed to end."""
+_RECEIVER_STEP = "receiver"
+
+
+class Runner(Protocol):
+    """The part of `Steps` that sends use."""
+
+    replay: Replay
+
+    def perform_inside(
+        self, outer: Operation, kind: int, name: str, body: Callable[..., Awaitable[R]], *args: object
+    ) -> Awaitable[R]: ...
+
+    async def step(
+        self,
+        op: Operation,
+        function: Callable[..., Any],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        stands_for: tuple[tuple[str, ...], bytes] | None = None,
+    ) -> Any: ...
+
+
+class Sends:
+    """Sends the tasks and signals of one run."""
+
+    def __init__(self, steps: Runner, context: RunningTask, app: StepApp, flows: Flows) -> None:
+        self._steps = steps
+        self._context = context
+        self._app = app
+        self._flows = flows
+
+    async def send(self, op: Operation, flow: Workflow[R]) -> Handle[R]:
+        check_flow(op.key, flow, "the second argument")
+
+        async def submit() -> str:
+            root = await self._flows.of_send(op, flow)
+            task_id = await _submit(op, with_ids(root, partial(derive_id, self._context.idempotency_key)))
+            if task_id == ids.to_text(self._context.delivery.task_id):
+                warn_of_own_key(types_of(flow)[0])
+            return task_id
+
+        task_id = await self._step(op, submit, types_of(flow), self._flows.digest(op.key, flow))
+        cls = Handle if isinstance(op, AsyncOperation) else blocking_handle_class()
+        return flow._handle(self._app, task_id, cls)
+
+    async def signal(self, op: Operation, to: object, signal: str, value: object) -> None:
+        with _refusing(op.key):
+            receiver = receiver_of(to, self._app, self._app.value_types)
+            check_handle(self._app, receiver, "the receiver")
+        keys = self._steps.replay.values.encryption
+        address = receiver.id if isinstance(receiver, Handle) else digests.of_workflow(receiver, keys)
+        arguments = digests.of_arguments((address, signal, value), {}, keys)
+        await self._step(op, partial(self._deliver, op, receiver, signal, value), ("send_signal",), arguments)
+
+    async def _deliver(
+        self, op: Operation, receiver: Handle[Any] | Signature[Any], signal: str, value: object
+    ) -> None:
+        key = self._context.idempotency_key
+        stored = await self._stored(op, receiver, value)
+
+        async def send_to(handle: Handle[Any], _left_s: float | None = None) -> None:
+            await _request(op, "signal", handle.id, signal, stored, key=key)
+
+        if isinstance(receiver, Handle):
+            await send_to(receiver)
+            return
+        with _refusing(op.key):
+            delivery = receiver._start_or_signal(signal, key, CLOSED_RECEIVER_TIMEOUT)
+        start = self._starter(op, await self._flows.of_send(op, receiver), key)
+        if isinstance(op, AsyncOperation):
+            await delivery.arun(self._app, start, send_to)
+        else:
+            delivery.run(self._app, partial(_call_blocking, start), partial(_call_blocking, send_to))
+
+    def _starter(self, op: Operation, root: Node, key: str) -> Work:
+        """Return a function that starts or finds the next holder of a unique key.
+
+        Only the task that has accepted a signal knows its key, and that task may end before this step is
+        repeated. So a repeat must first come to the same tasks. It finds those that it started by their ids,
+        and any other because an inner step saved it before the signal was sent.
+        """
+        replay = self._steps.replay
+        unreplayed = len(replay.inside([op.key])) if replay.has_steps_inside(op.key) else 0
+        started = 0
+        last_id = ""
+
+        async def submit() -> str:
+            return await _submit(op, with_ids(root, lambda _: derive_id(key, started)))
+
+        async def start() -> Handle[Any]:
+            nonlocal unreplayed, started, last_id
+            if unreplayed:
+                unreplayed -= 1
+                task_id = await self._inner_step(op, submit)
+            elif ids.from_text(task_id := await submit()) == derive_id(key, started):
+                started += 1
+            elif task_id != last_id:
+                await self._inner_step(op, partial(_returning, task_id))
+            last_id = task_id
+            return Handle(self._app, task_id)
+
+        return start
+
+    async def _stored(self, op: Operation, receiver: Handle[Any] | Signature[Any], value: object) -> bytes:
+        """Serialize, encrypt and offload a signal's value as the receiver's App does."""
+        if isinstance(receiver, Handle):
+            app, types = receiver._app, receiver._types
+        else:
+            app, types = receiver._app(), receiver.result_types()
+        with _refusing(op.key):
+            packed = SignalValue(app, types, value)
+            if not packed.is_large:
+                return packed.store()
+        return await op.run(transfer(op.key, partial(packed.store, self._context)), is_save=True)
+
+    async def _step(self, op: Operation, work: Work, names: tuple[str, ...], arguments: bytes) -> Any:
+        """Run `work` as a step's function. A replay compares these names and this digest of arguments."""
+        function = call if isinstance(op, AsyncOperation) else _call_blocking
+        return await self._steps.step(op, function, (work,), {}, (names, arguments))
+
+    def _inner_step(self, op: Operation, work: Work) -> Awaitable[Any]:
+        return self._steps.perform_inside(op, STEP, _RECEIVER_STEP, self._step, work, ("",), b"")
+
+
+async def _submit(op: Operation, root: Node) -> str:
+    """A single task is no workflow, so it may be unique or debounced, and the id may be another task's."""
+    task_id: str
+    if isinstance(root, Call):
+        (task_id,) = await _request(op, "submit_tasks", [root.task])
+    else:
+        task_id = await _request(op, "submit_workflow", root)
+    return task_id
+
+
+def _request(op: Operation, method: str, *args: object, **options: object) -> Awaitable[Any]:
+    """Call the client. Unlike a plain send, this outlasts an outage and waits for a full queue."""
+    request = methodcaller(method, *args, call_timeout=REQUEST_SECONDS, **options)
+    return op.run(once(request), must_finish=True)
+
+
+@contextmanager
+def _refusing(key: Key) -> Iterator[None]:
+    try:
+        yield
+    except TqError as error:
+        raise refusal(key, error) from None
+
+
+def _call_blocking(work: Work, *args: object) -> Any:
+    return complete(work(*args))
+
+
+async def _returning(value: R) -> R:
+    return value
