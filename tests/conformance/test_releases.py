@@ -94,8 +94,12 @@ def built(tmp_path_factory):
 @pytest.fixture(scope="module")
 def current_surface():
     described = typescript.describe(PACKAGE)
-    # Required members are recorded only beside optional ones, and up to 0.7.0, `Context` had none of those.
-    described["Context"] -= {name.replace("Context.", "!") for name in surface.load("0.7.0", "typescript")}
+    # Required members are recorded only beside optional ones, and up to 0.7.0, the contexts had none.
+    released = surface.load("0.7.0", "typescript")
+    for owner in ("Context", "TaskContext"):
+        described[owner] -= {name.replace(f"{owner}.", "!") for name in released}
+    for facts in described.values():  # a handler of a `TaskContext` accepts its subtype
+        facts.update({fact.replace("HandlerContext>", "TaskContext>") for fact in facts})
     return {name: facts | {WIDENED.get(fact, fact) for fact in facts} for name, facts in described.items()}
 
 

@@ -44,6 +44,7 @@ export type { Schema } from "./values/schemas.js";
 export type {
   Context,
   Handler,
+  HandlerContext,
   Middleware,
   ProbeOptions,
   ReceiveOptions,

@@ -110,3 +110,17 @@ test("a handler whose result was refused is not called again until the store tak
   store.fault = () => ++writes <= 2 && refusal();
   assert.equal(await resultOf(run), `${large("a")}2`);
 });
+
+test("what a task sends and signals is offloaded", async (t) => {
+  let joined;
+  const { order, join, objects } = serve(t, {
+    join: async ({ text }, ctx) => void (joined = text + (await ctx.waitForSignal("more"))),
+    async order(_, ctx) {
+      await ctx.sendSignal("tell", await ctx.send("start", join.s({ text: large("a") })), "more", large("b"));
+    },
+  });
+  await resultOf(order);
+  await until(() => joined);
+  assert.equal(joined, large("a") + large("b"));
+  assert.equal(objects.size, 2);
+});

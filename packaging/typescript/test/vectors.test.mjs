@@ -9,7 +9,7 @@ import { FrameReader } from "../dist/transport/frames.js";
 import { unpackCall } from "../dist/values/calls.js";
 import { pack } from "../dist/values/pack.js";
 import { unpack } from "../dist/values/unpack.js";
-import { deriveKey } from "../dist/working/idempotency.js";
+import { deriveId, deriveKey } from "../dist/working/idempotency.js";
 
 const BAD_REQUEST = { name: "BadRequest" };
 
@@ -22,6 +22,11 @@ function vectors(name) {
 for (const { namespace, occurrence, step, key, ...task } of vectors("idempotency")) {
   test(`the idempotency key ${key}`, () =>
     assert.equal(deriveKey(namespace, task, step ? { occurrence, name: step } : undefined), key));
+}
+
+for (const { key, number, id } of vectors("sent_ids")) {
+  test(`the sent id ${id}`, () =>
+    assert.equal(deriveId(key, number).toString("hex"), id.replaceAll("-", "")));
 }
 
 for (const { typescript, msgpack, isOneWay } of vectors("values")) {

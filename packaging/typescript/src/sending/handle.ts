@@ -16,6 +16,7 @@ import { pause, within } from "../waiting.js";
 import { type AskOptions, messageId, Question, type MessageOptions } from "./asking.js";
 import type { Abortable } from "./options.js";
 import { type ReadOptions, readPublished } from "./reading.js";
+import { warnOfPlainSignal } from "./plain-sends.js";
 import type { Sender } from "./sender.js";
 
 /** `failed` means that the task is waiting for a retry. */
@@ -109,6 +110,7 @@ export class Handle<Result = unknown> {
   /** Send a value to the task's `waitForSignal` or `receive`. It is kept until the task asks for it. */
   async signal(name: string, value: unknown = null, options: MessageOptions = {}): Promise<void> {
     checkOptions(options, ["key", "signal"], "signal");
+    warnOfPlainSignal(name, options.key);
     const signalId = messageId(this.#taskId, options.key);
     const { offloader } = this.#sender;
     const objects: Objects = new Map();

@@ -122,8 +122,8 @@ export class Sender {
   }
 }
 
-export function withId(task: TaskSpec): TaskSpec {
-  return task.taskId.length ? task : { ...task, taskId: newId() };
+export function withId(task: TaskSpec, makeId = newId): TaskSpec {
+  return task.taskId.length ? task : { ...task, taskId: makeId() };
 }
 
 /** Return the requests that submit the nodes in the active trace, to be sent in order. */

@@ -21,13 +21,14 @@ const QUICK_STARTS_MAX = 3;
 export async function startOrSignal<Started extends { id: string }>(
   start: () => Promise<Started>,
   outgoing: OutgoingSignal,
+  sendTo = (id: string): Promise<void> => outgoing.sendTo(id),
 ): Promise<Started> {
   await outgoing.store();
   const endedIds = new Set<string>();
   for (let waitMs = WAIT_FIRST_MS; ; waitMs = Math.min(2 * waitMs, WAIT_MS_MAX)) {
     const task = await start();
     try {
-      await outgoing.sendTo(task.id);
+      await sendTo(task.id);
       return task;
     } catch (error) {
       if (!(error instanceof InvalidStatus || error instanceof TaskNotFound)) throw error;

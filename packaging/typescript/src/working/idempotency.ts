@@ -1,8 +1,8 @@
-/** Derives idempotency keys. Python does the same, and no release may change the result. */
+/** Derives idempotency keys and ids. Python does the same, and no release may change them. */
 
 import { createHash } from "node:crypto";
 
-import { ID_BYTES, idToText } from "../ids.js";
+import { ID_BYTES, idFromText, idToText } from "../ids.js";
 
 /** The key of a step, or of a task without steps, as a version 4 UUID. */
 export function deriveKey(
@@ -11,8 +11,17 @@ export function deriveKey(
   step: { occurrence: number; name: string } = { occurrence: 0, name: "" },
 ): string {
   const parts = [namespace, task.taskType, task.taskId, task.restarts, step.occurrence, step.name];
-  const id = createHash("sha256").update(parts.join("\n")).digest().subarray(0, ID_BYTES);
+  return idToText(hashed(parts.join("\n")));
+}
+
+/** The id of a task, chain or group that the step with this key sends. Number 0 gets the key. */
+export function deriveId(key: string, number: number): Uint8Array {
+  return number ? hashed(`${key}\n${number}`) : idFromText(key);
+}
+
+function hashed(text: string): Uint8Array {
+  const id = createHash("sha256").update(text).digest().subarray(0, ID_BYTES);
   id.writeUInt8(0x40 | (id.readUInt8(6) & 0x0f), 6);
   id.writeUInt8(0x80 | (id.readUInt8(8) & 0x3f), 8);
-  return idToText(id);
+  return id;
 }

@@ -41,3 +41,18 @@ const named = old.named(7).handle();
 (await named.read("order", { schema: input, default: null })) satisfies { id: number };
 // @ts-expect-error a boolean is no key
 old.named(true);
+
+// A handler sends, and a test's own `TaskContext`, a cast and a program's own `send` still compile.
+declare const withoutSends: Omit<TaskContext, "send" | "sendSignal">;
+const keyed: Handler<object, string, TaskContext> = (_, ctx) => ctx.idempotencyKey;
+await keyed({}, withoutSends);
+app.task("keyed", keyed);
+app.task("sends", async (_, ctx) => {
+  const id: string = await ctx.send("mail", old.s({ id: 1 }));
+  for (const to of [id, named, old.s({ id: 1 })]) await ctx.sendSignal("tell", to, "go", 1);
+  // @ts-expect-error a task is not a call
+  await ctx.send("mail", old);
+  (ctx as TaskContext & { user: string }).user = "ada";
+  const services = { send: (count: number) => count };
+  return { ...services, ...ctx }.send(1);
+});

@@ -22,34 +22,44 @@ import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
 import { AT_ONCE } from "./sequencer.js";
-import { checksum, identityOf, fingerprintOf } from "./fingerprints.js";
+import { checksum, type Fingerprint, identityOf, fingerprintOf } from "./fingerprints.js";
 
 const NO_TIMEOUT = -1;
 
 export function step(run: Run, name: string, work: () => unknown): Promise<unknown> {
-  return run.operate(StepKind.STEP, name, async (op) => {
+  return run.operate(StepKind.STEP, name, (op) => {
     if (typeof work !== "function")
       throw new BadRequest(`its second argument must be a function, not ${show(work)}`);
-    if (op.saved) return replayStep(run, op, op.saved);
-    await run.checker.admit(op);
-    await run.prepare();
-    await run.sequencer.start();
-    if (run.attempt.stopped) throw run.attempt.stopped;
-    run.checkNotAfterError(op);
-    const beganMs = performance.now();
-    run.replay.unsaved.add(op.name);
-    const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
-    const requeued = await excuseResult(run.attempt, op);
-    if (requeued) throw new EndRun(requeued);
-    run.checker.checkInside(op);
-    const position = run.replay.newPosition();
-    const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs));
-    run.replay.unsaved.delete(op.name);
-    run.replay.failedSteps = [];
-    run.mustYield = saved.mustYield;
-    run.onOutcome();
-    return stepValue(op, saved.value);
+    return performStep(run, op, work);
   });
+}
+
+/** Call a function and save its outcome with `facts`, or replay that. */
+export async function performStep(
+  run: Run,
+  op: Operation,
+  work: () => unknown,
+  facts?: Fingerprint,
+): Promise<unknown> {
+  if (op.saved) return replayStep(run, op, op.saved);
+  await run.checker.admit(op);
+  await run.prepare();
+  await run.sequencer.start();
+  if (run.attempt.stopped) throw run.attempt.stopped;
+  run.checkNotAfterError(op);
+  const beganMs = performance.now();
+  run.replay.unsaved.add(op.name);
+  const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
+  const requeued = await excuseResult(run.attempt, op);
+  if (requeued) throw new EndRun(requeued);
+  run.checker.checkInside(op);
+  const position = run.replay.newPosition();
+  const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs, facts));
+  run.replay.unsaved.delete(op.name);
+  run.replay.failedSteps = [];
+  run.mustYield = saved.mustYield;
+  run.onOutcome();
+  return stepValue(op, saved.value);
 }
 
 async function replayStep(run: Run, op: Operation, saved: Step): Promise<unknown> {
@@ -62,6 +72,7 @@ async function replayStep(run: Run, op: Operation, saved: Step): Promise<unknown
 }
 
 async function failStep(run: Run, op: Operation, error: unknown): Promise<never> {
+  if (error instanceof EndRun) throw error; // only tq's own functions throw it
   if (op.emitted.length) run.emitter.takeBack(op);
   const requeued = await excuseFailure(run.attempt, error, op);
   if (run.attempt.stopped) throw run.attempt.stopped; // the stop may be why it failed
@@ -85,6 +96,7 @@ async function saveStep(
   result: unknown,
   position: number,
   beganMs: number,
+  facts: Fingerprint | undefined,
 ): Promise<Step> {
   if (op.refusal) throw op.refusal;
   const { link } = run;
@@ -98,7 +110,7 @@ async function saveStep(
   const durationMs = Math.round(performance.now() - beganMs);
   if (run.publisher) await run.publisher.store([op]);
   const saved = await link.save("SaveStep", {
-    step: run.replay.newRef(op),
+    step: run.replay.newRef(op, facts),
     value,
     emitted,
     durationMs,

@@ -16,7 +16,7 @@ import { EndRun } from "./link.js";
 import { nameOf, type Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
 import type { Sequencer } from "./sequencer.js";
-import { fingerprintOf } from "./fingerprints.js";
+import { fingerprintOf, type Identity } from "./fingerprints.js";
 
 /** How long a strict run waits for branches that are busy outside steps. At most a quarter of its timeout. */
 const CATCH_UP_MS = 5_000;
@@ -31,6 +31,8 @@ export class ReplayChecker {
   hasDiverged = false;
   readonly #standing = new Map<Operation, () => void>();
   readonly #patches = new Map<Operation, () => void>();
+  /** The sends whose other input counts only if their name turns out to repeat. */
+  readonly #changedSends = new Set<string>();
   readonly #isStrict: boolean;
   #catchUpUntilMs = 0;
   /** The code is unchanged, and an incomplete saved error has sent it along another path. */
@@ -113,6 +115,17 @@ export class ReplayChecker {
   refuse(event: string, text: string): void {
     this.report(event, text);
     if (this.mismatch) throw new EndRun(parked(this.mismatch));
+  }
+
+  /** Call before a send. One with a name of its own may have another input, such as a timestamp. Throws EndRun. */
+  checkSend(op: Operation, [types, inputs]: Identity): void {
+    const [savedTypes, savedInputs] = (op.saved && fingerprintOf(op.saved).child) ?? [types, inputs];
+    if (savedInputs !== inputs) this.#changedSends.add(op.name);
+    if (savedTypes !== types || (op.occurrence > 1 && this.#changedSends.delete(op.name)))
+      this.refuse(
+        "step_arguments_changed",
+        `${op.toString()} was saved for another task or input, so that is not sent`,
+      );
   }
 
   /** Like `refuse`, for a run that rejects a message which an earlier run replied to, or the reverse. */

@@ -23,7 +23,7 @@ export interface Fingerprint {
   follows?: string[];
   /** It is a wait of `ctx.receive`, so the code that opened it can answer. */
   canAnswer?: boolean;
-  /** The workflow of a call. */
+  /** The workflow of a call, or what a step has sent. */
   child?: Identity;
   /** The workflow of a compensation, or of a call's `compensate`. */
   undo?: Identity;
@@ -45,10 +45,14 @@ export function fingerprintOf({ signature }: Step): Fingerprint {
 export function identityOf(workflow: unknown, what: string): Identity {
   const calls = [...callsOf(rootOf(workflow, what))];
   const compared = calls.slice(0, CALLS_MAX);
-  const inputs = compared.map(({ payload, isRaw }) =>
-    payload.length > INPUT_BYTES_MAX ? null : isRaw ? payload : unpack(payload, what),
-  );
+  const inputs = compared.map(({ payload, isRaw }) => inputOf(payload, isRaw, what));
   return [checksum([calls.length, ...compared.map((call) => call.taskType)]), checksum(inputs)];
+}
+
+/** Return what a checksum covers of a serialized input. */
+export function inputOf(payload: Uint8Array, isRaw: boolean, what: string): unknown {
+  if (payload.length > INPUT_BYTES_MAX) return null;
+  return isRaw ? payload : unpack(payload, what);
 }
 
 export function checksum(value: unknown): string {

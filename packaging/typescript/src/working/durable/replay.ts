@@ -101,6 +101,11 @@ export class Replay {
       : undefined;
   }
 
+  /** How many steps earlier runs have saved inside this one. */
+  countInside(op: Operation): number {
+    return this.#inside.get(op.scope)?.length ?? 0;
+  }
+
   /** Whether this run has yet to reach a step that was saved after a failure. */
   hasRequiredAfter(failure: Step): boolean {
     let isAfter = false;

@@ -1,0 +1,128 @@
+// `ctx.send` and `ctx.sendSignal`. tests/faults/workflows has them with kills and a restore.
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { test } from "node:test";
+
+import * as tq from "tq-sdk";
+
+import { idToText } from "../dist/ids.js";
+import { deriveId } from "../dist/working/idempotency.js";
+import { reaches, resultOf, serve, until } from "./serving.mjs";
+
+/** Send a task, and signal it each time that it has suspended. */
+async function replayed(task, ...signals) {
+  const handle = await task.send();
+  for (const name of signals) {
+    await reaches(handle, "blocked");
+    await handle.signal(name);
+  }
+  return handle.result();
+}
+
+test("each node has the id of its number, unless it has its own", async (t) => {
+  const taskId = randomUUID();
+  const { app, order, id, warnings } = serve(t, {
+    id: (_, ctx) => ctx.taskId,
+    async order(_, { send, waitForSignal }) {
+      const members = tq.group(id.s({ at: performance.now() }), id.s({}, { taskId }), id.s({}));
+      const sent = await send("ids", tq.chain(id.s({}), members));
+      await waitForSignal("go");
+      return sent;
+    },
+  });
+  const key = await replayed(order, "go");
+  const idAt = (number) => idToText(deriveId(key, number));
+  assert.deepEqual(await app.handle(key).result(), [idAt(3), taskId, idAt(5)]);
+  assert.ok(!warnings.includes("step_arguments_changed"));
+});
+
+for (const options of [{ uniqueKey: randomUUID(), delay: "1h" }, { debounce: "1h" }]) {
+  test(`a send with ${Object.keys(options)[0]} has the id of the existing task`, async (t) => {
+    const { order, mail } = serve(t, { mail() {}, order: (_, ctx) => ctx.send("mail", mail.s({}, options)) });
+    const { id } = await mail.send({}, options);
+    assert.equal(await resultOf(order), id);
+  });
+}
+
+test("a repeated name that comes to another input is reported", async (t) => {
+  const rows = [1, 2];
+  const { order, mail, warnings } = serve(t, {
+    mail() {},
+    async order(_, ctx) {
+      for (const row of rows) await ctx.send("mail", mail.s({ row }));
+      rows.reverse();
+      await ctx.waitForSignal("go");
+    },
+  });
+  await replayed(order, "go");
+  assert.ok(warnings.includes("step_arguments_changed"));
+});
+
+test("a signal to a finished task rejects in every run", async (t) => {
+  const { order, mail } = serve(t, {
+    mail() {},
+    async order(_, ctx) {
+      const error = await ctx.sendSignal("tell", finished, "go").catch((thrown) => thrown);
+      await ctx.waitForSignal("go");
+      return error instanceof tq.InvalidStatus;
+    },
+  });
+  const finished = await mail.send();
+  await finished.result();
+  assert.equal(await replayed(order, "go"), true);
+});
+
+const unique = () => ({ uniqueKey: randomUUID() });
+for (const [problem, misuse] of [
+  [/must be a chain, a group/, (ctx, mail) => ctx.send("once", mail)],
+  [/cannot be unique/, (ctx, mail) => ctx.send("once", tq.group(mail.s({}), mail.s({}, unique())))],
+  [/must be a handle/, (ctx, mail) => ctx.sendSignal("once", mail, "go")],
+  [/must be a UUID/, (ctx) => ctx.sendSignal("once", "go", "go")],
+  [/has no unique key/, (ctx, mail) => ctx.sendSignal("once", mail.s({}), "go")],
+  [/signal's name/, (ctx, mail) => ctx.sendSignal("once", mail.s({}, unique()))],
+  [/value/, (ctx, mail) => ctx.sendSignal("once", mail.s({}, unique()), "go", () => 1)],
+]) {
+  test(`misuse fails at once and sends nothing: ${problem.source}`, async (t) => {
+    const calls = [];
+    const { order, mail } = serve(t, {
+      mail: () => calls.push("mail"),
+      order: (_, ctx) => calls.push("order") && misuse(ctx, mail),
+    });
+    await assert.rejects(resultOf(order), { message: new RegExp(`step 'once'.*${problem.source}`) });
+    await resultOf(mail);
+    assert.deepEqual(calls, ["order", "mail"]);
+  });
+}
+
+test("only the plain sends that a replay repeats are warned of, once", async (t) => {
+  const warned = [];
+  const note = ({ message }) =>
+    warned.push(...(/^(.*) outside a step.*ctx\.send/.exec(message)?.slice(1) ?? []));
+  process.on("warning", note);
+  t.after(() => process.off("warning", note));
+  const { order, mail, other } = serve(t, {
+    mail() {},
+    other() {},
+    async order(_, ctx) {
+      const receiver = await other.named(ctx.taskId).send({}, { delay: "1h" });
+      await ctx.step("inside", async () => (await other.send()).id);
+      await receiver.signal("keyed", null, { key: "k" });
+      await mail.send();
+      await tq.group(other.s({})).send();
+      await receiver.signal("plain");
+      await ctx.waitForSignal("first");
+      await ctx.waitForSignal("second");
+      await other.send();
+    },
+  });
+  await replayed(order, "first", "second");
+  await until(() => warned.length >= 3);
+  assert.deepEqual(warned, ["order sends mail", "order sends a group", "order signals 'plain'"]);
+});
+
+test("a program's own send survives a spread of the context, and can be put on it", async (t) => {
+  const { order } = serve(t, {
+    order: (_, ctx) => [{ send: () => 1, ...ctx }.send(), Object.assign(ctx, { send: () => 2 }).send()],
+  });
+  assert.deepEqual(await resultOf(order), [1, 2]);
+});
