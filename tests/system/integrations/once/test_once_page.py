@@ -76,6 +76,24 @@ def test_a_bill_has_one_charge_one_payment_and_one_receipt(tq_app, page, charges
     assert page.prune_once() == 0
 
 
+def test_the_tasks_of_one_key_share_their_state_in_order(tq_app, page):
+    (example,) = re.findall(
+        r"```python\n(account =.*?)```", (ROOT / "docs/migrating.md").read_text(), re.DOTALL
+    )
+    deposits = []
+
+    def add(_, key, cents):
+        if page.tq.current().attempt == 1:
+            raise ConnectionError
+        deposits.append(cents)
+
+    page.add, page.read_balance = add, lambda _: sum(deposits)
+    exec(example, vars(page))  # noqa: S102
+    page.deposit.send_many([("ada", 1), ("ada", 2)])
+
+    assert tq_app.finish(page.statement.send("ada")) == "ada has 3 cents"
+
+
 def test_the_django_task_writes(tmp_path):
     settings, tasks = (each for each in BLOCKS if "django" in each)
     (tmp_path / "shop").mkdir()
