@@ -13,6 +13,7 @@ from tq.app.hints import warn_once
 from tq.app.idempotency import derive_id, derive_key
 from tq.app.steps.exchanges import EndRun
 from tq.app.steps.runner import Steps
+from tq.client.aio import AsyncClient
 from tq.client.sync import Client
 from tq.errors import OutcomeUnknown, QueueFull
 from tq.ids import to_text
@@ -130,6 +131,41 @@ def test_a_signal_for_a_closed_task_goes_to_the_next_one_once(tq_app, app, start
 
     assert effects == ["hello"]
     assert len(tq_app.tasks(session)) == 2
+
+
+def test_another_task_is_started_if_the_first_ends_before_the_signal(
+    tq_app, app, session, effects, monkeypatch
+):
+    signal = Client.signal
+
+    def cancel_first(client, task_id, *args, **options):
+        monkeypatch.setattr(Client, "signal", signal)
+        client.cancel_task(task_id)
+        client.signal(task_id, *args, **options)
+
+    monkeypatch.setattr(Client, "signal", cancel_first)
+    app.task(name="order")(lambda: current().send_signal("tell", session.s("ada"), "say", "hello")).send()
+    tq_app.drain()
+
+    assert (effects, len(tq_app.tasks(session))) == (["hello"], 2)
+
+
+def test_a_branch_that_is_cancelled_during_its_send_still_gets_the_handle(tq_app, app, mail, monkeypatch):
+    submit = AsyncClient.submit_tasks
+
+    async def submit_and_cancel(*args, **options):
+        monkeypatch.setattr(AsyncClient, "submit_tasks", submit)
+        await submit(*args, **options)
+        asyncio.current_task().cancel()
+        await asyncio.sleep(0)
+
+    @app.task(max_retries=0)
+    async def order():
+        return (await asyncio.create_task(current().asend("mail", mail.s("hello")))).id
+
+    monkeypatch.setattr(AsyncClient, "submit_tasks", submit_and_cancel)
+
+    assert [tq_app.finish(order.send())] == [each.task_id for each in tq_app.tasks(mail)]
 
 
 def test_a_signal_to_a_finished_task_raises_in_every_run(tq_app, app, mail, effects):
