@@ -76,8 +76,8 @@ def disk_mismatch_error(node_id: str) -> AuthenticationFailed:
     """The message lists three causes, which cannot be told apart here."""
     return AuthenticationFailed(
         f"{node_id} connected with another data directory than before. If its data was lost, the leader will"
-        " resync it as an observer, provided that a majority has kept its data. If you still have the original"
-        f" directory, start it with that. If two nodes are named {node_id}, change one node_id"
+        " resync it as an observer, provided that a majority has kept its data. If it was not lost, start it"
+        f" with the original. If two nodes are named {node_id}, change one node_id"
     )
 
 
