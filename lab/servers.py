@@ -186,27 +186,12 @@ class RabbitServer(Server):
         return (binary("rabbitmq-server"),)
 
     def _env(self) -> Mapping[str, str]:
-        directory = str(self.directory)
-        (self.directory / "plugins").write_text("[].\n")
-        (self.directory / "rabbitmq.conf").write_text(self._config())
-        cookie = self.directory / ".erlang.cookie"
-        cookie.touch(0o600)
-        cookie.write_text(self._cookie)
-        return {
-            "HOME": directory,  # where the Erlang cookie is read
+        return prepare_rabbit_home(self.directory, self._cookie, self._config()) | {
             "ERL_EPMD_PORT": str(self._epmd_port),
-            # Busy-waiting Erlang schedulers would starve the code under test.
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
-            "RABBITMQ_CONFIG_FILE": f"{directory}/rabbitmq.conf",
-            "RABBITMQ_CONF_ENV_FILE": f"{directory}/none",
             "RABBITMQ_DIST_PORT": str(self._dist_port.number),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": f"{directory}/plugins",
-            "RABBITMQ_LOG_BASE": directory,
-            "RABBITMQ_MNESIA_BASE": f"{directory}/mnesia",
             "RABBITMQ_NODENAME": self.node,
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(self.port),
-            "RABBITMQ_PID_FILE": f"{directory}/pid",
         }
 
     def _config(self) -> str:
@@ -220,6 +205,26 @@ class RabbitServer(Server):
     def _is_ready(self) -> bool:
         # RabbitMQ replies to an invalid protocol header with a valid one.
         return probe(self.port, b"AMQP\x00\x00\x00\x00").startswith(b"AMQP")
+
+
+def prepare_rabbit_home(directory: Path, cookie: str, config: str) -> dict[str, str]:
+    """Write a node's files, and return the environment that keeps it away from the system's instance."""
+    (directory / "plugins").write_text("[].\n")
+    (directory / "rabbitmq.conf").write_text(config)
+    cookie_path = directory / ".erlang.cookie"
+    cookie_path.touch(0o600)
+    cookie_path.write_text(cookie)
+    return {
+        "HOME": str(directory),  # where the Erlang cookie is read
+        # Busy-waiting Erlang schedulers would starve the code under test.
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
+        "RABBITMQ_CONFIG_FILE": f"{directory}/rabbitmq.conf",
+        "RABBITMQ_CONF_ENV_FILE": f"{directory}/none",
+        "RABBITMQ_ENABLED_PLUGINS_FILE": f"{directory}/plugins",
+        "RABBITMQ_LOG_BASE": str(directory),
+        "RABBITMQ_MNESIA_BASE": f"{directory}/mnesia",
+        "RABBITMQ_PID_FILE": f"{directory}/pid",
+    }
 
 
 @contextmanager

@@ -13,8 +13,9 @@ UNFINISHED_MAX = 400
 class Pacer:
     """Lets idle senders send in turn while few tasks are unfinished, and counts the completed tasks."""
 
-    def __init__(self, senders: int) -> None:
+    def __init__(self, senders: int, unfinished_max: int = UNFINISHED_MAX) -> None:
         self._senders = senders
+        self._unfinished_max = unfinished_max
         self._completed = 0
         self._unfinished = 0
         self._is_running = False
@@ -51,7 +52,7 @@ class Pacer:
         raise RuntimeError(await self._failure)
 
     def _advance(self) -> None:
-        while self._is_running and self._idle and self._unfinished < UNFINISHED_MAX:
+        while self._is_running and self._idle and self._unfinished < self._unfinished_max:
             self._unfinished += 1
             send = self._idle.popleft()
             send()
