@@ -130,8 +130,9 @@ WRITES = {
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_two_engines_with_one_url_commit_the_row_and_the_write_together(program, url, write):
-    program.route()
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_two_engines_of_one_database_commit_the_row_and_the_write_together(program, url, write, host):
+    program.route(url.set(host=host))
 
     def fulfil(db):
         reader = db.get_bind()
@@ -146,7 +147,7 @@ def test_two_engines_with_one_url_commit_the_row_and_the_write_together(program,
     assert query(url, "SELECT step FROM tq_once, orders WHERE tq_once.xmin = orders.xmin") == ["new"]
 
 
-def test_only_the_applications_reads_go_to_a_replica(program, url, tmp_path):
+def test_neither_a_step_nor_a_prune_reads_a_stale_replica(program, url, tmp_path):
     replica = url.create("sqlite", database=f"{tmp_path}/replica.db")
     query(replica, "CREATE TABLE orders AS SELECT 1 AS id, 7 AS stage")
     program.route(replica)
@@ -157,7 +158,7 @@ def test_only_the_applications_reads_go_to_a_replica(program, url, tmp_path):
         return await_only(program.once.aprune()) if program.is_async else program.once.prune()
 
     assert program.run(fulfil) == 1
-    assert program.stages() == [8]
+    assert program.stages() == [1]
 
 
 def test_a_task_that_is_sent_after_the_commit_is_stored_by_the_writer(tq_app, program, url):
