@@ -56,3 +56,8 @@ app.task("sends", async (_, ctx) => {
   const services = { send: (count: number) => count };
   return { ...services, ...ctx }.send(1);
 });
+
+interface Mailing extends TaskContext {
+  send(to: string, body: string): Promise<void>;
+}
+app.task("own send", (_, ctx: TaskContext) => (ctx as Mailing).send("ada", "hello"));
