@@ -374,3 +374,15 @@ test("without a release, the code is identified by the source files of the progr
   assert.equal(digestWith("node_modules/other.js"), first);
   assert.notEqual(digestWith("lib/prices.js"), first);
 });
+
+test("a repeated send that comes to another input is parked", async (t) => {
+  const sending =
+    (rows) =>
+    async ({ ctx, child }) => {
+      for (const row of rows) await ctx.send("mail", child.s({ row }));
+      await ctx.waitForSignal("go");
+    };
+  const { upgrade, log } = deployment(t, "strict");
+  await reaches(await upgrade(sending([1, 2]), sending([3, 2])), "scheduled");
+  assert.match(log.join(), /parked.*saved for another task or input/);
+});

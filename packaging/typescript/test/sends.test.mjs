@@ -33,7 +33,7 @@ test("each node has the id of its number, unless it has its own", async (t) => {
   const key = await replayed(order, "go");
   const idAt = (number) => idToText(deriveId(key, number));
   assert.deepEqual(await app.handle(key).result(), [idAt(3), taskId, idAt(5)]);
-  assert.ok(!warnings.includes("step_arguments_changed"));
+  assert.ok(warnings.includes("step_arguments_changed"));
 });
 
 for (const options of [{ uniqueKey: randomUUID(), delay: "1h" }, { debounce: "1h" }]) {
@@ -43,20 +43,6 @@ for (const options of [{ uniqueKey: randomUUID(), delay: "1h" }, { debounce: "1h
     assert.equal(await resultOf(order), id);
   });
 }
-
-test("a repeated name that comes to another input is reported", async (t) => {
-  const rows = [1, 2];
-  const { order, mail, warnings } = serve(t, {
-    mail() {},
-    async order(_, ctx) {
-      for (const row of rows) await ctx.send("mail", mail.s({ row }));
-      rows.reverse();
-      await ctx.waitForSignal("go");
-    },
-  });
-  await replayed(order, "go");
-  assert.ok(warnings.includes("step_arguments_changed"));
-});
 
 test("a signal to a finished task rejects in every run", async (t) => {
   const { order, mail } = serve(t, {

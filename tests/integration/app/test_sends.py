@@ -293,6 +293,7 @@ def test_an_outage_or_a_full_queue_is_not_the_tasks_failure(tq_app, app, mail, e
         ("send", lambda mail: [group(mail.s("a"), mail.options(unique="k").s("b"))], "cannot be unique"),
         ("send_signal", lambda mail: [mail, "go"], "must be a handle, a task id, or"),
         ("send_signal", lambda mail: [group(mail.s("a")), "go"], "must be a handle"),
+        ("send_signal", lambda mail: [mail.named(7).handle(), {"value": 1}], "name is of type dict; write"),
         ("send_signal", lambda _: ["go", "go"], "not a task id"),
         ("send_signal", lambda mail: [mail.s("a"), "go"], "has no unique key"),
         ("send_signal", lambda mail: [mail.named(7).s("a"), "go"], "is named"),
@@ -325,6 +326,22 @@ def test_a_replay_that_would_skip_other_work_is_parked(deploys, mail, effects, c
 
     assert cause in deploys.cause
     assert effects == [1, 2]
+
+
+def test_a_retried_loop_that_would_skip_its_last_item_is_warned(tq_app, app, mail, warnings):
+    pending = ["ada", "bob"]
+
+    @app.task
+    def remind():
+        while pending:
+            current().send("mail", mail.s(pending.pop()))
+            if current().attempt == 1:
+                raise ConnectionError
+
+    tq_app.finish(remind.send())
+
+    (warning,) = warnings("step_arguments_changed")
+    assert "in a loop, name each item's step" in warning
 
 
 def test_it_takes_over_from_a_step_that_sent_with_its_key(deploys, mail, effects):

@@ -144,12 +144,13 @@ class ReplayChecker:
         arguments: bytes,
         *,
         is_transaction: bool = False,
+        is_send: bool = False,
     ) -> None:
         """Call before a step or call gets what was saved. See `DifferenceFinder.at_saved_step`."""
         if self._other_arguments:
             self._check_repeated_name(op.key)
         if difference := self._finder.at_saved_step(op.key, saved, functions, arguments, sys.exception()):
-            difference = difference._replace(is_transaction=is_transaction)
+            difference = difference._replace(is_transaction=is_transaction, is_send=is_send)
             if difference.kind in (Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER):
                 self._other_arguments[op.key[:2]] = difference
             self._enforce(difference)

@@ -70,6 +70,7 @@ class Difference(NamedTuple):
     program orders those two, whereas a branch may only be slower than it was before.
     cause: what has led to it and what to do, if the history shows that.
     is_transaction: the step is a `once.step`.
+    is_send: it is a `ctx.send` or a `ctx.send_signal`.
     """
 
     kind: Kind
@@ -77,6 +78,7 @@ class Difference(NamedTuple):
     is_ordered: bool = True
     cause: str = ""
     is_transaction: bool = False
+    is_send: bool = False
 
 
 class Code(Enum):
@@ -156,11 +158,15 @@ _TRANSACTION_RULES = _RULES | {
     Kind.OTHER_ARGUMENTS:            (_Rule(_PARK),                    _Rule(_PARK)),
     Kind.OTHER_ARGUMENTS_OWN_NAME:   (_Rule(_WARN),                    _Rule(_WARN)),
 }
+# A retried loop that has one item left would skip its send, and looks like a changed timestamp.
+_SEND_RULES = _RULES | {
+    Kind.OTHER_ARGUMENTS_OWN_NAME:   (_Rule(_WARN),                    _Rule(_WARN)),
+}
 # fmt: on
 
 
 def judge(difference: Difference, code: Code, *, is_strict: bool) -> Verdict:
-    rules = _TRANSACTION_RULES if difference.is_transaction else _RULES
+    rules = _TRANSACTION_RULES if difference.is_transaction else _SEND_RULES if difference.is_send else _RULES
     lenient, strict = rules[difference.kind]
     rule = strict if is_strict else lenient
     return rule.verdict if rule.condition(code, difference.is_ordered) else Verdict.CONTINUE

@@ -26,7 +26,7 @@ from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved import digests
 from tq.app.steps.saved.transfers import transfer
 from tq.app.workflows import Signature, Workflow, receiver_of
-from tq.errors import TqError
+from tq.errors import BadRequest, TqError
 from tq.messages.workflows import STEP
 from tq.workflow import Call, Node, with_ids
 
@@ -84,6 +84,7 @@ class Sends:
         with _refusing(op.key):
             receiver = receiver_of(to, self._app, self._app.value_types)
             check_handle(self._app, receiver, "the receiver")
+            _check_signal_name(signal)
         keys = self._steps.replay.values.encryption
         address = receiver.id if isinstance(receiver, Handle) else digests.of_workflow(receiver, keys)
         arguments = digests.of_arguments((address, signal, value), {}, keys)
@@ -157,6 +158,12 @@ class Sends:
 
     def _inner_step(self, op: Operation, work: Work) -> Awaitable[Any]:
         return self._steps.perform_inside(op, STEP, _RECEIVER_STEP, self._step, work, ("",), b"")
+
+
+def _check_signal_name(signal: object) -> None:
+    if not isinstance(signal, str):
+        problem = f"the signal's name is of type {type(signal).__name__}"
+        raise BadRequest(f"{problem}; write ctx.send_signal(name, to, signal, value)")
 
 
 async def _submit(op: Operation, root: Node) -> str:

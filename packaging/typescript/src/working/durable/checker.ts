@@ -117,15 +117,15 @@ export class ReplayChecker {
     if (this.mismatch) throw new EndRun(parked(this.mismatch));
   }
 
-  /** Call before a send. One with a name of its own may have another input, such as a timestamp. Throws EndRun. */
+  /** Call before a send. Under a name of its own, another input may be a timestamp, so it only warns. Throws EndRun. */
   checkSend(op: Operation, [types, inputs]: Identity): void {
     const [savedTypes, savedInputs] = (op.saved && fingerprintOf(op.saved).child) ?? [types, inputs];
     if (savedInputs !== inputs) this.#changedSends.add(op.name);
+    const text = `${op.toString()} was saved for another task or input, so that is not sent`;
     if (savedTypes !== types || (op.occurrence > 1 && this.#changedSends.delete(op.name)))
-      this.refuse(
-        "step_arguments_changed",
-        `${op.toString()} was saved for another task or input, so that is not sent`,
-      );
+      this.refuse("step_arguments_changed", text);
+    else if (savedInputs !== inputs)
+      this.attempt.warn("step_arguments_changed", `${text}; in a loop, name each item's step`);
   }
 
   /** Like `refuse`, for a run that rejects a message which an earlier run replied to, or the reverse. */
