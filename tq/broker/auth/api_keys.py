@@ -2,8 +2,9 @@
 
 - Tokens are cached only as digests keyed with a per-process secret, so neither memory nor timing reveals
   them.
-- An uncached token is checked against every hash on one low-priority thread. The queue is bounded and served
-  round robin by host, so a flood of wrong keys delays only its sender.
+- An uncached token is checked against every hash in a thread, one token at a time. The queue is bounded and
+  served round robin by host, so a flood of wrong keys delays only its sender.
+- Checks have a low priority only during such a flood. On a busy machine, they then outlast a handshake.
 - Concurrent requests with the same token share one check.
 - Replacing the keys clears the cache and repeats the checks in progress. Unchanged keys keep their Principal
   object, which is how revocation is detected. A signed-in user's Principal refers to its key's.
@@ -15,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import threading
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -32,7 +34,10 @@ from tq.telemetry.logs import get_logger
 THREADS = 1
 """More would let a flood of wrong keys occupy every core of a small machine."""
 NICENESS = 15
-"""On a saturated machine this leaves key checks about 3 % of a core."""
+"""On a saturated machine this leaves a flood of wrong keys about 3 % of a core."""
+FLOOD_KEYS = 10
+FLOOD_S = 120.0
+"""FLOOD_KEYS wrong keys within this time are a flood. One program with a revoked key stays below that."""
 WAITING_MAX = 256
 WAITING_PER_HOST_MAX = 16
 """Distinct keys that one host may present at once."""
@@ -54,9 +59,15 @@ class KeyCheck(NamedTuple):
 class KeyCheckQueue:
     """The queue of bcrypt checks. Use it only from the event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, now_s: Callable[[], float] = time.monotonic) -> None:
         self._loop = loop
-        self._threads: ThreadPoolExecutor | None = None
+        self._now_s = now_s
+        # There are two pools, because a thread may not raise its priority again.
+        self._threads = ThreadPoolExecutor(THREADS, "key-check")
+        self._flood_threads = ThreadPoolExecutor(
+            THREADS, "key-check", initializer=lower_thread_priority, initargs=(NICENESS,)
+        )
+        self._wrong_keys_at_s: deque[float] = deque(maxlen=FLOOD_KEYS)
         self._waiting: OrderedDict[str, deque[KeyCheck]] = OrderedDict()
         self._waiting_count = 0
         self._running = 0
@@ -81,8 +92,8 @@ class KeyCheckQueue:
         """Drop the queued checks without calling back or waiting."""
         self._is_closed.set()
         self._waiting.clear()
-        if self._threads is not None:
-            self._threads.shutdown(wait=False, cancel_futures=True)
+        for threads in (self._threads, self._flood_threads):
+            threads.shutdown(wait=False, cancel_futures=True)
 
     def _start_next(self) -> None:
         """Start checks on free threads, round robin by host."""
@@ -93,11 +104,11 @@ class KeyCheckQueue:
                 self._waiting[host] = host_queue
             self._waiting_count -= 1
             self._running += 1
-            if self._threads is None:
-                self._threads = ThreadPoolExecutor(
-                    THREADS, "key-check", initializer=lower_thread_priority, initargs=(NICENESS,)
-                )
-            self._threads.submit(self._verify, check)
+            threads = self._flood_threads if self._is_flooded() else self._threads
+            threads.submit(self._verify, check)
+
+    def _is_flooded(self) -> bool:
+        return len(self._wrong_keys_at_s) == FLOOD_KEYS and self._now_s() - self._wrong_keys_at_s[0] < FLOOD_S
 
     def _verify(self, check: KeyCheck) -> None:
         """Runs in the check thread."""
@@ -113,6 +124,8 @@ class KeyCheckQueue:
 
     def _on_verified(self, check: KeyCheck, found: int) -> None:
         self._running -= 1
+        if found < 0:
+            self._wrong_keys_at_s.append(self._now_s())
         if not self._is_closed.is_set():
             check.on_done(found)
             self._start_next()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -21,6 +23,9 @@ from tests.integration.broker.auth.keyring import (
 )
 from tests.support.waiting import async_wait_until
 from tq.broker.auth.api_keys import (
+    FLOOD_KEYS,
+    FLOOD_S,
+    NICENESS,
     REFUSED_MAX,
     REFUSED_MS,
     THREADS,
@@ -283,6 +288,32 @@ async def test_closed_pool_starts_no_checks_and_runs_no_callbacks(held: Blocking
         assert not thread.is_alive()
     await asyncio.sleep(0)
     assert results == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has per-thread priorities")
+async def test_checks_have_a_low_priority_only_during_a_flood_of_wrong_keys(monkeypatch):
+    now_s, priorities = 0, []
+    usual = os.getpriority(os.PRIO_PROCESS, 0)
+
+    def checkpw(token, _):
+        priorities.append(os.getpriority(os.PRIO_PROCESS, threading.get_native_id()))
+        return token == b"right"
+
+    async def priority_of(token):
+        results = asyncio.Queue()
+        fill(checks, "host", [token], results.put_nowait)
+        await results.get()
+        return priorities.pop()
+
+    monkeypatch.setattr(bcrypt, "checkpw", checkpw)
+    checks = KeyCheckQueue(asyncio.get_running_loop(), lambda: now_s)
+    assert {await priority_of(token) for token in ["right", "wrong"] * FLOOD_KEYS} == {usual}
+    assert await priority_of("wrong") == NICENESS
+    now_s += FLOOD_S
+    for _ in range(2 * FLOOD_KEYS):
+        assert await priority_of("revoked") == usual
+        now_s += REFUSED_MS / 1000
+    checks.close()
 
 
 async def test_unusable_hash_does_not_affect_other_keys() -> None:
