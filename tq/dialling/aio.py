@@ -14,7 +14,7 @@ from types import BuiltinFunctionType
 from typing import TypeVar
 
 from tq.dialling.lookups import literal, look_up_in_background, record_answer
-from tq.dialling.routes import LOOKUP_S_MAX, STAGGER_S, Dial, Endpoint, Failure, Route
+from tq.dialling.routes import STAGGER_S, Dial, Endpoint, Failure, Route
 from tq.host import socket_error
 
 LAST_POLL_S = 0.02
@@ -39,7 +39,7 @@ async def connect(
     began_s = loop.time()
     found = literal(dial.address)
     if not (is_literal := bool(found)):
-        found = await _look_up(dial, deadline - began_s)
+        found = await _look_up(dial, min(dial.lookup_timeout_s(timeout_s), deadline - began_s))
     now_s = loop.time()
     dial.found(found, now_s - began_s)
     deadline = min(deadline, now_s + timeout_s)
@@ -65,9 +65,9 @@ async def connect(
     return deadline
 
 
-async def _look_up(dial: Dial, left_s: float) -> Sequence[Endpoint]:
+async def _look_up(dial: Dial, timeout_s: float) -> Sequence[Endpoint]:
     try:
-        return await _within(min(dial.reach_s, LOOKUP_S_MAX, left_s), _join_lookup(dial.route))
+        return await _within(timeout_s, _join_lookup(dial.route))
     except TimeoutError:
         raise dial.lookup_timed_out() from None
 

@@ -98,9 +98,11 @@ class Dial:
 
     route: Route
     reach_s: float = inf
-    """A shorter timeout for the lookup, and again for TCP, because there is another address to try."""
+    """A shorter timeout for TCP, because there is another address to try."""
     distrusted: frozenset[Endpoint] | None = None
     """The endpoints at which an untrusted certificate ends the search. None stands for all."""
+    is_listed: bool = True
+    """False for an address that only a follower named."""
     endpoints: Sequence[Endpoint] = ()
     """The lookup's answer, in the order in which to try it."""
     lookup_s: float = 0.0
@@ -124,6 +126,10 @@ class Dial:
     def found(self, endpoints: Sequence[Endpoint], lookup_s: float) -> None:
         self.endpoints = self.route.in_order(endpoints)
         self.lookup_s = lookup_s
+
+    def lookup_timeout_s(self, timeout_s: float) -> float:
+        """Return the time for the lookup. By default it just outlasts the 5 s of a dead name server."""
+        return min(self.reach_s + (timeout_s if self.is_listed else 0.0), LOOKUP_S_MAX)
 
     def tcp_timeout_s(self, left_s: float) -> float:
         """Return the time for TCP, in which even the last endpoint gets `reach_s`."""

@@ -48,9 +48,10 @@ function send(t, options) {
   return app.external("unserved", { queue: "unserved" }).send();
 }
 
-test("a lookup that hangs gives way, and a slow one is made once", async (t) => {
+test("a lookup that hangs gives way, and a slow one keeps its turn", async (t) => {
   const lookups = resolve(t, { "slow.test": 700 });
-  await send(t, { address: [`hung.test:${PORT}`, `slow.test:${PORT}`], sendTimeout: 20 });
+  const address = ["hung", "slow", "unused"].map((name) => `${name}.test:${PORT}`);
+  await send(t, { address, sendTimeout: 20 });
   assert.deepEqual(
     lookups.calls.map((call) => call.arguments[0]),
     ["hung.test", "slow.test"],
@@ -65,7 +66,7 @@ test("a lookup does not count against the time to connect", async (t) => {
 
 test("the error says what went wrong at each address", async (t) => {
   resolve(t, {});
-  const error = await send(t, { address: [`127.0.9.1:${PORT}`, "hung.test"], sendTimeout: 2 }).catch(
+  const error = await send(t, { address: [`127.0.9.1:${PORT}`, "hung.test"], sendTimeout: 8 }).catch(
     (e) => e,
   );
   assert.ok(error instanceof tq.BrokerUnavailable);

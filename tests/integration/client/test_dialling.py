@@ -160,11 +160,31 @@ def test_a_lookup_that_hangs_holds_up_no_async_call(flavour, nodes):
     nodes.add_broker()
     second = nodes.add_broker()
     nodes.delays_s = {"a.tq.test": 3600, "all.tq.test": 3600}
-    with ClientDriver(flavour, nodes.listed, timeout=20) as client:
+    with ClientDriver(flavour, nodes.listed, timeout=20, connect_timeout=2) as client:
         client.submit_task("mail")
     with ClientDriver(flavour, nodes.one_name, timeout=0.1) as client, pytest.raises(BrokerUnavailable):
         client.ping()
     assert len(second.order) == 1
+
+
+@every_flavour
+def test_a_slow_lookup_keeps_its_turn(flavour, nodes):
+    nodes.add_broker()
+    nodes.add_broker()
+    nodes.delays_s["a.tq.test"] = 0.7
+    with ClientDriver(flavour, nodes.listed) as client:
+        client.submit_task("mail")
+    assert nodes.lookups == ["a.tq.test"]
+
+
+@pytest.mark.parametrize("flavour", ["asyncio", "uvloop"])
+def test_the_lookup_of_an_unlisted_leader_gets_only_a_brief_try(flavour, nodes):
+    proxy = nodes.add_broker()
+    proxy.plan(messages.Submit, NotLeader(leader=f"b.tq.test:{nodes.port}"))
+    nodes.delays_s["b.tq.test"] = 3600
+    with ClientDriver(flavour, proxy.address, timeout=20, connect_timeout="1h") as client:
+        client.submit_task("mail")
+    assert nodes.lookups == ["b.tq.test"]
 
 
 async def test_a_single_attempt_outlasts_a_slow_lookup(nodes):

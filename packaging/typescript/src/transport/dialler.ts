@@ -28,7 +28,7 @@ export class Dialler {
     const { host, port } = dial.route.address;
     const family = net.isIP(host);
     if (family) this.#found([{ address: host, family }]);
-    else this.#allow(Math.min(dial.reachMs, LOOKUP_MS_MAX));
+    else this.#allow(Math.min(dial.reachMs + (dial.isListed ? CONNECT_MS : 0), LOOKUP_MS_MAX));
     const lookup: net.LookupFunction = (_, options, callback) => {
       lookUp(dial.route, secure?.lookup ?? dns.lookup, options).then(
         (found) => {

@@ -17,8 +17,10 @@ export interface Endpoint {
 /** One attempt to connect. The selector sets its limit, and the dialler records what happened. */
 export interface Dial {
   readonly route: Route;
-  /** A shorter timeout for the lookup, and again for TCP, because there is another address to try. */
+  /** A shorter timeout for TCP, because there is another address to try. */
   readonly reachMs: number;
+  /** False for an address that only a follower named, whose lookup gets only `reachMs`. */
+  readonly isListed: boolean;
   /** The lookup's answer, in the order in which to try it. */
   endpoints: Endpoint[];
   /** The IP address that accepted the TCP connection. */

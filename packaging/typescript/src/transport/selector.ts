@@ -44,10 +44,11 @@ export class NodeSelector {
     // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-assertion -- tsc needs it
     const address = this.#leader ?? (this.addresses[this.#turn % this.addresses.length] as Address);
     const { route, silences } = this.#history(address);
+    const isListed = this.#position(address) >= 0;
     let reachMs = Infinity;
-    if (this.#position(address) < 0) reachMs = HINT_TRY_MS * 2 ** Math.min(silences, DOUBLINGS_MAX);
+    if (!isListed) reachMs = HINT_TRY_MS * 2 ** Math.min(silences, DOUBLINGS_MAX);
     else if (this.addresses.length > 1 && silences < DOUBLINGS_MAX) reachMs = FIRST_TRY_MS * 2 ** silences;
-    return { route, reachMs, endpoints: [] };
+    return { route, reachMs, isListed, endpoints: [] };
   }
 
   /** Record that the node completed the handshake. */
