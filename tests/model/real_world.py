@@ -36,8 +36,11 @@ def was_lost(directory, attempt):
     """A live worker can lose a lease too, if it is slow to find a restarted broker.
 
     A TypeScript worker discards a failure that came together with its stop signal.
+
+    `begin_run` blocks a Python worker's event loop while the broker is down. A cancel then makes the worker
+    replace the loop, and release the other attempts on it.
     """
-    is_excused = "cut short by the signal" in attempt.error
+    is_excused = "cut short by the signal" in attempt.error or "its event loop was blocked" in attempt.error
     return attempt.cause == Cause.LEASE_LOST or is_excused or was_killed(directory, attempt)
 
 
