@@ -12,7 +12,8 @@ from tests.system.broker.stackduck.serving import Servers
 
 @pytest.fixture(scope="session")
 def servers() -> Iterator[Servers]:
-    with RedisServer() as redis, PostgresServer(fsync=False) as postgres:
+    # Killing a server loses no write without fsync. On a busy disk, an fsync would look like an outage.
+    with RedisServer(fsync="no") as redis, PostgresServer(fsync=False) as postgres:
         yield Servers(redis, postgres)
 
 

@@ -35,7 +35,10 @@ from tq.ids import new_id
 from tq.messages import Reply, Request
 from tq.proto import stackduck_pb2 as duck
 
-GRACE_MS = 300
+GRACE_MS = 120_000
+"""Longer than any test, so that a slow machine makes no worker count as lost."""
+SHORT_GRACE_MS = 300
+"""For a test that waits until a broker gives up on a worker."""
 DATABASE = "deployment"
 
 
@@ -119,11 +122,16 @@ class Deployment:
     brokers: list[Broker] = field(default_factory=list)
 
     async def broker(
-        self, intervals: Intervals = PACE, clock: Clock | None = None, *, has_strict_retries: bool = False
+        self,
+        intervals: Intervals = PACE,
+        clock: Clock | None = None,
+        *,
+        has_strict_retries: bool = False,
+        grace_ms: int = GRACE_MS,
     ) -> Broker:
         defects: list[object] = []
         event_bus = EventBus()
-        settings = Settings(self.redis_url, self.database_url, grace_ms=GRACE_MS, intervals=intervals)
+        settings = Settings(self.redis_url, self.database_url, grace_ms=grace_ms, intervals=intervals)
         backend = StackDuckBackend(settings, clock or SystemClock(), event_bus, defects.append, new_id=new_id)
         admission, counters = Admission(Limits()), RequestCounters()
         service = Service(backend, OpenAccess(), admission, counters, defects.append, event_bus=event_bus)

@@ -6,13 +6,13 @@ import asyncio
 
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Servers, deployed
+from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Servers, deployed
 from tq.task import CRASH_LIMIT
 
 
 async def test_restarts_do_not_dead_letter_unread_jobs(servers: Servers) -> None:
     async with deployed(servers) as deployment:
-        broker = await deployment.broker()
+        broker = await deployment.broker(grace_ms=SHORT_GRACE_MS)
 
         async def is_released() -> bool:
             return not await deployment.running()

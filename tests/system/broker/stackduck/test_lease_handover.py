@@ -10,7 +10,7 @@ from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import brokers_alive, degraded, has_none, healthy
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import NO_ORPHANS, PACE
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed
+from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Broker, Servers, deployed
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.redis_queue import Lease, RedisQueue, member_of
@@ -49,13 +49,12 @@ async def test_job_of_a_worker_that_goes_to_another_broker_stays_with_it(
     servers: Servers, comes_back: bool
 ) -> None:
     async with deployed(servers) as deployment:
-        first, second = await deployment.broker(), await deployment.broker()
-        worker, task = await at_work(first, "mail")
+        left, last = await deployment.broker(grace_ms=SHORT_GRACE_MS), await deployment.broker()
+        worker, task = await at_work(last if comes_back else left, "mail")
 
-        await worker.move(second, 1)
         if comes_back:
-            await worker.move(first, 1)
-        left = second if comes_back else first
+            await worker.move(left, 1)
+        await worker.move_unnoticed(last, 1)
         await async_wait_until(lambda: has_none(left))
         await left.stop()
 

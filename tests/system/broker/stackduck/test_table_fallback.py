@@ -20,7 +20,7 @@ from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, has_none, healthy, until_redis_has
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
+from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Broker, Deployment, Servers, deployed
 from tests.system.broker.stackduck.workers import at_work, submit
 from tq.broker.stackduck.stores.postgres_connection import INDEXES_ONLY
 from tq.broker.stackduck.stores.row_leases import CANDIDATES_MAX, SCAN
@@ -167,10 +167,11 @@ async def test_a_job_does_not_run_again_if_its_broker_is_gone_when_redis_returns
 
 async def test_a_worker_keeps_its_job_when_it_changes_brokers(servers: Servers) -> None:
     async with deployed(servers) as deployment:
-        first, second = await deployment.broker(PATIENT), await deployment.broker(PATIENT)
+        first = await deployment.broker(PATIENT, grace_ms=SHORT_GRACE_MS)
+        second = await deployment.broker(PATIENT)
         worker, task = await at_work(first, "mail")
         async with redis_down(deployment):
-            await worker.move(second, 1)
+            await worker.move_unnoticed(second, 1)
             await async_wait_until(lambda: has_none(first))
             assert await first.dequeue() is None
 

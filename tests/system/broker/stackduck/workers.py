@@ -40,6 +40,13 @@ class Worker:
         self._broker = broker
         return await self.register(capacity)
 
+    async def move_unnoticed(self, broker: Broker, capacity: int) -> None:
+        """Go to another broker before this one notices, so that its grace period cannot end too soon."""
+        left = self._broker
+        self._broker = broker
+        await self.register(capacity)
+        left.service.disconnected(self)
+
     async def ask(self, request: Request) -> Reply:
         return await self._broker.ask(request, self._caller)
 
