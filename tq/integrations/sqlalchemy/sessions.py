@@ -17,7 +17,7 @@ from functools import cache
 from typing import Any
 from weakref import ref
 
-from sqlalchemy import Connection, event, update
+from sqlalchemy import Connection, Engine, Table, event, update
 from sqlalchemy.orm import Session, SessionTransaction
 
 from tq import BadRequest
@@ -49,6 +49,20 @@ def sync_session_of(given: object) -> Session:
             f"outbox.send needs a Connection, a Session or an AsyncSession, not a {type(given).__name__}"
         )
     return session
+
+
+def writer_of(session: Session, target: Table | type) -> Engine | Connection:
+    """Return the bind on which the session writes to a table or model. Raises UnboundExecutionError.
+
+    SQLAlchemy's recipes for a routing session recognize a write by `_flushing` or by an update, but not by an
+    insert.
+    """
+    was_flushing = session._flushing
+    session._flushing = True
+    try:
+        return session.get_bind(None if isinstance(target, Table) else target, clause=update(target))
+    finally:
+        session._flushing = was_flushing
 
 
 class SessionRows:
@@ -125,8 +139,7 @@ class SessionRows:
         late, self._late = self._late, []
         if not late:
             return
-        model = type(late[0])
-        bind = session.get_bind(model, clause=update(model))  # a routing session's writer
+        bind = writer_of(session, type(late[0]))
         try:
             with nullcontext(bind) if isinstance(bind, Connection) else bind.connect() as connection:
                 is_joined = connection.in_transaction()

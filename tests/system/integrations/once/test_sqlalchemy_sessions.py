@@ -6,7 +6,19 @@ from contextlib import suppress
 import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Delete, MetaData, NullPool, Update, create_engine, event, insert, orm, select, text
+from sqlalchemy import (
+    Delete,
+    MetaData,
+    NullPool,
+    Select,
+    Update,
+    create_engine,
+    event,
+    insert,
+    orm,
+    select,
+    text,
+)
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.util import await_only, greenlet_spawn
@@ -53,13 +65,16 @@ class Program:
             self.sessions = orm.scoped_session(orm.sessionmaker(class_=cls, **options))
         self.once = Once(self.sessions, Base.metadata)
 
-    def route(self, reader_url=None):
+    def route(self, reader_url=None, writes=(Update, Delete)):
+        """Send flushes and `writes` to the writer. A statement can also name its engine."""
         writer = blocking(self.engine())
         reader = blocking(self.engine(reader_url))
 
         class Routing(orm.Session):
             def get_bind(self, mapper=None, clause=None):
-                return writer if self._flushing or isinstance(clause, Update | Delete) else reader
+                if isinstance(clause, Select) and "engine" in clause.get_execution_options():
+                    return clause.get_execution_options()["engine"]
+                return writer if self._flushing or isinstance(clause, writes) else reader
 
         self.use(Routing)
 
@@ -128,11 +143,14 @@ WRITES = {
     "text": lambda db, stage: db.execute(text("INSERT INTO orders VALUES (2, :n)"), {"n": stage}).close(),
 }
 
+EACH_ROUTER = pytest.mark.parametrize("writes", [(Update, Delete), ()], ids=["updates", "flushes only"])
 
+
+@EACH_ROUTER
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_two_engines_of_one_database_commit_the_row_and_the_write_together(program, url, write, host):
-    program.route(url.set(host=host))
+def test_two_engines_of_one_database_commit_the_row_and_the_write_together(program, url, write, host, writes):
+    program.route(url.set(host=host), writes)
 
     def fulfil(db):
         reader = db.get_bind()
@@ -147,10 +165,22 @@ def test_two_engines_of_one_database_commit_the_row_and_the_write_together(progr
     assert query(url, "SELECT step FROM tq_once, orders WHERE tq_once.xmin = orders.xmin") == ["new"]
 
 
-def test_neither_a_step_nor_a_prune_reads_a_stale_replica(program, url, tmp_path):
+def test_a_read_that_the_router_sends_to_a_third_database_still_goes_there(program, url, tmp_path):
+    warehouse = url.create("sqlite", database=f"{tmp_path}/warehouse.db")
+    query(warehouse, "CREATE TABLE orders AS SELECT 1 AS id, 7 AS stage")
+    program.route()
+    read = select(Order.stage).execution_options(engine=blocking(program.engine(warehouse)))
+
+    program.run(lambda _: program.step("copy", lambda db: WRITES["insert"](db, db.scalar(read))))
+
+    assert program.stages() == [0, 7]
+
+
+@EACH_ROUTER
+def test_neither_a_step_nor_a_prune_reads_a_stale_replica(program, url, tmp_path, writes):
     replica = url.create("sqlite", database=f"{tmp_path}/replica.db")
     query(replica, "CREATE TABLE orders AS SELECT 1 AS id, 7 AS stage")
-    program.route(replica)
+    program.route(replica, writes)
 
     def fulfil(_):
         program.step("paid", advance)
@@ -161,8 +191,9 @@ def test_neither_a_step_nor_a_prune_reads_a_stale_replica(program, url, tmp_path
     assert program.stages() == [1]
 
 
-def test_a_task_that_is_sent_after_the_commit_is_stored_by_the_writer(tq_app, program, url):
-    program.route(url.create("sqlite"))
+@EACH_ROUTER
+def test_a_task_that_is_sent_after_the_commit_is_stored_by_the_writer(tq_app, program, url, writes):
+    program.route(url.create("sqlite"), writes)
     outbox = Outbox(program.app, MetaData())
     outbox.table.create(create_engine(with_driver(url), poolclass=NullPool))
     receipt = program.app.task(name="receipt")(lambda: "sent")
