@@ -59,6 +59,33 @@ def test_the_shell_is_served_without_a_key_and_nothing_is_shown_before_one_is_gi
     tab.wait_for("() => document.body.dataset.live === 'live'")
 
 
+LEAVE_WHEN_REFUSED = """
+const realFetch = fetch;
+window.fetch = async (url, options) => {
+  const response = await realFetch(url, options);
+  if (response.status === 401 && url.includes('/api/v1/schedules')) {
+    const aborted = new Promise((resolve) => options.signal.addEventListener('abort', resolve));
+    document.querySelector('#nav a[href="/queues"]').click();
+    if (!options.signal.aborted) await aborted;
+    window.hasLeft = true;
+  }
+  return response;
+};
+"""
+"""Leaves the schedules between the headers and the body of their 401."""
+
+
+def test_a_refusal_whose_body_is_never_read_is_not_an_expired_sign_in(tab: Tab) -> None:
+    tab.page.add_init_script(LEAVE_WHEN_REFUSED)
+    tab.page.goto(tab.origin + "/schedules")
+    tab.wait_for("() => window.hasLeft")
+    assert tab.find("sign-in").count() == 0
+
+    enter_key(tab, "ops-token-1")
+    tab.shown("queues")
+    assert tab.rows("queues") == ["mail"]
+
+
 def test_a_key_is_kept_for_the_tab_only_and_can_be_forgotten(tab: Tab, browser: Browser) -> None:
     tab.page.goto(tab.origin + "/queues")
     enter_key(tab, "ops-token-1")

@@ -80,16 +80,18 @@ export async function call(method, path, options = {}) {
 
 /**
  * Whether a proxy wants a new sign-in. Its 401 lacks the broker's error code, and the broker redirects none of
- * these requests. A key cannot help a signed-in user, because the proxy replaces it.
+ * these requests. A key cannot help a signed-in user, because the proxy replaces it. A body that could not be
+ * read, as after an abort, does not tell who refused.
  * @param {Response} response
  */
 async function needsSignIn(response) {
   if (response.status !== 401) return response.type === 'opaqueredirect';
-  const document = await response
-    .clone()
-    .json()
-    .catch(() => null);
-  return isSignedIn() || document?.code !== 'AUTHENTICATION_FAILED';
+  if (isSignedIn()) return true;
+  try {
+    return (await response.clone().json())?.code !== 'AUTHENTICATION_FAILED';
+  } catch (error) {
+    return error instanceof SyntaxError;
+  }
 }
 
 /**
