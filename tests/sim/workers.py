@@ -250,7 +250,8 @@ class Worker:
 
         def answer(reply: Reply | TqError) -> None:
             self._limit = 0 if isinstance(reply, TqError) else request.limit
-            if isinstance(reply, TqError) and not isinstance(reply, Unsupported):
+            has_failed = isinstance(reply, TqError) and not isinstance(reply, Unsupported)
+            if has_failed and (request.started or request.returned):  # as in tq/worker/link/prefetch.py
                 self._hop(lambda: self.dismissed(connection))
 
         connection.process.loop.call_soon(connection.process.broker.prefetch, connection, request, answer)

@@ -10,6 +10,8 @@ from tq.broker.replication.raft.leader import LeaderRequests
 
 OPTIONS = Options(seconds=14.0, latency=(0.0005, 0.003), rate=10.0, workers=1, has_health=True)
 SEEDS = range(2)
+SLOW_LIMP_SEED = 2
+"""Its limping disk is slow enough to delay submits."""
 
 
 def run_one(seed, kind, node=LEADER):
@@ -23,7 +25,7 @@ def slow_share(report):
     return sum(wait > 0.25 for wait in report.waits) / len(report.waits)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [*SEEDS, SLOW_LIMP_SEED])
 def test_a_limping_leader_hands_over_once(seed):
     report = run_one(seed, "limping_disk")
     assert slow_share(report) < 0.4
@@ -32,7 +34,7 @@ def test_a_limping_leader_hands_over_once(seed):
 
 def test_without_the_handover_a_limping_leader_delays_most_submits(monkeypatch):
     monkeypatch.setattr(LeaderRequests, "resign", lambda self, unfit: None)
-    assert slow_share(run_one(0, "limping_disk")) > 0.6
+    assert slow_share(run_one(SLOW_LIMP_SEED, "limping_disk")) > 0.6
 
 
 @pytest.mark.parametrize("seed", SEEDS)

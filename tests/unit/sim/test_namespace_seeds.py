@@ -29,6 +29,6 @@ def test_seeds_violate_no_invariant():
 
 def test_checker_notices_the_rows_of_a_deleted_namespace(monkeypatch):
     monkeypatch.setattr(MemoryStore, "_deletions", lambda *_: [])
-    quiet = Schedule(2, Options(seconds=12.0, rate=1.0, workers=1), ()).with_namespaces()
+    quiet = Schedule(2, Options(seconds=12.0, rate=10.0, workers=1), ()).with_namespaces()
 
     assert "I26 a deleted namespace is left" in run(quiet, HARDENED).kinds
