@@ -7,7 +7,13 @@ import asyncio
 import pytest
 
 from tests.support.waiting import DEADLINE_S, async_wait_until
-from tests.system.broker.stackduck.conditions import brokers_alive, degraded, has_none, healthy
+from tests.system.broker.stackduck.conditions import (
+    brokers_alive,
+    degraded,
+    has_none,
+    healthy,
+    until_redis_has,
+)
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import NO_ORPHANS, PACE
 from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Broker, Servers, deployed
@@ -193,7 +199,7 @@ async def test_job_of_a_dead_broker_stays_with_its_worker_that_moves_while_it_is
         direct = deployment.redis_url
         deployment.redis_url = direct.replace(str(servers.redis.port), str(way.port))
         sweeper = await deployment.broker(NO_ORPHANS)
-        [name] = await brokers_alive(deployment)
+        [name] = await async_wait_until(lambda: brokers_alive(deployment))
         await deployment.redis.set("tq:stackduck:sweeper", name)  # and for good
         deployment.redis_url = direct
         other = await deployment.broker()
@@ -231,7 +237,7 @@ async def test_job_that_a_broker_has_taken_over_while_it_sweeps_stays_with_its_w
         direct = deployment.redis_url
         deployment.redis_url = direct.replace(str(servers.redis.port), str(way.port))
         second = await deployment.broker(NO_ORPHANS)
-        [name] = await brokers_alive(deployment)
+        [name] = await async_wait_until(lambda: brokers_alive(deployment))
         deployment.redis_url = direct
         worker, task = await at_work(await deployment.broker(NO_ORPHANS), "mail")
         worker.tasks = [task._replace(token=1)]
@@ -262,7 +268,8 @@ async def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_wh
         await worker.register(1)
 
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-        assert (await deployment.queue(), await deployment.running(), len(worker.tasks)) == ([], [], 1)
+        await until_redis_has(deployment)
+        assert len(worker.tasks) == 1
 
 
 async def test_worker_whose_outcome_was_not_answered_registers_again_while_redis_is_down(

@@ -21,16 +21,14 @@ from tq.messages import Retry, TaskRef
 async def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:
     async with deployed(servers) as deployment:
         first = await deployment.broker(NO_ORPHANS)
-        await async_wait_until(lambda: brokers_alive(deployment))
-        [sweeper] = await brokers_alive(deployment)
+        [sweeper] = await async_wait_until(lambda: brokers_alive(deployment))
         await deployment.redis.set("tq:stackduck:sweeper", sweeper)  # and for good
         await deployment.broker(NO_ORPHANS)
 
         async def second() -> list[str]:
             return [each for each in await brokers_alive(deployment) if each != sweeper]
 
-        await async_wait_until(second)
-        [taker] = await second()
+        [taker] = await async_wait_until(second)
         job_id = await rust.enqueue(deployment)
         [(member, _)] = await deployment.queue()
         # What Redis has after it gave out a job and its answer was lost.

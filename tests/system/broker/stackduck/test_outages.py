@@ -8,7 +8,7 @@ import json
 import pytest
 
 from tests.support.waiting import async_wait_until
-from tests.system.broker.stackduck.conditions import degraded, health, healthy
+from tests.system.broker.stackduck.conditions import degraded, health, healthy, until_redis_has
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import Servers, deployed
@@ -107,7 +107,7 @@ async def test_outcome_that_redis_missed_is_reported_when_it_is_back(servers: Se
             await asyncio.to_thread(servers.redis.start)
         again = await broker.dequeued()
         assert (again.id, again.retry_count) == (failed, 1)
-        assert [member[:37] for member, _ in await deployment.running()] == [f"{failed}:"]
+        await until_redis_has(deployment, running=[failed])  # the retry may have come from PostgreSQL
 
 
 async def test_retry_of_a_job_that_redis_never_knew_runs_from_postgres_and_gets_into_redis_once(

@@ -223,7 +223,8 @@ async def test_outcome_of_a_job_that_was_cancelled_elsewhere_does_not_count_with
         way.mark, way.reaches = UPDATE_STATUS, False
         await first.complete(job_id)
         way.mark = b""
-        assert (way.cuts, await deployment.redis.hlen(PENDING_WRITES)) == (1, 0)
+        assert way.cuts >= 1  # a periodic statement may contain the mark too
+        assert await deployment.redis.hlen(PENDING_WRITES) == 0
         await async_wait_until(lambda: healthy(first))
         assert await deployment.status(job_id) == "Cancelled"
 

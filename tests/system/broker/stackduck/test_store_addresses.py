@@ -15,6 +15,8 @@ from tq.config import load_broker
 from tq.messages import GetHealth
 
 CA = trustme.CA()
+HANDSHAKE = ("NULL", "auth", "client|setinfo")
+"""The last commands of a connection that has yet to select its database."""
 
 
 class SocketRedis(RedisServer):
@@ -113,6 +115,6 @@ async def test_both_stores_are_reached_through_unix_sockets(servers, redis_form,
             clients = {
                 (each["db"], each["user"])
                 for each in await deployment.redis.client_list()
-                if "U" in each["flags"]
+                if "U" in each["flags"] and each["cmd"] not in HANDSHAKE
             }
             assert clients == {("2", "duck" if "user=" in redis_form else "default")}
