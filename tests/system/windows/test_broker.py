@@ -43,8 +43,8 @@ def kill_under_load(broker, address):
 
 def test_a_killed_broker_loses_no_task_and_no_step(tmp_path):
     with ExitStack() as stack:
-        with ReservedPort() as port:  # Windows' servers do not set SO_REUSEADDR
-            address = port.address
+        port = stack.enter_context(ReservedPort())  # Wine sets SO_REUSEADDR on every TCP socket
+        address = port.address
 
         def start():
             broker = stack.enter_context(start_broker(tmp_path, *TCP_ONLY, port=port.number))
