@@ -118,7 +118,7 @@ class HiddenNetwork:
 
 
 @contextmanager
-def hidden_cluster(directory: Path) -> Iterator[tuple[Brokers, HiddenNetwork]]:
+def hidden_cluster(directory: Path, election_ms: int) -> Iterator[tuple[Brokers, HiddenNetwork]]:
     """Run three nodes whose redirects lead nowhere."""
     with ExitStack() as stack:
         network = HiddenNetwork(stack)
@@ -127,6 +127,7 @@ def hidden_cluster(directory: Path) -> Iterator[tuple[Brokers, HiddenNetwork]]:
             network,
             NAMES,
             command=lambda name: [program("tq-broker"), "--host", network.hosts[name]],
+            election_ms=election_ms,
         )
         stack.callback(brokers.close)
         brokers.form()

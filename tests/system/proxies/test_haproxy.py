@@ -9,6 +9,7 @@ import pytest
 from lab.processes import Process, program, start_worker
 from lab.proxies import SNIPPETS, WITHOUT_LEADER_CHECK, hidden_cluster
 from tests.support.admin import Admin
+from tests.support.brokers import ELECTION_MS
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.celery.shop import make_app
@@ -20,7 +21,7 @@ SHOP = "tests.system.integrations.celery.shop"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with hidden_cluster(tmp_path_factory.mktemp("hidden")) as found:
+    with hidden_cluster(tmp_path_factory.mktemp("hidden"), ELECTION_MS) as found:
         yield found
 
 
