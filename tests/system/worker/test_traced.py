@@ -46,6 +46,7 @@ async def scenario(executor: str) -> None:
                 pass
         except BaseException as error:
             fate.put(type(error).__name__)
+            near.close()  # on a busy machine, the stop can come before anything is sent
             raise
 
     @app.handler("async")
