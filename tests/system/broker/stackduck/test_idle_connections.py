@@ -11,7 +11,8 @@ from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
 
 SLOW = PACE._replace(alive_ms=60_000)
-SESSIONS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+ENDED_SESSIONS = "SELECT sessions_fatal FROM pg_stat_database WHERE datname = current_database()"
+"""A running total. A list of the open sessions would miss those that end while a slow job still runs."""
 
 
 async def run_a_job(broker):
@@ -20,14 +21,18 @@ async def run_a_job(broker):
     assert await broker.complete(job_id)
 
 
+async def client_ids(redis):
+    return {client["id"] for client in await redis.client_list()}
+
+
 async def test_redis_closes_idle_connections(servers):
     async with deployed(servers) as deployment:
         broker = await deployment.broker(SLOW)
         await run_a_job(broker)
-        before = len(await deployment.redis.client_list())
+        before = await client_ids(deployment.redis)
 
         async def some_closed():
-            return len(await deployment.redis.client_list()) <= before - 3
+            return len(before - await client_ids(deployment.redis)) >= 3
 
         await deployment.redis.config_set("timeout", 1)
         try:
@@ -49,15 +54,16 @@ async def test_proxy_closes_the_subscription(servers):
 @pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
 async def test_postgres_closes_idle_sessions(servers, with_redis):
     async with deployed(servers, with_redis=with_redis) as deployment:
+        [[before]] = await deployment.sql(ENDED_SESSIONS)
         url = deployment.database_url
         deployment.database_url += "?idle_session_timeout=1500"
         broker = await deployment.broker(SLOW)
         deployment.database_url = url
         await run_a_job(broker)
-        before = set(map(tuple, await deployment.sql(SESSIONS)))
 
         async def some_closed():
-            return len(before - set(map(tuple, await deployment.sql(SESSIONS)))) >= 3
+            [[ended]] = await deployment.sql(ENDED_SESSIONS)
+            return ended >= before + 3
 
         await async_wait_until(some_closed)
         await run_a_job(broker)
