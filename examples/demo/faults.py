@@ -85,8 +85,10 @@ class Workers:
         """Kill and replace the worker that runs the task, and say what happened."""
 
         def holder() -> str | None:
+            # A worker that dies before it has found the new leader is not recorded as lost.
+            active = {worker.worker_id for worker in app.client.workers() if worker.status == "active"}
             task = held.info()
-            return task.worker_id if task.status == "in_progress" else None
+            return task.worker_id if task.status == "in_progress" and task.worker_id in active else None
 
         self._killed = wait_until(
             holder, READY_SECONDS_MAX, what=lambda: "no worker runs the held task", every=POLL_SECONDS

@@ -32,6 +32,20 @@ harmless = patch.multiple("lab.processes.Process", send=lambda *_: None, kill=ki
 setattr(owner, name, harmless(getattr(owner, name)))
 sys.exit(main())
 """
+WITH_A_SLOW_WORKER = """
+import signal, sys, threading
+from examples.demo.__main__ import Workers, main
+
+def hold_and_pause(self, name, hold=Workers.hold):
+    held = hold(self, name)
+    holder = self._processes[held.info().worker_id]
+    holder.send(signal.SIGSTOP)
+    threading.Timer(4, holder.send, [signal.SIGCONT]).start()
+    return held
+
+Workers.hold = hold_and_pause
+sys.exit(main())
+"""
 
 
 @pytest.mark.timeout(DEMO_SECONDS_MAX + 30)
@@ -81,6 +95,12 @@ def test_the_demo_fails_if_a_kill_hits_nothing(tmp_path: Path, fault: str, probl
 
     assert problem in demo.log_tail()
     wait_until(lambda: not _processes_in(tmp_path))
+
+
+@pytest.mark.long("hosts")
+def test_the_demo_waits_for_its_worker_to_find_the_new_leader(tmp_path: Path) -> None:
+    with _start(tmp_path, "-c", WITH_A_SLOW_WORKER) as demo:
+        assert demo.wait(DEMO_SECONDS_MAX) == 0, demo.log_tail()
 
 
 def test_make_demo_runs_the_demo() -> None:
