@@ -26,6 +26,7 @@ from tq.protocol.events import (
     Event,
     Failed,
     HelloReceived,
+    Leadership,
     ReplyReceived,
     RequestReceived,
     RequestRefused,
@@ -71,6 +72,30 @@ def test_hello_and_welcome_open_both_ends() -> None:
         5_000,
     )
     assert pair.broker.is_open and pair.peer.is_open
+
+
+def leadership_as_received(sent: Leadership) -> Leadership:
+    pair = new_pair()
+    pair.peer.start_hello("client", "key")
+    pair.to_broker()
+    pair.broker.accept_hello("node1", leadership=sent)
+    (welcome,) = pair.to_peer()
+    return Leadership(welcome.term, welcome.address, welcome.leader)
+
+
+@pytest.mark.parametrize(
+    "sent", [Leadership(), Leadership(0, "a:1"), Leadership(7, "a:1"), Leadership(2**40, "a:1", "[::1]:2")]
+)
+def test_welcome_says_who_leads(sent: Leadership) -> None:
+    assert leadership_as_received(sent) == sent
+
+
+@pytest.mark.parametrize(
+    "address", ["a" * limits.TEXT_CHARS_MAX + ":1", "a\n:1", "\ud800:1"], ids=["long", "control", "surrogate"]
+)
+def test_welcome_leaves_out_an_address_that_the_peer_would_reject(address: str) -> None:
+    assert leadership_as_received(Leadership(7, address, "b:2")) == Leadership(7, "", "b:2")
+    assert leadership_as_received(Leadership(7, "a:1", address)) == Leadership(7, "a:1", "")
 
 
 def test_refused_hello_says_why_and_ends_both() -> None:

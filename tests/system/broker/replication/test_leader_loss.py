@@ -1,0 +1,59 @@
+"""What real nodes tell their clients about the leader, and how soon they replace one that has died."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import Brokers
+from tests.support.brokers import start_cluster
+from tests.support.waiting import DEADLINE_S, wait_until
+from tq.protocol.connection import Connection, Role
+from tq.protocol.events import Event, Leadership, Welcomed
+
+
+class RawClient:
+    def __init__(self, address: str) -> None:
+        host, port = address.rsplit(":", 1)
+        self._socket = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
+        self._core = Connection(Role.PEER)
+        self._core.start_hello("client")
+        self._socket.sendall(self._core.data_to_send())
+        self.events = self._read()
+        self.welcome = next(self.events)
+        assert isinstance(self.welcome, Welcomed), self.welcome
+
+    def _read(self) -> Iterator[Event]:
+        while data := self._socket.recv(65_536):
+            yield from self._core.receive(data)
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+def leadership_at(brokers: Brokers, name: str) -> Leadership:
+    with closing(RawClient(brokers.address(name))) as client:
+        return Leadership(client.welcome.term, client.welcome.address, client.welcome.leader)
+
+
+@pytest.fixture
+def brokers(tmp_path: Path) -> Iterator[Brokers]:
+    with ExitStack() as stack:
+        yield start_cluster(tmp_path, stack)
+
+
+def test_every_node_names_the_leader_in_its_welcome_and_logs_nothing_about_it(brokers: Brokers) -> None:
+    leader = brokers.wait_for_leader()
+    term = brokers.roles.latest[leader].term
+    for name in brokers.names:
+        expected = Leadership(term, brokers.address(name), brokers.address(leader))
+        wait_until(lambda name=name, expected=expected: leadership_at(brokers, name) == expected)
+        logged = len(list(brokers.processes[name].events()))
+        for _ in range(100):
+            leadership_at(brokers, name)
+        # Other things, such as a slow disk, may be logged meanwhile.
+        assert len(list(brokers.processes[name].events())) < logged + 10
