@@ -83,6 +83,7 @@ nav:
       - TCP protocol: reference/protocol.md
       - Glossary: reference/glossary.md
   - Upgrades:
+      - To 0.9.0: upgrades/0.9.0.md
       - To 0.8.0: upgrades/0.8.0.md
       - To 0.7.0: upgrades/0.7.0.md
       - To 0.6.0: upgrades/0.6.0.md
