@@ -6,5 +6,6 @@ RELEASES = {
     "0.5.0": "e04d1659a83e814609edeed04acf3df5fbd47969",
     "0.6.0": "1ec86315b746bd73188c10799edc9b3fcad2009c",
     "0.7.0": "4ce1370531163ae283964fdcd5b6c4d364542851",
+    "0.8.0": "99b24db99aba104bcb7bd1cb3b21ae139d71077c",
 }
 LAST_RELEASE = list(RELEASES)[-1]

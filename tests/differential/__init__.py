@@ -1,6 +1,6 @@
 """Runs generated programs on two versions of tq, and compares what they do.
 
-    python -m tests.differential 0.7.0 tree --seed 1 --programs 400
+    python -m tests.differential 0.8.0 tree --seed 1 --programs 400
 
 `programs` generates them. `runner` starts a version's broker, workers and clients. Those import
 `application`, which turns each program into a task and may use only the public API of every version compared.

@@ -24,6 +24,7 @@ from tests.integration.compatibility.broker import (
     serving,
 )
 from tests.integration.compatibility.cafe import Cafe
+from tests.integration.compatibility.courier import Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup
 from tests.integration.compatibility.ledger import DATABASE, Ledger
 from tests.integration.compatibility.rental import HISTORIES, Rental
@@ -324,7 +325,7 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
             await write_namespaces(client, name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger):
+            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger, Courier):
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
             clock.advance(3_000)

@@ -23,6 +23,7 @@ from tests.integration.compatibility.broker import (
     serving,
 )
 from tests.integration.compatibility.cafe import IDLE_S, Cafe
+from tests.integration.compatibility.courier import IN_TRANSIT, LOST, Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup, ids_of
 from tests.integration.compatibility.ledger import ENDED, FAILED, WAITING, Ledger
 from tests.integration.compatibility.rental import HISTORIES, Rental
@@ -44,6 +45,7 @@ since_0_4_0 = pytest.mark.parametrize("release", releases_since("0.4.0"))
 since_0_5_0 = pytest.mark.parametrize("release", releases_since("0.5.0"))
 since_0_6_0 = pytest.mark.parametrize("release", releases_since("0.6.0"))
 since_0_7_0 = pytest.mark.parametrize("release", releases_since("0.7.0"))
+since_0_8_0 = pytest.mark.parametrize("release", releases_since("0.8.0"))
 COUNT_OF_RUNNING = re.compile(
     r"(running|waiting|is_holding|workers|in_progress|pending|oldest_pending_age_ms|depth_\w+)(_count)?="
     r"|longest_running\."
@@ -417,6 +419,34 @@ async def test_a_write_that_django_committed_once_is_not_repeated(recorded: Path
     directory = recorded / "application"
     async with serving(directory / "data", ManualClock(RECORDED_AT_MS)) as at:
         assert await frameworks.run("credit", directory, at["tcp"]) == f"500 credited by {release}"
+
+
+@since_0_8_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+@pytest.mark.parametrize("parcel", [IN_TRANSIT, LOST])
+async def test_a_send_or_a_signal_takes_effect_once_when_its_step_is_replayed_or_repeated(
+    recorded: Path, directory: str, parcel: str
+) -> None:
+    def act(courier: Courier) -> None:
+        assert "two.ship: 1 fit" in courier.check_replay(source=recorded / HISTORIES / "two-courier")
+        shipment = courier.ship.named(parcel).handle()
+        if parcel == LOST:
+            shipment.retry(from_step="notify")
+        shipment.signal("delivered")
+        courier.worker.drain()
+        tracking = courier.track.send(parcel)
+        tracking.signal("scan", "door")
+        courier.worker.drain()
+
+        assert courier.app.handle(shipment.result(DEADLINE_S)).result(DEADLINE_S) == f"{parcel} notified"
+        assert tracking.result(DEADLINE_S) == ["depot", "van"]
+        assert courier.notices == []
+
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / directory, clock) as at:
+        with Courier(at["tcp"], clock) as courier:
+            courier.serve("two")
+            await asyncio.to_thread(act, courier)
 
 
 @since_0_6_0

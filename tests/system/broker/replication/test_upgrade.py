@@ -21,7 +21,16 @@ from tq.version import VERSION
 
 BATCHES_MAX = 5_000
 CURRENT = (program("tq-broker"),)
-CLUSTER_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7}
+CLUSTER_VERSIONS = {
+    "0.1.0": 1,
+    "0.2.0": 2,
+    "0.3.0": 3,
+    "0.4.0": 4,
+    "0.5.0": 5,
+    "0.6.0": 6,
+    "0.7.0": 7,
+    "0.8.0": 7,
+}
 DIFFERENT_RULE = (
     sys.executable,
     "-c",
