@@ -265,7 +265,7 @@ def test_sigterm_notifies_clients_and_exits_cleanly_within_ten_seconds(broker: P
         broker.terminate()
         client.read_to_end()
 
-    assert [type(push) for push in client.pushes] == [Draining]
+    assert client.pushes == [Draining(2_000, "the broker is stopping")]
     assert broker.wait() == 0
     assert [line["event"] for line in broker.events()][-2:] == ["stopping", "stopped"]
     assert _seconds_to_stop(broker) < STOP_SECONDS_MAX

@@ -81,8 +81,22 @@ def test_draining_refuses_submits_and_accepts_heartbeats() -> None:
 
     refusal = send(target, submit())
     assert isinstance(refusal, BrokerUnavailable)
-    assert refusal.retry_after_ms > 0
+    assert refusal.retry_after_ms == 2_000
     assert send(target, Heartbeat()) == Done()
+
+
+def test_stopping_service_suggests_the_delay_that_its_node_gives() -> None:
+    target = Service(
+        MemoryBackend(),
+        OpenAccess(),
+        Admission(Limits()),
+        RequestCounters(),
+        pytest.fail,
+        stopping_retry_ms=lambda: 20,
+    )
+    target.drain()
+
+    assert send(target, submit()).retry_after_ms == 20
 
 
 def test_once_closed_nothing_reaches_the_backend() -> None:

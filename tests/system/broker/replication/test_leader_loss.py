@@ -12,8 +12,9 @@ import pytest
 from lab.cluster import Brokers
 from tests.support.brokers import start_cluster
 from tests.support.waiting import DEADLINE_S, wait_until
+from tq.messages import Draining
 from tq.protocol.connection import Connection, Role
-from tq.protocol.events import Event, Leadership, Welcomed
+from tq.protocol.events import CloseReceived, Event, Leadership, PushReceived, Welcomed
 
 
 class RawClient:
@@ -57,3 +58,14 @@ def test_every_node_names_the_leader_in_its_welcome_and_logs_nothing_about_it(br
             leadership_at(brokers, name)
         # Other things, such as a slow disk, may be logged meanwhile.
         assert len(list(brokers.processes[name].events())) < logged + 10
+
+
+def test_stopping_node_asks_for_no_long_pause_because_another_serves(brokers: Brokers) -> None:
+    leader = brokers.wait_for_leader()
+    with closing(RawClient(brokers.address(leader))) as client:
+        brokers.processes[leader].terminate()
+        draining, closed = next(client.events), next(client.events)
+
+    assert draining == PushReceived(Draining(20, "the broker is stopping"))
+    assert isinstance(closed, CloseReceived)
+    assert closed.error.retry_after_ms == 20
