@@ -12,6 +12,7 @@ import pytest
 from lab.cluster import Brokers
 from tests.support.brokers import start_cluster
 from tests.support.waiting import DEADLINE_S, wait_until
+from tq import Client
 from tq.messages import Draining
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Event, Leadership, PushReceived, Welcomed
@@ -69,3 +70,21 @@ def test_stopping_node_asks_for_no_long_pause_because_another_serves(brokers: Br
     assert draining == PushReceived(Draining(20, "the broker is stopping"))
     assert isinstance(closed, CloseReceived)
     assert closed.error.retry_after_ms == 20
+
+
+def test_killed_leader_is_replaced_without_waiting_for_the_election_timeout(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        # The others wait at least 36 s for a leader, so n1 is the first.
+        brokers = start_cluster(
+            tmp_path,
+            stack,
+            sections=lambda name: {} if name == "n1" else {"raft": {"election_timeout_ms": 60_000}},
+        )
+        client = stack.enter_context(Client(brokers.addresses))
+        task_id = client.submit_task("kept", b"")
+
+        brokers.kill("n1")
+
+        successor = brokers.wait_for_leader(30)
+        assert client.get_task(task_id).task_type == "kept"
+        assert leadership_at(brokers, successor).leader == brokers.address(successor)

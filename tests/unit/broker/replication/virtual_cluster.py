@@ -287,6 +287,16 @@ class VirtualCluster:
                 one.core.disconnected(other.name, stream[0])
                 one.poke()
 
+    def report_gone(self, node: Node, peer: Node, seconds: float = 0.0) -> None:
+        """Tell the node after so long that the peer has died. Call it before their connection ends."""
+        epoch, _ = self._streams[(node.name, peer.name)]
+
+        def report() -> None:
+            node.core.gone(peer.name, epoch)
+            node.poke()
+
+        self.after(seconds, report)
+
     def isolate(self, name: str) -> None:
         for other in self.nodes:
             if other != name:
