@@ -25,6 +25,7 @@ class Log:
     def __init__(self, configuration: Configuration) -> None:
         self.configuration = configuration
         self.calls: list[object] = []
+        self.unfit: set[str] = set()
 
     def has_caught_up(self, node: str) -> bool:
         return self.last_index - self.status.match.get(node, 0) <= 256
@@ -52,6 +53,7 @@ def reconfigurator_of(log: Log) -> Reconfigurator:
         is_connected=lambda node: node != "n4",
         disk_of=lambda _: "",
         missing_at=probe_unreachable,
+        unfit=log.unfit,
     )
 
 
@@ -94,6 +96,30 @@ async def test_responsive_up_to_date_voter_can_take_over() -> None:
     assert await error_of(log, lambda n1: n1.transfer("n2")) is None
     assert await error_of(log, lambda n1: n1.transfer()) is None
     assert log.calls == ["n2", "n2"]
+
+
+@pytest.mark.parametrize(
+    ("ages_s", "unfit", "successor"),
+    [
+        ({"ahead": 5.0, "close": 40.0}, "", "close"),
+        ({"ahead": 61.0, "close": 900.0}, "", "ahead"),
+        ({"ahead": 5.0, "behind": 900.0}, "", "ahead"),
+        ({"ahead": 5.0, "close": 900.0}, "close", "ahead"),
+        ({"ahead": 5.0, "close": 900.0}, "ahead close", "ahead"),
+        ({"ahead": 5.0, "frozen": 900.0}, "", "ahead"),
+        ({"close": 0.1}, "", "close"),
+    ],
+    ids=["older", "both settled", "lagging", "unfit", "all unfit", "frozen", "only one"],
+)
+async def test_stopping_leader_prefers_a_voter_that_has_not_just_returned(
+    ages_s: dict[str, float], unfit: str, successor: str
+) -> None:
+    log = Log(of(" ".join(["n1", *ages_s])))
+    log.status = SimpleNamespace(match={"ahead": 2_000, "close": 1_990, "behind": 1_000, "frozen": 2_000})
+    log.unfit.update(unfit.split())
+
+    assert await error_of(log, lambda n1: n1.transfer(connected_seconds=ages_s.__getitem__)) is None
+    assert log.calls == [successor]
 
 
 async def test_last_voter_cannot_be_removed_or_transfer_leadership() -> None:

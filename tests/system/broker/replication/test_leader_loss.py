@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from http import HTTPStatus
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -42,6 +44,12 @@ def leadership_at(brokers: Brokers, name: str) -> Leadership:
         return Leadership(client.welcome.term, client.welcome.address, client.welcome.leader)
 
 
+def is_ready(brokers: Brokers, name: str) -> bool:
+    with closing(HTTPConnection(brokers.api_address(name, "rest"), timeout=DEADLINE_S)) as connection:
+        connection.request("GET", "/readyz")
+        return connection.getresponse().status == HTTPStatus.OK
+
+
 @pytest.fixture
 def brokers(tmp_path: Path) -> Iterator[Brokers]:
     with ExitStack() as stack:
@@ -70,6 +78,26 @@ def test_stopping_node_asks_for_no_long_pause_because_another_serves(brokers: Br
     assert draining == PushReceived(Draining(20, "the broker is stopping"))
     assert isinstance(closed, CloseReceived)
     assert closed.error.retry_after_ms == 20
+
+
+def test_only_a_stopping_leader_passes_over_a_follower_that_has_just_returned(brokers: Brokers) -> None:
+    """DNS caches may still have that follower's old address. Otherwise a tie goes to the first name."""
+
+    def restart_first_follower() -> tuple[str, str, str]:
+        leader = brokers.wait_for_leader()
+        first, second = brokers.followers()
+        assert brokers.stop(first) == 0
+        brokers.restart(first)
+        wait_until(lambda: is_ready(brokers, first))
+        wait_until(lambda: not any(member["lag"] for member in brokers.members(leader).values()))
+        return leader, first, second
+
+    leader, first, _ = restart_first_follower()
+    assert brokers.ask(leader, "POST", "/cluster/transfer", {})[1]["leader"] == first
+
+    leader, _, second = restart_first_follower()
+    assert brokers.stop(leader) == 0
+    assert brokers.wait_for_leader() == second
 
 
 def test_killed_leader_is_replaced_without_waiting_for_the_election_timeout(tmp_path: Path) -> None:

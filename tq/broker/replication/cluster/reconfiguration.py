@@ -30,6 +30,8 @@ STALL_SECONDS = 30.0
 """A connected, lagging node that makes no progress for this long is logged."""
 CATCHING_UP_MS = 500
 """The retry delay suggested when a transfer's target is still catching up."""
+SETTLED_SECONDS = 60.0
+"""A node that connected more recently may have a new IP address, which DNS caches do not know yet."""
 
 
 class Reconfigurator:
@@ -129,8 +131,13 @@ class Reconfigurator:
         await self._change(lambda known: known.pop(node, None))
         _log.info("node_removed", f"{node} was removed from the cluster", peer=node)
 
-    async def transfer(self, target: str = "") -> None:
-        """Transfer leadership to a voter, by default the most up-to-date. Raises TqError on failure."""
+    async def transfer(
+        self, target: str = "", *, connected_seconds: Callable[[str], float] = lambda node: 0.0
+    ) -> None:
+        """Transfer leadership to a voter, by default the most up-to-date. Raises TqError on failure.
+
+        connected_seconds: if given, the longest connected of the fit and caught-up voters is preferred.
+        """
         if not self._log.is_leader:
             raise self._log.not_leader()
         if target == self._node_id:
@@ -144,11 +151,14 @@ class Reconfigurator:
             raise BrokerUnavailable("no other voting node is connected and responding")
         if target in voters:
             self._check_successor(target)
-        best = max(
-            others,
-            key=lambda node: (node not in self._unfit, self._log.has_caught_up(node), match.get(node, 0)),
-        )
-        await self._log.transfer(target or best)
+
+        def rank(node: str) -> tuple[bool, bool, float, int]:
+            is_fit = node not in self._unfit
+            has_caught_up = self._log.has_caught_up(node)
+            age_s = min(connected_seconds(node), SETTLED_SECONDS) if is_fit and has_caught_up else 0.0
+            return is_fit, has_caught_up, age_s, match.get(node, 0)
+
+        await self._log.transfer(target or max(others, key=rank))
 
     def _is_reachable(self, node: str) -> bool:
         """A connection is not enough, because a hung process keeps it open."""
