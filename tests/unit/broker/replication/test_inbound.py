@@ -325,6 +325,27 @@ def test_idle_leader_names_a_follower_until_it_returns_with_its_entries() -> Non
     assert node.core.status.rolled_back == ()
 
 
+def test_idle_leader_sends_a_reconnected_follower_empty_appends_until_one_is_answered() -> None:
+    """After a restart, the follower takes no commit index from heartbeats before an append has matched."""
+    node = SingleCore(ONES)
+    term = node.win_election()
+    node.hear("b", Ack(term, 10**6, 7, is_match=True, is_reject=False))
+
+    def appends_to_b() -> list[Append]:
+        node.now += 0.11
+        return [message for peer, message in node.go() if peer == "b" and isinstance(message, Append)]
+
+    assert appends_to_b() == []
+    node.core.connected("b", 2)
+    (dropped,) = appends_to_b()
+    assert (dropped.prev_index, dropped.commit, dropped.entries) == (6, 6, ())
+
+    node.hear("b", Ack(term, dropped.seq + 1, 7, is_match=False, is_reject=False), epoch=2)
+    (repeated,) = appends_to_b()
+    node.hear("b", Ack(term, repeated.seq, 7, is_match=True, is_reject=False), epoch=2)
+    assert appends_to_b() == []
+
+
 def test_answer_that_claims_more_than_the_log_holds_stops_the_node() -> None:
     node = SingleCore(ONES)
     term = node.win_election()

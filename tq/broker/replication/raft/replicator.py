@@ -88,6 +88,7 @@ class PeerProgress:
         "is_sent_all",
         "has_lost_entries",
         "match",
+        "needs_append",
         "next_index",
         "pace",
         "pending",
@@ -119,6 +120,8 @@ class PeerProgress:
         """Whether its last append reached the end of the log, so that it is not catching up."""
         self.spare_until = NEVER
         """It is sent no entries before this time."""
+        self.needs_append = False
+        """It is sent an append even without entries, since heartbeats commit only what one has matched."""
 
 
 class Replicator:
@@ -180,6 +183,7 @@ class Replicator:
             progress.fence = self.seq + 1
             progress.next_index = progress.match + 1 if progress.match else progress.next_index
             progress.sent_at = NEVER
+            progress.needs_append = True  # a restart forgets what has matched
 
     def disconnected(self, peer: str) -> None:
         self._connected.discard(peer)
@@ -260,8 +264,9 @@ class Replicator:
             progress.pace.end()
             is_sent = self._send_snapshot(peer, progress, self.seq)
             progress.pending = self.seq if is_sent else 0
+            progress.needs_append = True
             return is_sent
-        if progress.match == previous_index == journal.last.index:
+        if progress.match == previous_index == journal.last.index and not progress.needs_append:
             return False
         behind = self._behind(progress, previous_index)
         if behind is None:
@@ -269,6 +274,7 @@ class Replicator:
         previous, entries = behind
         self.seq += 1
         progress.pending = self.seq
+        progress.needs_append = False
         progress.next_index += len(entries)
         progress.is_sent_all = progress.next_index > journal.last.index
         progress.pace.sent(len(entries))
@@ -329,6 +335,7 @@ class Replicator:
             if not ack.is_match and not ack.is_reject and progress.match:
                 # A later message was acknowledged first, so the append was dropped.
                 progress.next_index = progress.match + 1
+                progress.needs_append = True
             progress.pending = 0
             progress.pace.on_acknowledged(now)
         if ack.is_match:
