@@ -315,5 +315,9 @@ class Broker:
     def _stamp(self) -> int:
         return self._entry_clock.now_ms(may_jump=False)
 
+    def write_once(self) -> None:
+        """Propose an entry that leads to no other."""
+        self._tick(lambda: None)
+
     def _tick(self, done: Callable[[], None]) -> None:
         self._proposer.add(Tick(), lambda _: done())

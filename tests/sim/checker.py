@@ -17,6 +17,7 @@
 - I40: see `exhaustion`.
 - I42, I43: see `publishing`.
 - I44-I46: see `old_disks`.
+- I47: see `idle`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from __future__ import annotations
 from tests.sim.cluster import Cluster
 from tests.sim.health import check_recovery
 from tests.sim.history import FAILED, OK
+from tests.sim.idle import check_idle_restart
 from tests.sim.invariants import Violation
 from tests.sim.kv import KvClients
 from tests.sim.namespaces import NamespaceClients
@@ -82,6 +84,7 @@ class Checker:
         for node in self._cluster.nodes:
             if node.broker is not None:
                 node.broker.check()
+        check_idle_restart(self._cluster)
         if self._cluster.options.forms_with_all:
             check_wiped_majority(self._cluster, self._workload, self._wait)
         return self._cluster.invariants.violations

@@ -138,6 +138,10 @@ class Consensus(Protocol):
 
     def disconnected(self, peer: str, epoch: int) -> None: ...
 
+    def gone(self, peer: str, epoch: int, how: str) -> None:
+        """See `network.Endpoint.gone`."""
+        ...
+
     def receive(self, peer: str, frame: Any, epoch: int) -> None: ...
 
     def read_index(self, done: Callable[[int | TqError], None]) -> None:

@@ -2,6 +2,7 @@
 
 A partition holds frames back, as TCP does. A reset loses frames in flight and reconnects with a new epoch.
 With `late`, unread frames from the old connection may still arrive afterwards.
+After a reset, each end may be told that the other is dead: truthfully or not, at once or late.
 """
 
 from __future__ import annotations
@@ -19,6 +20,12 @@ IN_FLIGHT_MAX = 20_000
 REDIAL_SECONDS = (0.05, 0.5)
 CUT_POLL_SECONDS = 0.05
 LATE_SECONDS = (0.4, 3.4)
+DEATH_REPORTED = 0.8
+"""The share of deaths that are reported. A lost host is not, and nor is anything by an older release."""
+DEATH_INVENTED = 0.6
+"""The share of resets after which a living peer is reported dead, as behind a firewall."""
+REPORT_LATE = 0.25
+LATE_REPORT_SECONDS = (0.05, 2.0)
 
 Frame = Any
 
@@ -49,6 +56,10 @@ class Endpoint(Protocol):
 
     def disconnected(self, peer: str, epoch: int) -> None: ...
 
+    def gone(self, peer: str, epoch: int, how: str) -> None:
+        """The peer is said to have died. how: "truthfully", "falsely" or "late"."""
+        ...
+
     def receive(self, peer: str, frame: Frame, epoch: int) -> None: ...
 
 
@@ -64,6 +75,7 @@ class Network:
         """latency: seconds, shortest and longest. on_send: sees every frame that leaves a node."""
         self._world = world
         self._rng = world.stream("network")
+        self._probe_rng = world.stream("probes")
         self._latency = latency
         self._on_send = on_send
         self._ends: dict[str, Endpoint] = {}
@@ -137,6 +149,7 @@ class Network:
         for end, peer in ((one, other), (other, one)):
             if self._ends[end].incarnation:
                 self._ends[end].disconnected(peer, epoch)
+                self._probe(self._ends[end], peer, epoch)
         self._redial(one, other)
 
     def heal(self) -> None:
@@ -164,6 +177,19 @@ class Network:
                 self._world.at(latest, lambda: self._deliver(source, target, epoch))
                 self._last_arrival[way] = latest
             latest += 1e-6
+
+    def _probe(self, end: Endpoint, peer: str, epoch: int) -> None:
+        """Stands for `LeaderProbe`, but errs far more often, and also reports peers that do not lead."""
+        rng = self._probe_rng
+        is_dead = not self._ends[peer].incarnation
+        if rng.random() >= (DEATH_REPORTED if is_dead else DEATH_INVENTED):
+            return
+        how = "truthfully" if is_dead else "falsely"
+        seconds = 2 * rng.uniform(*self._latency)
+        if rng.random() < REPORT_LATE:
+            how = "late"
+            seconds = rng.uniform(*LATE_REPORT_SECONDS)
+        self._world.after(seconds, partial(end.gone, peer, epoch, how))
 
     def _redial(self, one: str, other: str) -> None:
         self._world.after(self._rng.uniform(*REDIAL_SECONDS), lambda: self._connect(one, other))

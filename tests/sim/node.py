@@ -258,6 +258,9 @@ class SimNode:
     def disconnected(self, peer: str, epoch: int) -> None:
         self._notify(lambda raft: raft.disconnected(peer, epoch))
 
+    def gone(self, peer: str, epoch: int, how: str) -> None:
+        self._notify(lambda raft: raft.gone(peer, epoch, how))
+
     def receive(self, peer: str, frame: Any, epoch: int) -> None:
         self._notify(lambda raft: raft.receive(peer, frame, epoch))
 

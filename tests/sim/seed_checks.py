@@ -11,7 +11,7 @@ from tests.sim.schedule import short_schedule
 
 SHARE = 30
 """Seeds per test."""
-ALWAYS_COVERED = ("resets", "membership changes")
+ALWAYS_COVERED = ("resets", "membership changes", "idle restarts")
 """Reached by every share of seeds. `test_hardened` targets the rarer situations."""
 KINDS = ("kill", "power", "isolate", "transfer", "compact", "pause")
 """The kinds of fault in the runs of the key-value store and of workflows."""

@@ -193,6 +193,9 @@ class StockNode:
     def disconnected(self, peer: str, epoch: int) -> None:
         self._transport._onNodeDisconnected(node_of(peer))
 
+    def gone(self, peer: str, epoch: int, how: str) -> None:
+        """The stock library waits for its election timeout."""
+
     def receive(self, peer: str, frame: Any, epoch: int) -> None:
         self._transport._onMessageReceived(node_of(peer), frame)
         self.log.feed()

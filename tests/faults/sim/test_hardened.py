@@ -135,6 +135,19 @@ def test_tasks_are_redelivered_after_leadership_leaves_and_returns(seed: int) ->
     assert report.coverage["transfers"] == len(faults)
 
 
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_nothing_is_violated_when_living_leaders_are_reported_dead_and_replaced(nodes: int) -> None:
+    resets = tuple(
+        Fault(2.0 + 0.4 * step, "reset", LEADER, peer, 0.0) for step in range(20) for peer in range(nodes)
+    )
+    options = Options(nodes=nodes, seconds=10.5, latency=(0.0005, 0.01), kv_rate=20.0, is_late=True)
+    report = run(Schedule(1, options, resets), HARDENED)
+
+    check(report)
+    assert report.coverage["leaders reported dead falsely"] > 0
+    assert report.terms > 2
+
+
 def test_without_faults_one_leader_serves_to_the_end() -> None:
     report = run(from_seed(1, seconds=SECONDS, kinds=()), HARDENED)
 
@@ -150,8 +163,13 @@ def test_without_faults_one_leader_serves_to_the_end() -> None:
         # With frequent compaction, a snapshot usually replaces a divergent log before it can be truncated.
         (("isolate",), 10_000, {"truncations"}),
         (("transfer", "remove_node"), 20, {"transfers", "membership changes"}),
+        (
+            ("kill", "reset"),
+            20,
+            {f"leaders reported dead {how}" for how in ("truthfully", "falsely", "late")},
+        ),
     ],
-    ids=["snapshots", "truncations", "members"],
+    ids=["snapshots", "truncations", "members", "probes"],
 )
 def test_runs_reach_the_required_coverage(
     kinds: tuple[str, ...], compact_entries: int, wanted: set[str]

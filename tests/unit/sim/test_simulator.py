@@ -49,6 +49,9 @@ class End:
     def disconnected(self, peer: str, epoch: int) -> None:
         self.epochs.append(-epoch)
 
+    def gone(self, peer: str, epoch: int, how: str) -> None:
+        """These tests are about frames."""
+
     def receive(self, peer: str, frame: str, epoch: int) -> None:
         self.heard.append((frame, epoch))
 
