@@ -30,6 +30,10 @@ class ClusterView(Protocol):
         """The other nodes."""
         ...
 
+    def is_silent(self, former_leader: str) -> bool:
+        """Whether the node's heartbeats had stopped before it was replaced, unlike in a transfer."""
+        ...
+
     def not_leader(self) -> NotLeader:
         """Return an error that redirects clients to the leader's address."""
         ...

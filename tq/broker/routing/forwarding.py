@@ -5,6 +5,7 @@ retried submit creates no duplicates.
 
 - An *unavailable* error is retried for long enough to cover an election or two.
 - An *unknown* outcome is retried only for REPEATABLE requests. A write stays unknown until a retry succeeds.
+- Once a silent leader has been replaced, its REPEATABLE and unsent requests go to the new one at once.
 
 Each worker gets its own connection to the leader (`sessions`). Watchers share one (`watches`).
 """
@@ -87,6 +88,8 @@ class ForwardingBackend:
         self._waiting: list[ForwardedRequest] = []
         self._timer: TimerHandle | None = None
         self._leader = ""
+        self._latest_leader = cluster.leader
+        """Unlike `_leader`, it is kept during an election."""
         self._dropping: TimerHandle | None = None
         self._is_stopped = False
         self._sessions = ForwardedSessions(own, cluster, clients)
@@ -141,13 +144,26 @@ class ForwardingBackend:
 
     def leader_changed(self, leader: str) -> None:
         """leader: the new leader's node id, or empty if unknown."""
-        is_new, self._leader = leader != self._leader, leader
+        is_new = leader != self._leader
+        self._leader = leader
         if leader and is_new and not self._is_stopped:
             self._watches.resubscribe()
             # The old leader normally replies to its requests itself, unless it is hung or partitioned.
             if self._dropping is not None:
                 self._dropping.cancel()
             self._dropping = self._loop.call_later(OLD_LEADER_GRACE_SECONDS, self._drop, leader)
+            # Deferred, because this is called in the middle of a Raft step.
+            self._loop.call_soon(self._follow, self._latest_leader, leader)
+            self._latest_leader = leader
+
+    def _follow(self, former: str, leader: str) -> None:
+        """Send the new leader whatever need not wait any longer."""
+        if former not in ("", leader) and self._cluster.is_silent(former):
+            self._clients.abandon(former, REPEATABLE)
+            self._sessions.drop(but=leader)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._try_all()
 
     def _drop(self, but: str) -> None:
         self._clients.drop(but)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Task
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import cast
 
@@ -48,7 +48,7 @@ class PeerClient(asyncio.Protocol):
         self._core = Connection(Role.PEER)
         self._transport: asyncio.Transport | None = None
         self._unsent: list[tuple[Request, ReplyCallback]] = []
-        self._awaited: dict[int, ReplyCallback] = {}
+        self._awaited: dict[int, tuple[type[Request], ReplyCallback]] = {}
         self._ping_timer: asyncio.TimerHandle | None = None
         self._missed_pings = 0
         self._flush_due = False
@@ -64,6 +64,17 @@ class PeerClient(asyncio.Protocol):
             on_reply(BrokerUnavailable(f"too many requests wait for the connection to {self.peer}"))
         else:
             self._unsent.append((request, on_reply))
+
+    def abandon(self, repeatable: Container[type[Request]]) -> None:
+        """Fail the unsent requests, and the sent ones of these types. Others still await their replies."""
+        text = f"{self.peer} is silent, and another node leads now"
+        unsent, self._unsent = self._unsent, []
+        sent = {key: on_reply for key, (kind, on_reply) in self._awaited.items() if kind in repeatable}
+        self._awaited.update(dict.fromkeys(sent, (Ping, _ignore_reply)))
+        for on_reply in sent.values():
+            on_reply(OutcomeUnknown(text))
+        for _, on_reply in unsent:
+            on_reply(BrokerUnavailable(text))
 
     def close(self) -> None:
         """Close the connection and fail pending requests. Idempotent."""
@@ -82,7 +93,7 @@ class PeerClient(asyncio.Protocol):
         awaited, self._awaited = self._awaited, {}
         for _, on_reply in unsent:
             on_reply(BrokerUnavailable(error.text))
-        for on_reply in awaited.values():
+        for _, on_reply in awaited.values():
             on_reply(
                 OutcomeUnknown(f"the connection to {self.peer} was lost before it answered: {error.text}")
             )
@@ -114,7 +125,8 @@ class PeerClient(asyncio.Protocol):
 
     def _take(self, event: Event) -> None:
         if isinstance(event, ReplyReceived):
-            self._awaited.pop(event.request_id)(event.reply)
+            _, on_reply = self._awaited.pop(event.request_id)
+            on_reply(event.reply)
         elif isinstance(event, PushReceived):
             self._on_push(event.push)
         elif isinstance(event, Welcomed):
@@ -132,7 +144,7 @@ class PeerClient(asyncio.Protocol):
         except TqError as error:
             on_reply(error)
             return
-        self._awaited[request_id] = on_reply
+        self._awaited[request_id] = (type(request), on_reply)
         if not self._flush_due:
             self._flush_due = True
             self._loop.call_soon(self._flush)
@@ -161,7 +173,7 @@ class PeerClient(asyncio.Protocol):
 
 
 def _ignore_reply(reply: Reply | TqError) -> None:
-    """Receiving any data already resets the ping counter."""
+    """For an abandoned request, and for a ping: receiving any data already resets the ping counter."""
 
 
 class PeerClients:
@@ -210,6 +222,11 @@ class PeerClients:
         self._opening.add(task)
         task.add_done_callback(self._opening.discard)
         return client
+
+    def abandon(self, peer: str, repeatable: Container[type[Request]]) -> None:
+        """Apply `PeerClient.abandon` to the peer's shared connection, if there is one."""
+        if (client := self._shared.get(peer)) is not None:
+            client.abandon(repeatable)
 
     def drop(self, but: str = "") -> None:
         """Close every shared connection except the one to `but`, failing their pending requests."""

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, start_request
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
+from tq.broker.routing import forwarding, peer_client
 from tq.broker.routing.forwarding import ForwardingBackend
 from tq.broker.routing.peer_client import PeerClients
 from tq.errors import (
@@ -40,6 +41,7 @@ from tq.messages import (
     Submit,
     Submitted,
     TaskEnded,
+    TaskRef,
     Watch,
     Watching,
 )
@@ -50,6 +52,8 @@ from tq.task import COMPLETED, TaskSpec, TaskView
 TIMEOUT_S = 2.0
 SUBMIT = Submit((TaskSpec(new_id(), "t"),))
 SUBMITTED = Submitted(1, b"\x03")
+VIEW = TaskView(new_id(), "t", "default", COMPLETED, "", *[0] * 7, "")
+CANCELLED = TaskRef(new_id(), COMPLETED)
 HEALTH = Health("healthy", False, "", 0, 0, "strict")
 
 
@@ -60,6 +64,13 @@ class Leader:
         self.script: dict[type[Request], list[Reply | TqError | None]] = {}
         self.asked: list[Request] = []
         self.visits: list[TunnelTransport] = []
+        self.is_frozen = False
+        """Its replies are held back until `thaw`."""
+
+    def thaw(self) -> None:
+        self.is_frozen = False
+        for visit in self.visits:
+            visit.flush()
 
     def answer(self, request: Request) -> Reply | TqError | None:
         """None: hang up instead."""
@@ -99,6 +110,8 @@ class TunnelTransport(asyncio.Transport):
         self.flush()
 
     def flush(self) -> None:
+        if self.leader.is_frozen:
+            return
         data = self.core.data_to_send()
         if data and not self.is_over:
             asyncio.get_running_loop().call_soon(self._deliver, data)
@@ -130,6 +143,10 @@ class FakeClusterView:
         self.leaders = {"a": Leader(), "b": Leader()}
         self.peers = ["a", "b"]
         self.times_asked = 0
+        self.silent: set[str] = set()
+
+    def is_silent(self, former_leader: str) -> bool:
+        return former_leader in self.silent
 
     def not_leader(self) -> NotLeader:
         self.times_asked += 1
@@ -200,6 +217,11 @@ class Follower:
 
     def begin(self, request: Request) -> asyncio.Future[Reply]:
         return start_request(self.backend, self.peer, request)
+
+    def elect(self, leader: str) -> None:
+        for known in ("", leader):
+            self.view.leader = known
+            self.backend.leader_changed(known)
 
 
 @pytest.fixture
@@ -354,3 +376,103 @@ async def test_write_that_may_have_happened_stays_unknown_when_the_node_stops(fo
     await follower.backend.stop()
     with pytest.raises(OutcomeUnknown):
         await submitted
+
+
+# ---------------------------------------------------------------- a leader that falls silent
+
+
+@pytest.fixture
+def no_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the news of a leader can then move a request."""
+    monkeypatch.setattr(forwarding, "RETRY_SECONDS", 10 * DEADLINE_S)
+    monkeypatch.setattr(forwarding, "OLD_LEADER_GRACE_SECONDS", 10 * DEADLINE_S)
+    monkeypatch.setattr(peer_client, "PING_SECONDS", 10 * DEADLINE_S)
+    monkeypatch.setattr(f"{__name__}.TIMEOUT_S", DEADLINE_S)
+
+
+async def freeze_with(follower: Follower, *requests: Request) -> list[asyncio.Future[Reply]]:
+    """Return once the leader `a` has read these requests, whose replies it holds back."""
+    follower.a.script[GetTask] = [VIEW]
+    await follower.ask(GetTask(new_id()))
+    follower.a.asked.clear()
+    follower.a.is_frozen = True
+    replies = [follower.begin(request) for request in requests]
+    await async_wait_until(lambda: len(follower.a.asked) == len(requests))
+    return replies
+
+
+async def test_waiting_request_is_sent_as_soon_as_a_leader_is_known(no_timers, follower: Follower) -> None:
+    follower.b.script = {Submit: [SUBMITTED]}
+    follower.view.leader = ""
+    waiting = follower.begin(SUBMIT)
+
+    follower.elect("b")
+
+    assert await asyncio.wait_for(waiting, DEADLINE_S) == SUBMITTED
+
+
+async def test_only_repeatable_requests_leave_a_silent_leader_at_once(no_timers, follower: Follower) -> None:
+    follower.a.script = {Submit: [Submitted(9, b"\x03")], Cancel: [CANCELLED]}
+    follower.b.script = {Submit: [SUBMITTED]}
+    cancelled, submitted = await freeze_with(follower, Cancel(new_id()), SUBMIT)
+
+    follower.view.silent.add("a")
+    follower.elect("b")
+
+    assert await asyncio.wait_for(submitted, DEADLINE_S) == SUBMITTED
+    assert not cancelled.done()
+    follower.a.thaw()
+    assert await asyncio.wait_for(cancelled, DEADLINE_S) == CANCELLED
+    assert follower.b.asked == [SUBMIT]
+
+
+async def test_write_that_left_a_silent_leader_stays_unknown_if_the_next_refuses_it(
+    no_timers, follower: Follower
+) -> None:
+    follower.a.script = {Submit: [SUBMITTED]}
+    follower.b.script = {Submit: [QueueFull("full")]}
+    (submitted,) = await freeze_with(follower, SUBMIT)
+
+    follower.view.silent.add("a")
+    follower.elect("b")
+
+    with pytest.raises(OutcomeUnknown, match="a is silent"):
+        await asyncio.wait_for(submitted, DEADLINE_S)
+
+
+async def test_any_request_that_was_not_sent_leaves_a_silent_leader(no_timers, follower: Follower) -> None:
+    follower.a.is_frozen = True  # not even its WELCOME arrives
+    follower.b.script = {Cancel: [CANCELLED]}
+    cancelled = follower.begin(Cancel(new_id()))
+    await async_wait_until(lambda: follower.a.visits)
+
+    follower.view.silent.add("a")
+    follower.elect("b")
+
+    assert await asyncio.wait_for(cancelled, DEADLINE_S) == CANCELLED
+    follower.a.thaw()
+    await follower.ask(Cancel(new_id()))
+    assert follower.a.asked == []
+
+
+async def test_worker_is_dismissed_from_a_silent_leader_at_once(no_timers, follower: Follower) -> None:
+    follower.a.script = {Register: [Registered((), 5_000)]}
+    await follower.ask(Register(new_id(), "w", ("default",), ("t",), 1))
+
+    follower.view.silent.add("a")
+    follower.elect("b")
+
+    assert isinstance((await async_wait_until(lambda: follower.peer.dismissals))[0], NotLeader)
+
+
+async def test_leader_that_handed_over_answers_its_own_requests(no_timers, follower: Follower) -> None:
+    follower.a.script = {Submit: [SUBMITTED]}
+    follower.b.script = {GetTask: [VIEW]}
+    (submitted,) = await freeze_with(follower, SUBMIT)
+
+    follower.elect("b")
+    await follower.ask(GetTask(new_id()))
+    follower.a.thaw()
+
+    assert await asyncio.wait_for(submitted, DEADLINE_S) == SUBMITTED
+    assert [type(request) for request in follower.b.asked] == [GetTask]

@@ -100,6 +100,22 @@ def test_only_a_stopping_leader_passes_over_a_follower_that_has_just_returned(br
     assert brokers.wait_for_leader() == second
 
 
+def test_rest_submit_that_was_forwarded_to_a_frozen_leader_is_stored_once_by_the_next(
+    brokers: Brokers,
+) -> None:
+    leader = brokers.wait_for_leader()
+    follower, _ = brokers.followers()
+    task = {"task_type": "forwarded"}
+    assert brokers.ask(follower, "POST", "/tasks", task)[0] == HTTPStatus.CREATED  # opens the tunnel
+
+    brokers.pause(leader)
+
+    assert brokers.ask(follower, "POST", "/tasks", task)[0] == HTTPStatus.CREATED
+    brokers.resume(leader)
+    brokers.wait_for_role(follower, leader, "follower")
+    assert len(brokers.ask(leader, "GET", "/tasks")[1]["tasks"]) == 2
+
+
 def test_killed_leader_is_replaced_without_waiting_for_the_election_timeout(tmp_path: Path) -> None:
     with ExitStack() as stack:
         # The others wait at least 36 s for a leader, so n1 is the first.
