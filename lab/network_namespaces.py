@@ -23,6 +23,8 @@ CUT, LOCAL = "100", "200"
 """Priorities of routing rules: those that cut come before the one that delivers."""
 NOBODY = "02:00:00:00:00:99"
 """A hardware address that no link has."""
+BALANCED_SOURCE = "10.77.0.1"
+"""The clients' address in their connections to a balanced one."""
 SEGMENT_BITS = 12_000
 QUEUE_BYTES = 200_000
 
@@ -33,9 +35,13 @@ def possible() -> bool:
 
 def enter(module: str, arguments: Sequence[str]) -> None:
     """Re-execute `module` as the first process of new network, mount and PID namespaces."""
-    os.environ[INSIDE] = "1"
+    os.execvp("env", command(module, arguments))
+
+
+def command(module: str, arguments: Sequence[str]) -> list[str]:
+    """Return the command that runs `module` in new namespaces, which end when the command does."""
     unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    os.execvp(unshare[0], [*unshare, sys.executable, "-m", module, *arguments])
+    return ["env", f"{INSIDE}=1", *unshare, sys.executable, "-m", module, *arguments]
 
 
 def is_inside() -> bool:
@@ -60,6 +66,20 @@ class Namespaces:
         return NodeAddress(
             address, address, TCP_PORT, RAFT_PORT, ("ip", "netns", "exec", node), REST_PORT, GRPC_PORT
         )
+
+    def balance(self, address: str) -> None:
+        """Route each new connection of the clients to `address` to a random node, even a dead or lost one.
+
+        A Kubernetes Service does the same until it drops the pod. Every node owns the address, and the
+        kernel picks the next hop by a hash that includes the source port.
+        """
+        hops = []
+        for node in self._numbers:
+            run(*_in(node), "ip", "address", "add", f"{address}/32", "dev", "lo")
+            hops += ["nexthop", "via", self._address(node)]
+        Path("/proc/sys/net/ipv4/fib_multipath_hash_policy").write_text("1")
+        run("ip", "address", "add", f"{BALANCED_SOURCE}/32", "dev", "lo")
+        run("ip", "route", "add", address, "src", BALANCED_SOURCE, *hops)
 
     def cut(self, ways: Collection[Direction], *, resets: bool) -> None:
         self.heal()

@@ -14,8 +14,12 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 SDK = "packaging/typescript"
 KINDS = ("blocking", "async", "node", "celery")
-PAUSES_S = {"busy": 0.1, "new": 2.0, "idle": 12.0}
-"""The time between two sends, by habit. A `new` sender has another client for each."""
+PAUSES_S = {"crowd": 0.01, "steady": 0.05, "busy": 0.1, "new": 2.0, "idle": 12.0}
+"""The time between two sends, by habit. A `new` sender has another client for each.
+
+A `crowd` is 50 blocking or Node clients that take turns, and whose calls overlap. In Node, a `busy` sender's
+calls overlap too, and it and an `idle` one send large tasks.
+"""
 
 
 class Send(NamedTuple):
@@ -24,28 +28,41 @@ class Send(NamedTuple):
     began_s: float
     ended_s: float
     error: str
+    task_id: str
 
 
 class Sender:
     """A program with default settings that sends to a queue of its own, which has the sender's name."""
 
     def __init__(
-        self, site: Site, tree: Path, kind: str, habit: str, *, has_one_name: bool = False, label: str = ""
+        self, site: Site, tree: Path, kind: str, habit: str, form: str = "listed", *, label: str = ""
     ) -> None:
+        self.kind = kind
         self.habit = habit
-        self.name = f"{label}{habit}-{kind}{'-one-name' if has_one_name else ''}"
+        self.form = form
+        self.name = f"{label}{habit}-{kind}-{form}"
         if kind == "node":
             program = ["node", str(HERE / "send.mjs"), str(sdk_of(tree))]
         else:
             program = [*python_of(tree), str(HERE / "send.py"), kind]
-        env = site.env("app", has_one_name=has_one_name)
+        env = site.env("app", form)
         self.process = site.start(self.name, *program, habit, str(PAUSES_S[habit]), self.name, env=env)
         self._sends: list[Send] = []
         self._read_to = 0
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        """Let the program finish its calls and exit, so that `sends` is complete."""
+        self.process.terminate()
+        self._is_stopped = self.process.wait() == 0
+
+    def successes_s(self) -> list[float]:
+        """Return the Unix times of its acknowledgements."""
+        return [each.ended_s for each in self.sends() if not each.error]
 
     def sends(self, since_s: float = 0.0) -> list[Send]:
-        """Return the finished calls that began after this time. Raises ProcessFailed if it has exited."""
-        if not self.process.is_running:
+        """Return the finished calls that began after this time. Raises ProcessFailed if it has crashed."""
+        if not (self._is_stopped or self.process.is_running):
             raise ProcessFailed(f"{self.name} has exited\n{self.process.log_tail()}")
         with self.process.log_path.open("rb") as log:
             log.seek(self._read_to)

@@ -24,6 +24,12 @@ from tq.messages import TransferLeadership
 
 SHARED_NAME = "all.tq.test"
 """Resolves to every node."""
+BALANCED_NAME = "service.tq.test"
+"""Resolves to one address, which leads to a random node."""
+BALANCED_ADDRESS = "10.77.0.80"
+ONE_ADDRESS = {"one-name": SHARED_NAME, "balanced": BALANCED_NAME}
+FORMS = ("listed", *ONE_ADDRESS)
+"""The forms of a program's address. `listed` names every node."""
 LAG_MAX = 50
 NAME_SERVERS = ("10.77.0.53", "10.77.0.54")
 
@@ -39,23 +45,27 @@ class Site:
         self._files = directory / "deployment"
         self.hosts = [f"n{number}.tq.test" for number in range(1, nodes + 1)]
         self.network = Namespaces(self.hosts)
+        self.network.balance(BALANCED_ADDRESS)
         self.name_servers = self._start_name_servers()
-        init = ("init", "--nodes", ",".join(self.hosts), "--proxies", SHARED_NAME, str(self._files))
+        self.trees = dict.fromkeys(self.hosts, tree)
+        """The tree that each node runs when it next starts."""
+        proxies = ",".join(ONE_ADDRESS.values())
+        init = ("init", "--nodes", ",".join(self.hosts), "--proxies", proxies, str(self._files))
         run(*python_of(tree), "-m", "tq.admin.main", *init)
         self.brokers = _DeployedBrokers(
             self._files / "hosts",
             self.network,
             self.hosts,
             env=self._broker_env,
-            command=lambda _: [*python_of(tree), "-m", "tq.broker", "--log-format", "json"],
+            command=lambda host: [*python_of(self.trees[host]), "-m", "tq.broker", "--log-format", "json"],
         )
         stack.callback(self.brokers.close)
         self.brokers.form()
 
-    def env(self, role: str, *, has_one_name: bool = False) -> dict[str, str]:
+    def env(self, role: str, form: str = "listed") -> dict[str, str]:
         """Return the environment that the deployment gives to an `app`, a `worker` or an `operator`."""
         env = _read_env(self._files / f"{role}.env") | {"TQ_TLS_CA": str(self._files / "ca.pem")}
-        return env | ({"TQ_BROKER_ADDR": f"{SHARED_NAME}:{TCP_PORT}"} if has_one_name else {})
+        return env if form == "listed" else env | {"TQ_BROKER_ADDR": f"{ONE_ADDRESS[form]}:{TCP_PORT}"}
 
     def operator(self) -> Client:
         env = self.env("operator")
@@ -85,13 +95,14 @@ class Site:
     def renew_certificate(self, host: str, lifetime: timedelta = HOST_LIFETIME) -> None:
         """Let a running node load a certificate that expires after `lifetime`."""
         issued = datetime.now(UTC) + lifetime - HOST_LIFETIME
-        Authority(Writer(self._files), issued).ensure_certificate(host, [SHARED_NAME], renew=True)
+        Authority(Writer(self._files), issued).ensure_certificate(host, [*ONE_ADDRESS.values()], renew=True)
         os.kill(self.brokers.processes[host].pid, signal.SIGHUP)
 
     def _start_name_servers(self) -> list[Process]:
         records = [
             f"--host-record={host},{SHARED_NAME},{self.network.address_of(host).host}" for host in self.hosts
         ]
+        records.append(f"--host-record={BALANCED_NAME},{BALANCED_ADDRESS}")
         dnsmasq = ("/usr/sbin/dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts")
         servers = []
         for address in NAME_SERVERS:
