@@ -1,6 +1,6 @@
 """Injects one fault at a time beside a healthy quorum, and checks that the application notices none.
 
-1. No send fails, and every acknowledged task is stored.
+1. No send fails, and each sender's tasks are stored once and in order.
 2. Every sender, and `tq-admin`, gets through while the fault lasts.
 3. Once there is a leader, vanished hosts delay a new client only briefly.
 4. A long task on a healthy worker starts once.
@@ -16,11 +16,17 @@ from itertools import product
 from pathlib import Path
 from statistics import median
 
-from lab.hosts.senders import KINDS, PAUSES_S, Sender, sdk_of
-from lab.hosts.site import python_of
+from lab.hosts.senders import KINDS, Sender, sdk_of
+from lab.hosts.site import FORMS, python_of
 from lab.processes import READY_SECONDS_MAX, wait_until
+from tests.faults.hosts.stored_sends import check_senders
 
 HERE = Path(__file__).parent
+HABITS = ("busy", "new", "idle")
+WORKERS = (
+    *(("python", form) for form in FORMS),
+    *(("node", "one-name"), ("node", "balanced"), ("celery", "listed")),
+)
 FAULT_S = 15
 """A fault lasts at least this long, and until every sender has made a whole call during it."""
 FAULT_S_MAX = 90
@@ -48,6 +54,16 @@ def any_hosts_vanish(site, rng):
 
 
 @contextmanager
+def leader_is_killed(site, rng):
+    leader = rng.choice(site.hosts)
+    site.make_leader(leader)
+    time.sleep(SETTLE_S)
+    site.brokers.kill(leader)
+    yield
+    site.brokers.restart(leader)
+
+
+@contextmanager
 def name_server_stops(site, rng):
     """The leader restarts meanwhile, so that every program and peer must connect again."""
     leader = rng.choice(site.hosts)
@@ -71,7 +87,9 @@ def certificate_expires(site, rng):
 
 
 VANISHING = (first_hosts_vanish, any_hosts_vanish)
-FAULTS = {each.__name__: each for each in (*VANISHING, name_server_stops, certificate_expires)}
+FAULTS = {
+    each.__name__: each for each in (*VANISHING, leader_is_killed, name_server_stops, certificate_expires)
+}
 
 
 class Campaign:
@@ -86,12 +104,11 @@ class Campaign:
         self.longest_s = defaultdict(float)
         """(sender, fault) -> its longest call"""
         self.senders = [
-            Sender(site, tree, kind, habit, has_one_name=has_one_name)
-            for has_one_name, kind, habit in product((False, True), KINDS, PAUSES_S)
+            Sender(site, tree, kind, habit, form) for form, kind, habit in product(FORMS, KINDS, HABITS)
         ]
         self._workers = {}
-        for kind, has_one_name in (("python", False), ("python", True), ("node", True), ("celery", False)):
-            self._start_long_task(kind, has_one_name)
+        for kind, form in WORKERS:
+            self._start_long_task(kind, form)
         wait_until(
             lambda: all(map(self._starts, self._workers)) and all(each.sends() for each in self.senders),
             READY_SECONDS_MAX,
@@ -118,23 +135,17 @@ class Campaign:
                 self.violations.append(f"{name}: {sender.name} needed {took_s:.1f} s")
 
     def verify(self):
-        """Check what must hold over the whole campaign, and return the number of acknowledged tasks."""
-        sends = {sender.name: sender.sends() for sender in self.senders}
+        """Stop the senders, check the whole campaign, and return the number of acknowledged tasks."""
         self._site.make_leader(self._site.hosts[-1])
+        self.violations += check_senders(self._site, self.senders)
         with self._site.operator() as operator:
             queues = {each.queue: each for each in operator.stats().queues}
-        for name, calls in sends.items():
-            errors = [each.error for each in calls if each.error]
-            if errors:
-                self.violations.append(f"{len(errors)} sends of {name} failed, the first with {errors[0]}")
-            if queues[name].pending < len(calls) - len(errors):
-                self.violations.append(f"acknowledged tasks of {name} are missing")
         for name, worker in self._workers.items():
             if self._starts(name) != 1:
                 self.violations.append(f"the task of {name} started {self._starts(name)} times")
             elif not (worker.is_running and queues[name].in_progress):
                 self.violations.append(f"{name} has lost its task\n{worker.log_tail()}")
-        return sum(not each.error for calls in sends.values() for each in calls)
+        return sum(len(each.successes_s()) for each in self.senders)
 
     def _stuck(self, since_s):
         return [each.name for each in self.senders if not each.sends(since_s)]
@@ -148,9 +159,9 @@ class Campaign:
         if ended.returncode:
             self.violations.append(f"{fault}: {ended.stderr.strip()}")
 
-    def _start_long_task(self, kind, has_one_name):
+    def _start_long_task(self, kind, form):
         site = self._site
-        name = f"{kind}-worker{'-one-name' if has_one_name else ''}"
+        name = f"{kind}-worker-{form}"
         own = {"QUEUE": name, "STARTS": str(site.directory / f"{name}.starts")}
         python = python_of(f"{self._tree}:{HERE}")
         celery = (*python, "-m", "celery", "--app", "long_task:celery")
@@ -159,7 +170,7 @@ class Campaign:
             "node": ("node", HERE / "long_task.mjs", sdk_of(self._tree)),
             "celery": (*celery, "worker", "--queues", name, "--concurrency", "2"),
         }
-        env = site.env("worker", has_one_name=has_one_name) | own
+        env = site.env("worker", form) | own
         self._workers[name] = site.start(name, *commands[kind], env=env)
         if kind == "celery":
             site.start(f"{name}-call", *celery, "call", "long", "--queue", name, env=site.env("app") | own)
