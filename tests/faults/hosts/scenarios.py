@@ -1,0 +1,87 @@
+"""The bodies of the tests in `test_failover.py`. Each runs in namespaces of its own: `NAME DIRECTORY`."""
+
+import sys
+import time
+from contextlib import ExitStack
+from itertools import product
+from pathlib import Path
+
+from lab.hosts import senders, workers
+from lab.hosts.progress import first_success_s, wait_for_success
+from lab.hosts.senders import Sender, build_release
+from lab.hosts.site import ONE_ADDRESS, Site
+from lab.hosts.workers import Worker
+from tests.faults.hosts.stored_sends import check_senders
+from tests.support.paths import ROOT
+from tests.support.release import RELEASES
+
+BEFORE = "0.8.0"
+"""The last release whose nodes do not say who leads, and whose clients do not ask."""
+WORK_S = 300
+
+
+def one_address(directory, stack):
+    """The witnesses can leave only when their timeouts end. Those of the tree are no shorter."""
+    release = build_release(RELEASES[BEFORE], directory / BEFORE)
+    site = Site(directory, stack, 3, ROOT)
+    site.make_leader(site.hosts[0])
+    witnesses = [
+        Sender(site, release, kind, "steady", "one-name", label="old-") for kind in ("async", "node")
+    ]
+    sending = [Sender(site, ROOT, kind, "steady", form) for kind, form in product(senders.KINDS, ONE_ADDRESS)]
+    working = [Worker(site, ROOT, kind, form) for kind, form in product(workers.KINDS, ONE_ADDRESS)]
+    programs = [*sending, *working]
+    for worker in working:
+        worker.schedule(WORK_S, every_s=0.25)
+    wait_for_success([*witnesses, *programs], time.time())
+
+    lost = site.brokers.wait_for_leader()
+    with site.network.vanished([lost]):
+        site.brokers.kill(lost)
+        site.brokers.wait_for_leader()
+        elected_s = time.time()
+        wait_for_success([*witnesses, *programs], elected_s)
+        timed_out_s = min(first_success_s(each, elected_s) for each in witnesses)
+        late = [each.name for each in programs if first_success_s(each, elected_s) > timed_out_s]
+        assert not late, f"{late} came after a client that waited for its timeout"
+        assert not (violations := check_senders(site, sending)), violations
+
+
+def mixed_releases(directory, stack):
+    """The nodes are upgraded one by one. With both versions present, a leader of each version is lost."""
+    old = {version: build_release(RELEASES[version], directory / version) for version in ("0.7.0", BEFORE)}
+    site = Site(directory, stack, 3, old[BEFORE])
+    first, second, third = site.hosts
+    sending = [
+        Sender(site, tree, kind, "steady", label=f"{version}-")
+        for (version, tree), kind in product((old | {"tree": ROOT}).items(), ("blocking", "async", "node"))
+    ]
+    # Each returns upgraded, so the leaders are: old among old, new among old, old among both, old among
+    # new, and new among new.
+    for host in (first, first, second, third, first):
+        _lead(site, host, sending)
+        site.brokers.pause(host)
+        _wait_for_successor(site, sending)
+        site.brokers.resume(host)
+
+        _lead(site, host, sending)
+        site.brokers.kill(host)
+        _wait_for_successor(site, sending)
+        site.trees[host] = ROOT
+        site.brokers.restart(host)
+    assert not (violations := check_senders(site, sending)), violations
+
+
+def _lead(site, host, sending):
+    site.make_leader(host)
+    wait_for_success(sending, time.time())
+
+
+def _wait_for_successor(site, sending):
+    site.brokers.wait_for_leader()
+    wait_for_success(sending, time.time())
+
+
+if __name__ == "__main__":
+    with ExitStack() as exit_stack:
+        globals()[sys.argv[1]](Path(sys.argv[2]), exit_stack)
