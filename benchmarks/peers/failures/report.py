@@ -6,19 +6,22 @@ import platform
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib.metadata import version
+from itertools import product
 
 from benchmarks.harness import ROOT, median
 from benchmarks.pages import hardware, rounded, table
 from benchmarks.peers.failures import fleet, systems
 from benchmarks.peers.failures.clients import BOUND_S
-from benchmarks.peers.failures.events import FLEET
+from benchmarks.peers.failures.events import FAULTS, FLEET
 from benchmarks.peers.failures.results import Results
 from benchmarks.peers.failures.systems import CELERY_ON_TQ, RABBITMQ, SYSTEMS, TQ
 from lab.shell import run
 
 PAGE = ROOT / "docs/project/benchmarks.md"
 BEGIN = "<!-- `make peers` writes the failures' results from here to the next comment. -->"
-PAUSE_RATIO_MAX = 0.5
+PAUSE_RATIOS_MAX = {"kill": 0.5, "vanish": 0.5}
+"""Against RabbitMQ's pause. For the other faults, it is 1."""
+COUNTS = ("failed", "lost", "long_repeated", "short_repeated")
 
 Rounds = Sequence[Mapping[str, float]]
 
@@ -114,19 +117,30 @@ def settings_table() -> str:
 
 
 def verdicts(results: Results) -> list[str]:
-    """Judge the median pause of each application on tq when a host vanishes, if RabbitMQ's was measured."""
-    pauses_s = {
-        system: min(BOUND_S, median([figures["pause_s"] for figures in rounds]))
-        for system in SYSTEMS.values()
-        if (rounds := results.rounds("vanish", system.name))
-    }
-    ratios = {
-        each: pauses_s[each] / pauses_s[RABBITMQ]
-        for each in (TQ, CELERY_ON_TQ)
-        if {each, RABBITMQ} <= set(pauses_s)
-    }
-    return [
-        f"{system.title} has {ratio:.2f} of RabbitMQ's pause when a host vanishes. "
-        f"The target of at most {PAUSE_RATIO_MAX} is {'met' if ratio <= PAUSE_RATIO_MAX else 'missed'}."
-        for system, ratio in ratios.items()
-    ]
+    """Judge each application on tq in every fault that RabbitMQ has met too.
+
+    Its median pause gets a line. A count gets one only if it exceeds RabbitMQ's.
+    """
+    lines = []
+    for event, system in product(FAULTS, (TQ, CELERY_ON_TQ)):
+        ours = results.rounds(event, system.name)
+        theirs = results.rounds(event, RABBITMQ.name)
+        if not (ours and theirs):
+            continue
+        subject = f"{ROWS[event][0]}: {system.title}"
+        ratio = _median_pause_s(ours) / _median_pause_s(theirs)
+        ratio_max = PAUSE_RATIOS_MAX.get(event, 1)
+        lines.append(
+            f"{subject} has {ratio:.2f} of RabbitMQ's pause. "
+            f"The target of at most {ratio_max} is {'met' if ratio <= ratio_max else 'missed'}."
+        )
+        lines += [
+            f"{subject} has a greater count of `{name}` than RabbitMQ. The target is missed."
+            for name in COUNTS
+            if sum(each.get(name, 0) for each in ours) > sum(each.get(name, 0) for each in theirs)
+        ]
+    return lines
+
+
+def _median_pause_s(rounds: Rounds) -> float:
+    return min(BOUND_S, median([figures["pause_s"] for figures in rounds]))

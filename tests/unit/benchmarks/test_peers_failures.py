@@ -132,6 +132,21 @@ def test_the_target_is_half_of_rabbitmqs_pause_which_counts_up_to_the_bound(resu
     assert [line.split()[-1] for line in report.verdicts(results)] == ["met.", "missed."]
 
 
+@pytest.mark.parametrize(("event", "verdict"), [("kill", "missed."), ("restart", "met.")])
+def test_a_kill_needs_half_of_rabbitmqs_pause_and_a_restart_only_a_shorter_one(results, event, verdict):
+    results.add(event, "tq", figures(pause_s=0.2))
+    results.add(event, "rabbitmq", figures(pause_s=0.3))
+
+    assert [line.split()[-1] for line in report.verdicts(results)] == [verdict]
+
+
+def test_more_failed_sends_than_rabbitmq_has_miss_the_target(results):
+    results.add("kill", "tq", figures(pause_s=0.1, failed=2))
+    results.add("kill", "rabbitmq", figures(pause_s=0.3, failed=1))
+
+    assert [line.split()[-1] for line in report.verdicts(results)] == ["met.", "missed."]
+
+
 def test_every_event_has_rows_and_the_page_has_a_place_for_them():
     page = replace_generated(report.PAGE.read_text(), report.BEGIN, report.settings_table())
 
