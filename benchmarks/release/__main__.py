@@ -15,6 +15,7 @@ from benchmarks.release import LAST_RELEASE, RELEASES
 from benchmarks.release.measures import MEASURES
 from benchmarks.release.report import Samples, format_rows
 from benchmarks.release.side import extract, sampling
+from lab.hosts.senders import build_release
 from lab.processes import stop_on_signals
 
 
@@ -27,16 +28,21 @@ def main() -> None:
         help=f"{', '.join(RELEASES)} or a commit (default: %(default)s)",
     )
     parser.add_argument("--rounds", type=int, default=5, help="rounds per side (default: %(default)s)")
+    without_node = [name for name, measure in MEASURES.items() if not measure.needs_node]
     parser.add_argument(
-        "--only", nargs="+", choices=MEASURES, default=MEASURES, help="take only these measures"
+        "--only", nargs="+", choices=MEASURES, default=without_node, help="take only these measures"
     )
     arguments = parser.parse_args()
     if arguments.rounds < 1:
         parser.error("--rounds must be at least 1")
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with stop_on_signals(), tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
-        baseline = Path(directory)
-        extract(RELEASES.get(arguments.baseline, arguments.baseline), baseline)
+        baseline = Path(directory, "baseline")
+        commit = RELEASES.get(arguments.baseline, arguments.baseline)
+        if any(MEASURES[name].needs_node for name in arguments.only):
+            build_release(commit, baseline)
+        baseline.mkdir(exist_ok=True)
+        extract(commit, baseline)
         print(f"| measure | {arguments.baseline} | this tree | median ratio | range |")
         print("|---|--:|--:|--:|---|")
         for name in arguments.only:

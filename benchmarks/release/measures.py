@@ -18,6 +18,7 @@ from benchmarks.cluster_faults import kill_leaders
 from benchmarks.deployment import Deployment, deployed
 from benchmarks.fleet import load as fleet
 from benchmarks.harness import lab, memory_of
+from benchmarks.release import calls
 from benchmarks.release.payloads import write_rates
 from benchmarks.streams.__main__ import values_per_second
 from benchmarks.streams.tasks import emit_many
@@ -47,6 +48,7 @@ class Measure(NamedTuple):
     set_up: Callable[[], AbstractContextManager[Sampler]]
     samples_per_round: int = 3
     needs_warm_up: bool = True
+    needs_node: bool = False
 
 
 @contextmanager
@@ -281,6 +283,7 @@ MEASURES = {
         ("send to result on three nodes, p50 in ms", "the same, p99"), partial(_result_latency, 3)
     ),
     "cluster-send": Measure(("send one at a time on three nodes, per second", *COSTS), _cluster_sends),
+    "cluster-calls": Measure(calls.TITLES, calls.sampling, samples_per_round=15, needs_node=True),
     "cluster-start": Measure(
         ("send to start on three nodes at 100 a second, p50 in ms", *COSTS), _cluster_starts
     ),
