@@ -103,6 +103,8 @@ class Dial:
     """The endpoints at which an untrusted certificate ends the search. None stands for all."""
     is_listed: bool = True
     """False for an address that only a follower named."""
+    listed: Sequence[Route] = ()
+    """The program's configured addresses, where it can ask who leads if this node falls silent."""
     endpoints: Sequence[Endpoint] = ()
     """The lookup's answer, in the order in which to try it."""
     lookup_s: float = 0.0
@@ -111,6 +113,8 @@ class Dial:
     reached: Endpoint | None = None
     """The endpoint that accepted the TCP connection."""
     failure: Failure | None = None
+    successor: str = ""
+    """Where to find the new leader, if the connection was left because there is one."""
 
     @classmethod
     def of(cls, target: Dial | Address | str) -> Dial:

@@ -27,9 +27,11 @@ for (const { name, addresses, hosts, steps } of JSON.parse(readFileSync(CASES)))
       assert.equal(dial.endpoints[0].address, step.host ?? host);
       if (!["silent", "refused"].includes(outcome)) dial.reached = dial.endpoints[0].address;
       if (["silent", "untrusted"].includes(outcome)) dial.failure = outcome;
-      if (["leader", "follower", "lost"].includes(outcome)) selector.answered(dial);
+      if (["leader", "follower", "lost", "replaced"].includes(outcome)) selector.answered(dial);
+      if (outcome === "replaced") dial.successor = leader;
       if (outcome === "leader") continue;
-      const error = Object.assign(new (ERRORS[outcome] ?? BrokerUnavailable)(outcome), { leader });
+      const error = new (ERRORS[outcome] ?? BrokerUnavailable)(outcome);
+      if (outcome === "follower") error.leader = leader;
       assert.equal(selector.leave(dial, error).outcome === "rejected", step.is_final ?? false);
     }
   });

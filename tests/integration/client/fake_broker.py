@@ -20,7 +20,7 @@ from tests.support.waiting import DEADLINE_S
 from tq import messages
 from tq.errors import InvalidStatus, TaskNotFound, TqError, Unsupported, WorkerNotFound
 from tq.protocol.connection import Connection, Role
-from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestReceived
+from tq.protocol.events import NO_CLUSTER, CloseReceived, Failed, HelloReceived, RequestReceived
 from tq.task import CANCELLED, COMPLETED, PENDING, TaskSpec, TaskView
 
 
@@ -59,6 +59,8 @@ class FakeBroker:
         """Number of requests in each socket read."""
         self.hellos: list[HelloReceived] = []
         self.refuse_hello: TqError | None = None
+        self.leadership = NO_CLUSTER
+        """What its WELCOME says about who leads."""
         self.silent_after: int | None = None
         """Stop replying to HELLO after this many."""
         self.peers: set[_Peer] = set()
@@ -339,7 +341,7 @@ class _Peer(asyncio.Protocol):
         if self._broker.silent_after is not None and len(self._broker.hellos) > self._broker.silent_after:
             return
         if self._broker.refuse_hello is None:
-            self._connection.accept_hello("node1")
+            self._connection.accept_hello("node1", leadership=self._broker.leadership)
         else:
             self._connection.refuse_hello(self._broker.refuse_hello)
 

@@ -22,8 +22,10 @@ def play(selector, dial, outcome, leader="", hosts=()):
     dial.found([Endpoint(2, (host, 1)) for host in hosts or [dial.address.host]], 0)
     dial.reached = None if outcome in ("silent", "refused") else dial.endpoints[0]
     dial.failure = Failure(outcome) if outcome in ("silent", "untrusted") else None
-    if outcome in ("leader", "follower", "lost"):
+    if outcome in ("leader", "follower", "lost", "replaced"):
         selector.connected()
+    if outcome == "replaced":
+        dial.successor = leader
     if outcome == "follower":
         selector.review(dial, NotLeader(leader=leader))
         selector.redirect(dial.address, leader)

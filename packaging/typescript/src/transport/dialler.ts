@@ -17,6 +17,7 @@ const PROBE_MS = 10_000;
 export class Dialler {
   readonly socket: net.Socket;
   #stopTimer: (() => void) | undefined;
+  readonly #connectMs: number;
   #deadlineMs = Infinity;
   #isFinished = false;
 
@@ -26,9 +27,10 @@ export class Dialler {
     readonly onLate: (error: BrokerUnavailable) => void,
   ) {
     const { host, port } = dial.route.address;
+    this.#connectMs = dial.connectMs ?? CONNECT_MS;
     const family = net.isIP(host);
     if (family) this.#found([{ address: host, family }]);
-    else this.#allow(Math.min(dial.reachMs + (dial.isListed ? CONNECT_MS : 0), LOOKUP_MS_MAX));
+    else this.#allow(Math.min(dial.reachMs + (dial.isListed ? this.#connectMs : 0), LOOKUP_MS_MAX));
     const lookup: net.LookupFunction = (_, options, callback) => {
       lookUp(dial.route, secure?.lookup ?? dns.lookup, options).then(
         (found) => {
@@ -59,10 +61,10 @@ export class Dialler {
 
   #found(endpoints: Endpoint[]): void {
     this.dial.endpoints = this.dial.route.inOrder(endpoints);
-    this.#deadlineMs = performance.now() + CONNECT_MS;
+    this.#deadlineMs = performance.now() + this.#connectMs;
     // Node tries the endpoints in turn, and the last should get `reachMs` too.
     const staggerMs = net.getDefaultAutoSelectFamilyAttemptTimeout() * (endpoints.length - 1);
-    this.#allow(Math.min(this.dial.reachMs + staggerMs, CONNECT_MS));
+    this.#allow(Math.min(this.dial.reachMs + staggerMs, this.#connectMs));
   }
 
   /** Start the timeout of the next step. */

@@ -21,12 +21,18 @@ export interface Dial {
   readonly reachMs: number;
   /** False for an address that only a follower named, whose lookup gets only `reachMs`. */
   readonly isListed: boolean;
+  /** The program's configured addresses, where it can ask who leads if this node falls silent. */
+  readonly listed: readonly Route[];
+  /** A shorter timeout for TCP, TLS and the handshake together. */
+  readonly connectMs?: number;
   /** The lookup's answer, in the order in which to try it. */
   endpoints: Endpoint[];
   /** The IP address that accepted the TCP connection. */
   reached?: string | undefined;
   /** The lookup or TCP got no answer in time, or the node's certificate did not verify. */
   failure?: "silent" | "untrusted";
+  /** Where to find the new leader, if the connection was left because there is one. */
+  successor?: string;
 }
 
 /** The endpoints behind one address, and the order in which to try them. */

@@ -48,7 +48,10 @@ export class NodeSelector {
     let reachMs = Infinity;
     if (!isListed) reachMs = HINT_TRY_MS * 2 ** Math.min(silences, DOUBLINGS_MAX);
     else if (this.addresses.length > 1 && silences < DOUBLINGS_MAX) reachMs = FIRST_TRY_MS * 2 ** silences;
-    return { route, reachMs, isListed, endpoints: [] };
+    const routes = this.addresses.map((each) => this.#history(each).route);
+    const turn = this.#turn % routes.length;
+    const listed = [...routes.slice(turn), ...routes.slice(0, turn)];
+    return { route, reachMs, isListed, listed, endpoints: [] };
   }
 
   /** Record that the node completed the handshake. */
@@ -58,7 +61,7 @@ export class NodeSelector {
   }
 
   /**
-   * Move on from a node, to the leader if the error names it, and return the error to act on. An untrusted
+   * Move on from a node, to the leader if one is named, and return the error to act on. An untrusted
    * certificate becomes BrokerUnavailable while another node may still serve the call.
    */
   leave(dial: Dial, error: TqError): TqError {
@@ -74,7 +77,7 @@ export class NodeSelector {
     if (endpoint) dial.route.demote(endpoint);
 
     const isPassedOver = dial.failure === "untrusted" && this.#passesOver(dial);
-    this.#leader = this.#leaderToFollow(error, address);
+    this.#leader = this.#leaderToFollow(dial.successor ?? error.leader, address);
     if (position >= 0) this.#turn = this.#leader ? position : position + 1;
     return isPassedOver ? new BrokerUnavailable(error.message, { cause: error }) : error;
   }
@@ -97,7 +100,7 @@ export class NodeSelector {
     return isFirst && !this.#leader && (this.addresses.length > 1 || endpoints.length > 1);
   }
 
-  #leaderToFollow({ leader }: TqError, from: Address): Address | undefined {
+  #leaderToFollow(leader: string | undefined, from: Address): Address | undefined {
     if (!leader || leader === from.text) return undefined;
     const address = parseAddress(leader);
     const history = this.#history(address);

@@ -1,12 +1,20 @@
 /**
- * Decides when a program pings a silent node, and when it leaves it. It does no I/O. `tq/client/silence.py`
- * states the rules, and `tests/conformance/vectors/silence.json` holds Python and this module to the same cases.
+ * Decides when a program pings a silent node, asks another about it, or leaves it. It does no I/O.
+ * `tq/client/silence.py` states the rules, and `tests/conformance/vectors/silence.json` holds Python and this
+ * module to the same cases.
  *
  * Node cannot see whether its send buffer drains. A large request therefore gets extra time, during which a
  * second connection, the probe, tells a slow link from a dead host.
  */
 
+import type { Leadership, LeaderInquiry } from "./leader-inquiry.js";
+import type { Dial } from "./routes.js";
+
 const CHECKS_AFTER_PING = 2;
+/** The time between pings while a node answers them, and between checks while an unsafe request has no reply. */
+const REPEAT_MS = 1_000;
+/** The silence before an idle connection to a cluster's node is pinged. A worker waits for tasks on it. */
+const CLUSTER_IDLE_MS = 1_500;
 /** A request gets another quarter of `answerMs` for this many bytes. */
 const BYTES_PER_QUARTER = 128 * 1024;
 
@@ -23,37 +31,44 @@ export interface Timeouts {
 }
 
 /** With several addresses they are short, so that a worker leaves a hung leader while it still has its leases. */
-export function timeoutsFor(addressCount: number): Timeouts {
+export function timeoutsFor(addressCount: number, isCluster: boolean): Timeouts {
   const [pingMs, answerMs] = addressCount > 1 ? [1_500, 2_000] : [4_500, 6_000];
-  return { pingMs, answerMs, idleMs: Infinity, countsWhileIdle: true };
+  return { pingMs, answerMs, idleMs: isCluster ? CLUSTER_IDLE_MS : Infinity, countsWhileIdle: true };
 }
 
 export type Awaited = "nothing" | "push" | "reply";
-export type Action = "wait" | "ping" | "probe" | "leave";
+export type Action = "wait" | "ping" | "ask" | "probe" | "leave";
 
 /** What a check needs to know about the requests that have no reply. */
 export interface Unanswered {
   /** The size of the largest. */
   uploadBytes: number;
+  /** Whether every one could be sent again. */
+  isRepeatable: boolean;
 }
 
 /** Follows the silence of one connection, which calls `check` at `dueMs`. Any method may move that time. */
 export class Silence {
+  /** After "ask", the attempt whose result `answered` awaits. Data from the node withdraws it. */
+  question: Dial | undefined;
   #awaited: Awaited = "nothing";
+  #hasPinged = false;
   #silentChecks = 0;
   #extraMs = 0;
   #timeoutDueMs = Infinity;
   #idleDueMs = Infinity;
+  #inquiryDueMs = Infinity;
 
   constructor(
     readonly timeouts: Timeouts,
     nowMs: number,
+    readonly inquiry?: LeaderInquiry,
   ) {
     this.heard(nowMs, "nothing");
   }
 
   get dueMs(): number {
-    return Math.min(this.#timeoutDueMs, this.#idleDueMs);
+    return Math.min(this.#timeoutDueMs, this.#idleDueMs, this.#inquiryDueMs);
   }
 
   /** Whether only a large request still keeps the connection open. */
@@ -70,6 +85,13 @@ export class Silence {
     this.#extraMs = 0;
     this.#timeoutDueMs = isIdle && !countsWhileIdle ? Infinity : nowMs + pingMs;
     this.#idleDueMs = isIdle ? nowMs + idleMs : Infinity;
+    this.#inquiryDueMs = isIdle ? Infinity : nowMs + this.#patienceMs(nowMs);
+    if (this.#hasPinged) {
+      this.inquiry?.begin();
+      this.#inquiryDueMs = Math.max(this.#inquiryDueMs, nowMs + REPEAT_MS);
+    }
+    this.#hasPinged = false;
+    this.question = undefined;
   }
 
   /** Record that a request has begun. */
@@ -77,29 +99,61 @@ export class Silence {
     if (this.#awaited === "reply") return;
     this.#awaited = "reply";
     this.#idleDueMs = Infinity;
+    this.#inquiryDueMs = nowMs + this.#patienceMs(nowMs);
     if (!this.timeouts.countsWhileIdle && !this.#silentChecks)
       this.#timeoutDueMs = nowMs + this.timeouts.pingMs;
   }
 
   /** Return what to do now. */
-  check(nowMs: number, { uploadBytes }: Unanswered): Action {
+  check(nowMs: number, { uploadBytes, isRepeatable }: Unanswered): Action {
     if (nowMs >= this.#timeoutDueMs) {
       this.#silentChecks++;
       this.#timeoutDueMs = nowMs + this.timeouts.answerMs / CHECKS_AFTER_PING;
       if (this.isOverdue) return this.#allowUpload(nowMs, uploadBytes);
       if (this.#silentChecks === 1) return this.#ping(nowMs);
     }
-    return nowMs >= this.#idleDueMs ? this.#ping(nowMs) : "wait";
+    if (nowMs >= this.#idleDueMs) return this.#ping(nowMs);
+    return nowMs >= this.#inquiryDueMs && this.inquiry
+      ? this.#inquire(this.inquiry, nowMs, isRepeatable)
+      : "wait";
+  }
+
+  /** Record the result of a question: a WELCOME, or nothing if it failed. */
+  answered(question: Dial, answer: Leadership | undefined, nowMs: number): void {
+    if (question !== this.question || !this.inquiry) return;
+    this.question = undefined;
+    this.#inquiryDueMs = nowMs + this.inquiry.judge(question, answer, nowMs);
   }
 
   /** Say why the node is left, in words that follow its address. */
   explain(): string {
-    return "has stopped answering";
+    return `has stopped answering${this.inquiry?.successor ? ", and another node leads now" : ""}`;
+  }
+
+  #patienceMs(nowMs: number): number {
+    return this.inquiry?.patienceMs(nowMs) ?? Infinity;
   }
 
   #ping(nowMs: number): Action {
-    this.expect(nowMs);
+    if (!this.#hasPinged) {
+      this.#hasPinged = true;
+      if (this.#awaited === "nothing") this.expect(nowMs);
+      this.#awaited = "reply";
+      this.#inquiryDueMs = nowMs + this.#patienceMs(nowMs);
+    }
     return "ping";
+  }
+
+  #inquire(inquiry: LeaderInquiry, nowMs: number, isRepeatable: boolean): Action {
+    if (!this.#hasPinged) return this.#ping(nowMs);
+    if (!isRepeatable) {
+      this.#inquiryDueMs = nowMs + REPEAT_MS;
+      return "wait";
+    }
+    if (inquiry.successor) return "leave";
+    this.#inquiryDueMs = Infinity;
+    this.question = inquiry.nextQuestion();
+    return "ask";
   }
 
   #allowUpload(nowMs: number, bytes: number): Action {
