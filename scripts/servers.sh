@@ -1,16 +1,24 @@
 #!/bin/sh
 # Installs Redis, RabbitMQ, PostgreSQL, PgBouncer, MariaDB, HAProxy and nginx from Debian where they are missing, and
 # starts none of them: tests run private instances. Needs root, or sudo that asks nothing.
+# Usage: servers.sh [PACKAGE]...    Without arguments, it installs them all.
 set -eu
 
+is_installed() {
+  case $1 in
+    redis-server) command -v redis-server ;;
+    rabbitmq-server) ls /usr/lib/rabbitmq/bin/rabbitmq-server ;;
+    postgresql) ls /usr/lib/postgresql/*/bin/postgres ;;
+    mariadb-server) test -x /usr/sbin/mariadbd ;;
+    *) test -x "/usr/sbin/$1" ;;
+  esac >/dev/null 2>&1
+}
+
+test $# -gt 0 || set -- redis-server rabbitmq-server postgresql pgbouncer mariadb-server haproxy nginx
 missing=
-command -v redis-server >/dev/null || missing="$missing redis-server"
-ls /usr/lib/rabbitmq/bin/rabbitmq-server >/dev/null 2>&1 || missing="$missing rabbitmq-server"
-ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || missing="$missing postgresql"
-test -x /usr/sbin/pgbouncer || missing="$missing pgbouncer"
-test -x /usr/sbin/mariadbd || missing="$missing mariadb-server"
-test -x /usr/sbin/haproxy || missing="$missing haproxy"
-test -x /usr/sbin/nginx || missing="$missing nginx"
+for package; do
+  is_installed "$package" || missing="$missing $package"
+done
 test -n "$missing" || exit 0
 
 as_root=

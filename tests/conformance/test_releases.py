@@ -104,7 +104,7 @@ def current_surface():
 
 
 def released_module(module):
-    """CI takes only the modules that `test_node_suite` does not run."""
+    """`make test-typescript` takes only the modules that `test_node_suite` does not run."""
     is_repeat = is_unchanged_since(LAST_RELEASE, PACKAGE / f"test/{module}.test.mjs")
     return pytest.param(module, marks=pytest.mark.long("last-release") if is_repeat else ())
 

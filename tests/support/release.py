@@ -40,7 +40,7 @@ def releases_since(version: str) -> list[str]:
 def upgrades_since(version: str) -> list[object]:
     """`releases_since` as the parameters of a test that runs their processes.
 
-    CI takes only the first and the last, so that its duration does not grow with each release.
+    `make test-all` takes only the first and the last, so that its duration does not grow with each release.
     """
     return [
         pytest.param(each, marks=() if each in (version, LAST_RELEASE) else pytest.mark.long("upgrades"))

@@ -31,7 +31,7 @@ OTHER_PYTHONS = [
     for python in PYTHONS
     if python != THIS_PYTHON
 ]
-"""Other areas run the same tests on this one. CI adds only the newest."""
+"""Other areas run the same tests on this one. `make test-pythons` adds only the newest."""
 
 
 def test_the_tested_versions_are_the_declared_ones():

@@ -1,4 +1,4 @@
-"""The contract and every fault, with each framework and database. CI runs only a sample of these."""
+"""The contract and every fault, with each framework and database. `make test-all` runs a sample."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
