@@ -20,6 +20,7 @@ from tq.admin.deployment.certificates import HOST_LIFETIME, Authority
 from tq.admin.deployment.files import Writer
 from tq.client.tls import client_context
 from tq.errors import TqError
+from tq.limits import ADMIN_HELLO_NAME
 from tq.messages import TransferLeadership
 
 SHARED_NAME = "all.tq.test"
@@ -68,8 +69,10 @@ class Site:
         return env if form == "listed" else env | {"TQ_BROKER_ADDR": f"{ONE_ADDRESS[form]}:{TCP_PORT}"}
 
     def operator(self) -> Client:
+        """Return a client that connects as `tq-admin` does, so also when senders fill the port."""
         env = self.env("operator")
-        return Client(env["TQ_BROKER_ADDR"], api_key=env["TQ_API_KEY"], tls=client_context(env["TQ_TLS_CA"]))
+        tls = client_context(env["TQ_TLS_CA"])
+        return Client(env["TQ_BROKER_ADDR"], api_key=env["TQ_API_KEY"], tls=tls, name=ADMIN_HELLO_NAME)
 
     def start(self, name: str, *command: str, env: Mapping[str, str] | None = None) -> Process:
         """Start a program on the clients' host."""
