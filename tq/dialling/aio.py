@@ -9,18 +9,20 @@ import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from math import inf
 from types import BuiltinFunctionType
 from typing import TypeVar
 
 from tq.dialling.lookups import literal, look_up_in_background, record_answer
-from tq.dialling.routes import STAGGER_S, Dial, Endpoint, Failure, Route
+from tq.dialling.routes import REPEAT_S, STAGGER_S, Dial, Endpoint, Failure, Route
 from tq.host import socket_error
 
 LAST_POLL_S = 0.02
 """Added to a timeout once it has passed, so that a loop that was blocked first sees what has arrived."""
 
 _T = TypeVar("_T")
+_Opened = tuple[socket.socket, Endpoint]
 
 
 async def connect(
@@ -45,14 +47,19 @@ async def connect(
     deadline = min(deadline, now_s + timeout_s)
     tcp_s = dial.tcp_timeout_s(max(deadline - now_s, 0.0))
     try:
-        if tls is None and is_literal:
-            # TCP is the only step, and the loop opens a socket of its own much faster.
-            await _within(tcp_s, loop.create_connection(lambda: protocol, *dial.address))
-            dial.reached = found[0]
-            return deadline
-        sock, dial.reached = await _within(tcp_s, _open(found[0]) if len(found) == 1 else _race(dial))
+        opened: _Opened | None
+        if len(found) > 1:
+            opened = await _within(tcp_s, _race(dial))
+        else:
+            # If TCP is the only step, the loop opens a socket of its own much faster.
+            first = _open_plainly(dial, protocol) if tls is None and is_literal else _open(found[0])
+            opened = await _within(tcp_s, _with_repeats(dial, first) if dial.is_repeated else first)
     except OSError as error:
         raise dial.tcp_failed(_with_reason(error), tcp_s) from None
+    if opened is None:
+        dial.reached = found[0]
+        return deadline
+    sock, dial.reached = opened
     try:
         async with asyncio.timeout_at(deadline if tls else None):
             name = dial.address.host if tls else None
@@ -102,16 +109,68 @@ async def _within(seconds: float, step: Awaitable[_T]) -> _T:
             timer.cancel()
 
 
-async def _open(endpoint: Endpoint) -> tuple[socket.socket, Endpoint]:
+async def _with_repeats(dial: Dial, first: Awaitable[_Opened | None]) -> _Opened | None:
+    """Wait for the first try. If it is slow, race others against it, and cancel it if one of those wins."""
+    loop = asyncio.get_running_loop()
+    race: asyncio.Task[_Opened] | None = None
+
+    async def run_race() -> _Opened:
+        opened = await _race(dial)
+        interruption.reschedule(loop.time())
+        return opened
+
+    def begin_race() -> None:
+        nonlocal race
+        race = loop.create_task(run_race())
+
+    timer = loop.call_later(REPEAT_S, begin_race)
+    try:
+        async with asyncio.timeout(None) as interruption:
+            return await first
+    except TimeoutError:
+        if race is None or not interruption.expired():
+            raise
+        opened = race.result()
+        race = None
+        return opened
+    finally:
+        timer.cancel()
+        if race is not None:
+            _discard(race)
+
+
+async def _open_plainly(dial: Dial, protocol: asyncio.Protocol) -> None:
+    await asyncio.get_running_loop().create_connection(lambda: protocol, *dial.address)
+
+
+async def _open(endpoint: Endpoint) -> _Opened:
     # The loop turns Nagle's algorithm off only if the socket names its protocol.
     sock = socket.socket(endpoint.family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         sock.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(sock, endpoint.sockaddr)
+        await _connect_socket(sock, endpoint)
     except BaseException:
         sock.close()
         raise
     return sock, endpoint
+
+
+async def _connect_socket(sock: socket.socket, endpoint: Endpoint) -> None:
+    """uvloop's `sock_connect` looks up even an IP address, and so waits behind the application's lookups."""
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, asyncio.BaseEventLoop):  # the one on Windows has no `add_writer`
+        await loop.sock_connect(sock, endpoint.sockaddr)
+        return
+    with suppress(BlockingIOError):
+        sock.connect(endpoint.sockaddr)
+    has_ended = asyncio.Event()
+    loop.add_writer(sock, has_ended.set)
+    try:
+        await has_ended.wait()
+    finally:
+        loop.remove_writer(sock)
+    if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise socket_error(code)
 
 
 def _with_reason(error: OSError) -> OSError:
@@ -119,17 +178,17 @@ def _with_reason(error: OSError) -> OSError:
     return socket_error(error.errno) if error.errno and "Connect call failed" in str(error) else error
 
 
-async def _race(dial: Dial) -> tuple[socket.socket, Endpoint]:
+async def _race(dial: Dial) -> _Opened:
     """Return the first connection that opens. Each endpoint starts after STAGGER_S or after a failure."""
     waiting = deque(dial.endpoints)
-    opening: dict[asyncio.Task[tuple[socket.socket, Endpoint]], Endpoint] = {}
+    repeats = dial.repeats()
+    opening: dict[asyncio.Task[_Opened], Endpoint] = {}
     try:
         while waiting or opening:
-            if waiting:
-                endpoint = waiting.popleft()
+            if endpoint := waiting.popleft() if waiting else next(repeats, None):
                 opening[asyncio.create_task(_open(endpoint))] = endpoint
             done, _ = await asyncio.wait(
-                opening, timeout=STAGGER_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                opening, timeout=STAGGER_S if waiting else REPEAT_S, return_when=asyncio.FIRST_COMPLETED
             )
             for task in done:
                 endpoint = opening.pop(task)
@@ -140,5 +199,9 @@ async def _race(dial: Dial) -> tuple[socket.socket, Endpoint]:
         raise OSError("no address accepted the connection")
     finally:
         for task in opening:
-            if not task.cancel() and not task.cancelled() and task.exception() is None:
-                task.result()[0].close()
+            _discard(task)
+
+
+def _discard(opening: asyncio.Task[_Opened]) -> None:
+    if not opening.cancel() and not opening.cancelled() and opening.exception() is None:
+        opening.result()[0].close()

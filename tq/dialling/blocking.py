@@ -10,7 +10,7 @@ from collections import deque
 from typing import cast
 
 from tq.dialling.lookups import literal, look_up
-from tq.dialling.routes import SLOW_LOOKUP_S, STAGGER_S, Dial, Endpoint, Failure
+from tq.dialling.routes import REPEAT_S, SLOW_LOOKUP_S, STAGGER_S, Dial, Endpoint, Failure
 from tq.host import socket_error
 
 TIMEOUT_S_MIN = 0.001
@@ -34,7 +34,7 @@ def connect(
     deadline = min(deadline, now_s + timeout_s)
     tcp_s = dial.tcp_timeout_s(max(deadline - now_s, TIMEOUT_S_MIN))
     try:
-        sock, dial.reached = _open(found[0], tcp_s) if len(found) == 1 else _race(dial, tcp_s)
+        sock, dial.reached = _open_single(dial, tcp_s) if len(found) == 1 else _race(dial, tcp_s)
     except OSError as error:
         raise dial.tcp_failed(error, tcp_s) from None
     try:
@@ -56,6 +56,27 @@ def _start_tls(dial: Dial, sock: socket.socket, tls: ssl.SSLContext, deadline: f
         raise
 
 
+def _open_single(dial: Dial, timeout_s: float) -> tuple[socket.socket, Endpoint]:
+    """Connect to the only endpoint. A race begins only if that is slow, as a blocking call is cheaper."""
+    (endpoint,) = dial.endpoints
+    if not dial.is_repeated or timeout_s <= REPEAT_S:
+        return _open(endpoint, timeout_s)
+    began_s = time.monotonic()
+    sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
+    try:
+        sock.settimeout(REPEAT_S)
+        sock.connect(endpoint.sockaddr)
+    except TimeoutError:  # the kernel goes on trying
+        return _race(dial, timeout_s - REPEAT_S, begun=sock)
+    except BaseException as error:
+        sock.close()
+        if not isinstance(error, OSError) or time.monotonic() - began_s < REPEAT_S:
+            raise
+        # A socket class that tunnels, such as that of PySocks, gives up for good at its timeout.
+        return _open(endpoint, timeout_s - REPEAT_S)
+    return sock, endpoint
+
+
 def _open(endpoint: Endpoint, timeout_s: float) -> tuple[socket.socket, Endpoint]:
     """Connect to one endpoint. With a timeout of zero, it only begins to."""
     sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
@@ -69,24 +90,29 @@ def _open(endpoint: Endpoint, timeout_s: float) -> tuple[socket.socket, Endpoint
     return sock, endpoint
 
 
-def _race(dial: Dial, timeout_s: float) -> tuple[socket.socket, Endpoint]:
-    """Return the first connection that opens. Each endpoint starts after STAGGER_S or after a failure."""
+def _race(dial: Dial, timeout_s: float, begun: socket.socket | None = None) -> tuple[socket.socket, Endpoint]:
+    """Return the first connection that opens. Each endpoint starts after STAGGER_S or after a failure.
+
+    begun: a socket that is still connecting to the first endpoint.
+    """
     deadline = time.monotonic() + timeout_s
     waiting = deque(dial.endpoints)
+    repeats = dial.repeats()
     with selectors.DefaultSelector() as opening:
         try:
+            if begun is not None:
+                opening.register(begun, selectors.EVENT_WRITE, waiting.popleft())
             while waiting or opening.get_map():
                 if (left_s := deadline - time.monotonic()) <= 0:
                     raise TimeoutError
-                if waiting:
-                    endpoint = waiting.popleft()
+                if endpoint := waiting.popleft() if waiting else next(repeats, None):
                     try:
                         sock, _ = _open(endpoint, 0)
                     except OSError as error:
                         dial.refusals[endpoint] = error
                         continue
                     opening.register(sock, selectors.EVENT_WRITE, endpoint)
-                for key, _ in opening.select(min(STAGGER_S, left_s) if waiting else left_s):
+                for key, _ in opening.select(min(STAGGER_S if waiting else REPEAT_S, left_s)):
                     sock = cast(socket.socket, opening.unregister(key.fileobj).fileobj)
                     if not (code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
                         return sock, key.data

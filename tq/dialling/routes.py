@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from math import inf
@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 STAGGER_S = 0.25
 """How long one endpoint of a name is tried alone, before the next is tried beside it, as in RFC 8305."""
+REPEAT_S = 0.5
+"""How long TCP stays unanswered before the only address is tried again beside it."""
+REPEATS_MAX = 8
 SLOW_LOOKUP_S = 0.25
 """The result of a lookup that took this long is kept, because the attempt that began it may have given up."""
 KEEP_ANSWER_S = 30.0
@@ -103,6 +106,8 @@ class Dial:
     """The endpoints at which an untrusted certificate ends the search. None stands for all."""
     is_listed: bool = True
     """False for an address that only a follower named."""
+    is_repeated: bool = False
+    """Whether TCP is tried again beside an unanswered try, which a balancer may have sent to a lost host."""
     listed: Sequence[Route] = ()
     """The program's configured addresses, where it can ask who leads if this node falls silent."""
     endpoints: Sequence[Endpoint] = ()
@@ -138,6 +143,12 @@ class Dial:
     def tcp_timeout_s(self, left_s: float) -> float:
         """Return the time for TCP, in which even the last endpoint gets `reach_s`."""
         return min(self.reach_s + STAGGER_S * (len(self.endpoints) - 1), left_s)
+
+    def repeats(self) -> Iterator[Endpoint]:
+        """Yield the endpoints to try again, one each REPEAT_S. They take turns, and none that has refused."""
+        for turn in range(REPEATS_MAX if self.is_repeated else 0):
+            if silent := [each for each in self.endpoints if each not in self.refusals]:
+                yield silent[turn % len(silent)]
 
     def lookup_timed_out(self) -> DialTimeout:
         self.failure = Failure.SILENT

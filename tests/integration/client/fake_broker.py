@@ -78,6 +78,10 @@ class FakeBroker:
     def address(self) -> str:
         return "{}:{}".format(*self._at)
 
+    @property
+    def listener(self):
+        return self._server.sockets[0]
+
     def __enter__(self) -> Self:
         self._thread.start()
         self.listen()

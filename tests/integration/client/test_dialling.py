@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import os
 import socket
 import ssl
 import subprocess
@@ -13,6 +14,7 @@ import time
 from contextlib import ExitStack
 
 import pytest
+import uvloop
 from celery import Celery
 from kombu.exceptions import OperationalError
 
@@ -20,12 +22,15 @@ from lab.ports import ReservedPort
 from lab.proxies import black_hole
 from lab.slow_proxy import SlowProxies
 from tests.integration.broker.auth.certificates import Authority
+from tests.integration.client.balancer import first_pick_lost
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker
 from tests.support.waiting import DEADLINE_S
 from tq import AsyncClient, Client, messages
+from tq.client.routing import NodeSelector, parse_addresses
 from tq.client.transport import aio_connection
 from tq.client.transport.sync_connection import ClientConnection
+from tq.dialling.routes import REPEATS_MAX
 from tq.errors import AuthenticationFailed, BrokerUnavailable, NotLeader
 
 pytestmark = pytest.mark.usefixtures("linux")
@@ -92,6 +97,102 @@ def test_a_silent_host_does_not_use_up_the_call(flavour, nodes, addresses):
     with ClientDriver(flavour, addresses, connect_timeout="1h") as client:
         client.submit_task("mail")
     assert len(broker.order) == 1
+
+
+@every_flavour
+@pytest.mark.parametrize("form", ["ip", "name", "tls", "several endpoints"])
+def test_the_only_address_is_tried_again_beside_a_pick_that_stays_silent(flavour, form, nodes, authority):
+    broker = nodes.add_broker(authority if form == "tls" else None)
+    address = {"ip": broker.address, "several endpoints": nodes.one_name}.get(form, f"a.tq.test:{nodes.port}")
+    tls = authority.trusting() if form == "tls" else None
+    with first_pick_lost(broker), ClientDriver(flavour, address, tls=tls, connect_timeout="1h") as client:
+        client.submit_task("mail")
+    assert (len(broker.hellos), len(broker.order)) == (1, 1)
+
+
+def test_repeats_are_few_and_leave_the_first_try_its_time(nodes, monkeypatch):
+    opened = []
+
+    class Counted(socket.socket):
+        def connect(self, address):
+            opened.append(self)
+            assert opened[0].fileno() >= 0
+            super().connect(address)
+
+    nodes.add_silent()
+    monkeypatch.setattr("tq.dialling.blocking.REPEAT_S", 0.01)
+    monkeypatch.setattr(socket, "socket", Counted)
+    dial = NodeSelector(parse_addresses(f"a.tq.test:{nodes.port}"), time.monotonic).next_dial()
+    with pytest.raises(BrokerUnavailable, match=r"no connection to a\.tq\.test:\d+ within"):
+        ClientConnection.open(dial, timeout_s=1.5)
+    assert 1 < len(opened) <= 1 + REPEATS_MAX
+    assert {each.fileno() for each in opened} == {-1}
+
+
+def test_a_slow_socket_class_that_tunnels_still_connects(nodes, monkeypatch):
+    class Tunnelled(socket.socket):
+        """Like that of PySocks, it cannot connect without blocking, and wraps a timeout in its own error."""
+
+        def connect(self, address):
+            time.sleep(min(self.gettimeout(), 0.7))
+            if self.gettimeout() < 0.7:
+                self.close()
+                raise OSError("Socket error: timed out")
+            super().connect(address)
+
+    broker = nodes.add_broker()
+    monkeypatch.setattr(socket, "socket", Tunnelled)
+    with Client(broker.address) as client:
+        client.submit_task("mail")
+    assert len(broker.order) == 1
+
+
+@pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_a_connection_by_name_sends_small_requests_at_once(loop, nodes):
+    async def read_option():
+        connection = await aio_connection.ClientConnection.open(f"a.tq.test:{nodes.port}")
+        option = connection._transport.get_extra_info("socket").getsockopt(
+            socket.IPPROTO_TCP, socket.TCP_NODELAY
+        )
+        connection.close()
+        await connection.wait_closed()
+        return option
+
+    nodes.add_broker()
+    with asyncio.Runner(loop_factory=loop) as runner:
+        assert runner.run(read_option())
+
+
+CRAWLER = """
+import asyncio, os, ssl, sys, tq, uvloop
+
+async def send():
+    lookups = [asyncio.ensure_future(asyncio.get_running_loop().getaddrinfo("stuck", 1)) for _ in range(6)]
+    await asyncio.sleep(0)
+    client = tq.AsyncClient(sys.argv[1], tls=ssl.create_default_context(cafile=sys.argv[2]))
+    try:
+        await client.submit_task("mail")
+        print(sum(not each.done() for each in lookups), flush=True)
+    finally:
+        os._exit(0)  # libuv would wait for the lookups
+
+uvloop.run(send())
+"""
+
+
+@pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
+def test_the_applications_hanging_lookups_do_not_keep_uvloop_from_connecting(host, authority, tmp_path):
+    """glibc opens HOSTALIASES before it asks DNS for a name without a dot, and a pipe holds it there."""
+    os.mkfifo(aliases := tmp_path / "aliases")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.issue("broker", host=host))
+    with FakeBroker(context) as broker:
+        command = [sys.executable, "-c", CRAWLER, broker.address.replace("127.0.0.1", host), authority.path]
+        env = os.environ | {"HOSTALIASES": str(aliases)}
+        pending = subprocess.check_output(command, env=env, timeout=2 * DEADLINE_S)
+    assert len(broker.order) == 1
+    if int(pending) == 0:
+        pytest.skip("this system's resolver does not read HOSTALIASES")
 
 
 @every_flavour

@@ -6,57 +6,21 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
 from tests.integration.client.driver import FLAVOURS, ClientDriver
-from tests.integration.client.fake_broker import FakeBroker, Fault
+from tests.integration.client.trio import Trio
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import AsyncClient, Client, ids, messages
 from tq.client.routing import NodeSelector, parse_addresses
 from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import AuthenticationFailed, BrokerUnavailable, OutcomeUnknown
-from tq.protocol.events import NO_CLUSTER, Leadership
+from tq.protocol.events import NO_CLUSTER
 
 every_flavour = pytest.mark.parametrize("flavour", FLAVOURS)
 PATIENT = {"keepalive": "1h", "timeout": DEADLINE_S}
-
-
-class Trio:
-    """`old` leads in term 1."""
-
-    def __init__(self, stack):
-        self.nodes = [stack.enter_context(FakeBroker()) for _ in range(3)]
-        self.old, self.follower, self.new = self.nodes
-        self.addresses = [each.address for each in self.nodes]
-        self.elect(self.old, 1, self.nodes)
-
-    def elect(self, leader, term, known_to):
-        for node in known_to:
-            node.leadership = Leadership(term, node.address, leader.address)
-
-    def silence_old(self, *kinds):
-        self.old.plan(messages.Ping, *[Fault.HOLD] * 100)
-        for kind in kinds:
-            self.old.plan(kind, Fault.HOLD)
-
-    def replace_old(self, *kinds):
-        self.silence_old(*kinds)
-        self.elect(self.new, 2, [self.follower, self.new])
-
-    @contextmanager
-    def answering_once(self, node, condition):
-        """Let `old` answer what it has held, as soon as the condition is true of the node."""
-
-        def answer():
-            node.wait_until(condition)
-            self.old.answer_held()
-
-        with ThreadPoolExecutor(1) as pool:
-            answering = pool.submit(answer)
-            yield
-            answering.result()
 
 
 @pytest.fixture

@@ -23,6 +23,8 @@ export interface Dial {
   readonly isListed: boolean;
   /** The program's configured addresses, where it can ask who leads if this node falls silent. */
   readonly listed: readonly Route[];
+  /** Whether TCP is tried again beside an unanswered try, because this is the program's only address. */
+  readonly isRepeated?: boolean;
   /** A shorter timeout for TCP, TLS and the handshake together. */
   readonly connectMs?: number;
   /** The lookup's answer, in the order in which to try it. */

@@ -51,7 +51,8 @@ export class NodeSelector {
     const routes = this.addresses.map((each) => this.#history(each).route);
     const turn = this.#turn % routes.length;
     const listed = [...routes.slice(turn), ...routes.slice(0, turn)];
-    return { route, reachMs, isListed, listed, endpoints: [] };
+    const isRepeated = isListed && this.addresses.length === 1;
+    return { route, reachMs, isListed, isRepeated, listed, endpoints: [] };
   }
 
   /** Record that the node completed the handshake. */
