@@ -16,6 +16,7 @@ from tests.support.admin import Admin
 from tests.support.brokers import start_broker
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
+from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import Deployment, Servers, admin, deployed
 from tq.client.aio import AsyncClient
 from tq.ids import from_text
@@ -24,7 +25,7 @@ from tq.messages import ForgetMany
 
 async def deployment_of_every_kind(deployment: Deployment) -> dict[str, str]:
     """One job of each kind; ids by kind."""
-    broker = await deployment.broker()
+    broker = await deployment.broker(EXPIRING)
     ids = {"completed": await broker.enqueue(), "dead": await broker.enqueue(priority=2)}
     assert await broker.complete((await broker.dequeued()).id)
     assert await broker.fail((await broker.dequeued()).id, "it broke")
@@ -105,7 +106,7 @@ async def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_i
     servers: Servers, tmp_path: Path
 ) -> None:
     async with deployed(servers) as deployment:
-        await (await deployment.broker()).stop()  # has made the tables
+        await (await deployment.broker(EXPIRING)).stop()  # has made the tables
         deployment.brokers.clear()
         await deployment.sql(
             "INSERT INTO jobs (job_type, payload, status, retry_count, max_retries,"
@@ -150,7 +151,7 @@ async def test_unconvertible_job_is_skipped_and_named(servers: Servers, tmp_path
     }
 
     async with deployed(servers) as deployment:
-        await (await deployment.broker()).stop()  # has made the tables
+        await (await deployment.broker(EXPIRING)).stop()  # has made the tables
         deployment.brokers.clear()
         found = {}
         for reason, row in values.items():
@@ -180,7 +181,7 @@ async def test_adoption_into_a_full_broker_takes_what_fits_and_names_the_limit(
     servers: Servers, tmp_path: Path
 ) -> None:
     async with deployed(servers) as deployment:
-        await (await deployment.broker()).stop()  # has made the tables
+        await (await deployment.broker(EXPIRING)).stop()  # has made the tables
         deployment.brokers.clear()
         await deployment.sql(
             "INSERT INTO jobs (job_type, payload, status) SELECT 'mail', '{}', 'Queued' FROM"

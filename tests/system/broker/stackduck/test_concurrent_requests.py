@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.support.waiting import DEADLINE_S
 from tests.system.broker.stackduck.serving import Servers, deployed
-from tq.broker.stackduck.stores import redis_connection
 from tq.ids import from_text
 from tq.messages import GetTask
 
 
-async def test_concurrent_requests_do_not_cause_a_redis_outage(servers: Servers, monkeypatch) -> None:
-    # Opening that many connections at once can exceed the timeout on a busy machine.
-    monkeypatch.setattr(redis_connection, "REPLY_TIMEOUT_S", DEADLINE_S)
+async def test_concurrent_requests_do_not_cause_a_redis_outage(servers: Servers) -> None:
     async with deployed(servers) as deployment:
         broker = await deployment.broker()
         task_id = from_text(await broker.enqueue())

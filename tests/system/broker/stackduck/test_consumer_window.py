@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.support.waiting import DEADLINE_S, async_wait_until
-from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Servers, deployed
 from tq.task import CRASH_LIMIT
 
@@ -33,7 +33,7 @@ async def test_restarts_do_not_dead_letter_unread_jobs(servers: Servers) -> None
 
 async def test_jobs_finished_at_another_broker_free_the_window_without_the_reaper(servers: Servers) -> None:
     async with deployed(servers) as deployment:
-        without_reaper = PACE._replace(sweep_ms=3_600_000, alive_ms=3_600_000)
+        without_reaper = EXPIRING._replace(sweep_ms=3_600_000, alive_ms=3_600_000)
         first, second = await deployment.broker(without_reaper), await deployment.broker(without_reaper)
         ids = {await first.enqueue(max_retries=1, delay=3_600) for _ in range(120)}
         stream = first.client.consume("mail")

@@ -10,7 +10,7 @@ import pytest
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.cutting import cutter
-from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tests.system.broker.stackduck.workers import Worker, at_work
 from tq.errors import BrokerUnavailable, TqError
@@ -18,7 +18,7 @@ from tq.ids import to_text
 from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, Cancel, Deregister, Settle, Settled, SettleItem
 from tq.task import Cause
 
-UNSURE_LATE = PACE._replace(alive_ms=5_000)
+UNSURE_LATE = EXPIRING._replace(alive_ms=5_000)
 """For half of this time, a broker settles without checking the lease in Redis."""
 
 
@@ -51,12 +51,12 @@ async def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_ho
         cutter(servers.redis.port) as way,
         cutter(servers.postgres.port) as sql_way,
     ):
-        second = await deployment.broker()
+        second = await deployment.broker(UNSURE_LATE)
         deployment.database_url = deployment.database_url.replace(
             str(servers.postgres.port), str(sql_way.port)
         )
         deployment.redis_url = deployment.redis_url.replace(str(servers.redis.port), str(way.port))
-        first = await deployment.broker()
+        first = await deployment.broker(EXPIRING)
         worker, task = await at_work(first, "mail")
         way.mark, way.reaches = b"\r\n", False
         sql_way.mark, sql_way.reaches = b"\0", False

@@ -12,7 +12,7 @@ from tests.system.broker.stackduck.faults import Campaign
 
 KINDS = ("redis kill", "postgres kill", "broker kill")
 """A stop of either costs its time-outs beside."""
-QUICK = (sys.executable, "-m", "tests.system.broker.stackduck.quick_broker")
+QUICK = (sys.executable, "-m", "tests.system.broker.stackduck.quick_broker", "EXPIRING")
 """The jobs of a broker that was killed come back after seconds, not minutes."""
 
 

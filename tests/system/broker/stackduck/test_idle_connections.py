@@ -4,13 +4,13 @@ import pytest
 
 from lab.processes import has_ended
 from tests.support.waiting import async_wait_until, wait_until
-from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import deployed
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
 
-SLOW = PACE._replace(alive_ms=60_000)
+SLOW = EXPIRING._replace(alive_ms=60_000)
 ENDED_SESSIONS = "SELECT sessions_fatal FROM pg_stat_database WHERE datname = current_database()"
 """A running total. A list of the open sessions would miss those that end while a slow job still runs."""
 

@@ -10,7 +10,7 @@ from tests.support.brokers import start_broker
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.conditions import brokers_alive, degraded, healthy
-from tests.system.broker.stackduck.pace import NO_ORPHANS
+from tests.system.broker.stackduck.pace import EXPIRING, NO_ORPHANS
 from tests.system.broker.stackduck.serving import Servers, admin, deployed
 from tests.system.broker.stackduck.workers import at_work
 from tq.client.aio import AsyncClient
@@ -60,7 +60,7 @@ async def test_job_that_ended_while_postgres_was_down_is_adopted_as_ended_with_i
     servers: Servers, tmp_path: Path
 ) -> None:
     async with deployed(servers) as deployment:
-        broker = await deployment.broker()
+        broker = await deployment.broker(EXPIRING)
         worker, task = await at_work(broker, "sum")
         servers.postgres.kill()
         try:

@@ -7,7 +7,7 @@ import pytest
 from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, healthy
-from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import deployed
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.errors import TqError
@@ -15,7 +15,7 @@ from tq.ids import to_text
 from tq.messages import SETTLED_LEASE_LOST, Cancel, GetHealth, GetTask, Purge, Purged, Settle, SettleItem
 from tq.task import COMPLETED, CRASH_LIMIT, Cause
 
-PATIENT = PACE._replace(alive_ms=60_000)
+PATIENT = EXPIRING._replace(alive_ms=60_000)
 """For tests in which a busy machine must not make a broker look dead."""
 INSERT = "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '{}', $1) RETURNING id::text"
 
@@ -110,7 +110,7 @@ async def test_worker_keeps_its_lease_across_a_restart(deployment):
 
 
 async def test_job_of_a_dead_broker_runs_again_with_a_higher_token_and_no_retry_used(deployment):
-    first = await deployment.broker()
+    first = await deployment.broker(EXPIRING)
     late, before = await at_work(first, "mail")
     await first.stop()
     second = await deployment.broker()

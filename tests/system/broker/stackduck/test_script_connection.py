@@ -8,6 +8,7 @@ import pytest
 import redis.asyncio as aioredis
 
 from tests.system.broker.stackduck.serving import Servers
+from tq.broker.stackduck.stores import redis_connection
 from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailable
 from tq.broker.stackduck.stores.redis_connection import Script, ScriptConnection
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
@@ -33,7 +34,8 @@ async def test_silent_redis_times_out_and_its_late_reply_is_discarded(servers: S
     await client.aclose()
 
 
-async def test_queued_script_fails_fast_during_an_outage(servers: Servers) -> None:
+async def test_queued_script_fails_fast_during_an_outage(servers: Servers, monkeypatch) -> None:
+    monkeypatch.setattr(redis_connection, "REPLY_TIMEOUT_S", 5.0)
     store = StoreStatus("Redis", SystemClock())
     redis = RedisQueue(servers.redis.url, store, broker="one", alive_ms=60_000)
     await redis.probe()

@@ -9,7 +9,7 @@ import pytest
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.cutting import cutter
-from tests.system.broker.stackduck.pace import NO_ORPHANS
+from tests.system.broker.stackduck.pace import EXPIRING, NO_ORPHANS
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.stackduck.stores.redis_queue import PUSH
 from tq.ids import from_text
@@ -62,7 +62,7 @@ async def test_job_that_goes_back_into_memory_when_redis_is_there_again_gets_int
 async def test_job_from_memory_runs_though_the_answer_that_it_was_marked_is_lost(servers: Servers) -> None:
     async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
         deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
-        broker = await deployment.broker(NO_ORPHANS)
+        broker = await deployment.broker(NO_ORPHANS._replace(alive_ms=EXPIRING.alive_ms))
         # The first time a statement is sent by itself, and its values follow.
         before = await broker.enqueue()
         assert (await broker.dequeued()).id == before and await broker.complete(before)

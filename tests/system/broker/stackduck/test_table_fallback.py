@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, has_none, healthy, until_redis_has
 from tests.system.broker.stackduck.cutting import cutter
-from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Broker, Deployment, Servers, deployed
 from tests.system.broker.stackduck.workers import at_work, submit
 from tq.broker.stackduck.stores.postgres_connection import INDEXES_ONLY
@@ -28,7 +28,7 @@ from tq.ids import to_text
 from tq.messages import SETTLED_OK, Settled
 from tq.proto import stackduck_pb2 as duck
 
-PATIENT = PACE._replace(alive_ms=30_000, orphan_ms=3_600_000)
+PATIENT = EXPIRING._replace(alive_ms=30_000, orphan_ms=3_600_000)
 """No lease expires, and the orphan scan repairs nothing."""
 
 
@@ -90,7 +90,7 @@ async def test_priorities_schedules_and_retries_hold_during_and_after_the_outage
 
 async def test_jobs_of_a_killed_broker_move_but_those_of_a_live_one_stay(servers: Servers, tmp_path) -> None:
     async with deployed(servers) as deployment:
-        intervals = PACE._replace(alive_ms=5_000)
+        intervals = EXPIRING._replace(alive_ms=5_000)
         live, survivor = await deployment.broker(intervals), await deployment.broker(intervals)
         kept = await live.enqueue()
         assert (await live.dequeued()).id == kept
@@ -102,7 +102,7 @@ async def test_jobs_of_a_killed_broker_move_but_those_of_a_live_one_stay(servers
             }
             (tmp_path / "tq.yaml").write_text(json.dumps(config))
             module = "tests.system.broker.stackduck.quick_broker"
-            command = (sys.executable, "-m", module, "--config", str(tmp_path / "tq.yaml"))
+            command = (sys.executable, "-m", module, "PACE", "--config", str(tmp_path / "tq.yaml"))
             with Process(command, log_path=tmp_path / "log", directory=ROOT) as doomed:
                 await asyncio.to_thread(broker_address, doomed)
                 async with grpc.aio.insecure_channel(f"127.0.0.1:{port.number}") as channel:
