@@ -16,7 +16,7 @@ class Program {
   blockedUntilMs = 0;
   unanswered = { uploadBytes: 0, isRepeatable: true };
 
-  constructor({ timeouts: given, listed = [], node = listed[0] ?? "a:1", term = 5 }) {
+  constructor({ timeouts: given, listed = [], node = listed[0] ?? "a:1", welcome }) {
     const timeouts = {
       pingMs: given.ping_ms,
       answerMs: given.answer_ms,
@@ -24,7 +24,7 @@ class Program {
       countsWhileIdle: given.counts_while_idle ?? false,
     };
     const [route, ...routes] = [node, ...listed].map((each) => new Route(parseAddress(each)));
-    const inquiry = LeaderInquiry.of({ route, listed: routes }, { term, address: "n1:1" });
+    const inquiry = LeaderInquiry.of({ route, listed: routes }, welcome ?? { term: 5, address: "n1:1" });
     this.silence = new Silence(timeouts, 0, inquiry);
   }
 

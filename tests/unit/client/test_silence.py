@@ -5,8 +5,8 @@ awaited, that it is `block`ed until some time, or that its send buffer will `dra
 requests may `expire`. A question ends with an `answer` or a `failure`. Every other kind is the next
 action, which must fall on that very time. `end` expects that there has been none.
 
-A case with `listed` addresses is connected to `node`, or else to the first. Its WELCOME had the address
-`n1:1` and the `term` of the case, or 5.
+A case with `listed` addresses is connected to `node`, or else to the first. Unless the case has a `welcome`,
+that node gave the address `n1:1` and term 5.
 """
 
 import json
@@ -35,9 +35,8 @@ class Program:
         if listed := case.get("listed"):
             own = Dial.of(case.get("node", listed[0]))
             own.listed = [Dial.of(each).route for each in listed]
-            self.silence.inquiry = LeaderInquiry.of(
-                own, Welcomed(1, "node", term=case.get("term", 5), address="n1:1")
-            )
+            welcome = Welcomed(1, "node", **case.get("welcome", {"term": 5, "address": "n1:1"}))
+            self.silence.inquiry = LeaderInquiry.of(own, welcome)
         self.blocked_until_s = 0
         self.draining_until_s = -1
         self.is_repeatable = True

@@ -40,7 +40,7 @@ export class LeaderInquiry {
 
   /** Return nothing if there is nobody to ask, or the node is a single broker or older than 0.9.0. */
   static of(own: Dial, welcome: Leadership): LeaderInquiry | undefined {
-    return own.listed.length && welcome.term ? new LeaderInquiry(own, welcome) : undefined;
+    return own.listed.length && welcome.address ? new LeaderInquiry(own, welcome) : undefined;
   }
 
   patienceMs(nowMs: number): number {
