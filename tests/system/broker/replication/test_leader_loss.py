@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from http import HTTPStatus
 from http.client import HTTPConnection
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,9 @@ from lab.cluster import Brokers
 from tests.support.brokers import start_cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
-from tq.messages import Draining
+from tq.client.transport.sync_connection import ClientConnection
+from tq.errors import NotLeader
+from tq.messages import Draining, GetStats
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Event, Leadership, PushReceived, Welcomed
 
@@ -116,15 +119,35 @@ def test_rest_submit_that_was_forwarded_to_a_frozen_leader_is_stored_once_by_the
     assert len(brokers.ask(leader, "GET", "/tasks")[1]["tasks"]) == 2
 
 
-def test_killed_leader_is_replaced_without_waiting_for_the_election_timeout(tmp_path: Path) -> None:
+@pytest.fixture
+def led_by_n1(tmp_path: Path) -> Iterator[Brokers]:
+    """The others wait at least 36 s for a leader, so n1 is the first."""
     with ExitStack() as stack:
-        # The others wait at least 36 s for a leader, so n1 is the first.
-        brokers = start_cluster(
+        yield start_cluster(
             tmp_path,
             stack,
             sections=lambda name: {} if name == "n1" else {"raft": {"election_timeout_ms": 60_000}},
         )
-        client = stack.enter_context(Client(brokers.addresses))
+
+
+def test_only_a_node_that_has_just_lost_its_leader_asks_clients_back_at_once(led_by_n1: Brokers) -> None:
+    def refusal_without_a_leader() -> NotLeader | None:
+        with closing(ClientConnection.open(led_by_n1.address("n2"))) as connection:
+            (reply,) = connection.call_many([GetStats()], inf)
+        return reply if isinstance(reply, NotLeader) and not reply.leader else None
+
+    led_by_n1.kill("n3")
+    led_by_n1.kill("n1")
+    assert wait_until(refusal_without_a_leader).retry_after_ms == 20
+
+    led_by_n1.kill("n2")
+    led_by_n1.restart("n2")
+    assert wait_until(refusal_without_a_leader).retry_after_ms == 200
+
+
+def test_killed_leader_is_replaced_without_waiting_for_the_election_timeout(led_by_n1: Brokers) -> None:
+    brokers = led_by_n1
+    with Client(brokers.addresses) as client:
         task_id = client.submit_task("kept", b"")
 
         brokers.kill("n1")
