@@ -24,6 +24,8 @@ from tq.errors import BadRequest, BrokerUnavailable, NotLeader, OutcomeUnknown, 
 
 PROPOSALS_MAX = 64
 """The engine has one in flight; the rest is for membership changes and tests."""
+NEW_LEADER_RETRY_MS = 20
+"""The pause to suggest while leadership is changing hands, which takes a few syncs."""
 
 
 class _Proposal(NamedTuple):
@@ -244,10 +246,12 @@ class LeaderRequests:
             return self._not_leader()
         if not self.is_ready:
             return BrokerUnavailable(
-                "this node was elected a moment ago and is catching up", retry_after_ms=50
+                "this node was elected a moment ago and is catching up", retry_after_ms=NEW_LEADER_RETRY_MS
             )
         if self._transfer_target:
-            return BrokerUnavailable("this node is transferring leadership", retry_after_ms=100)
+            return BrokerUnavailable(
+                "this node is transferring leadership", retry_after_ms=NEW_LEADER_RETRY_MS
+            )
         if self.proposals.is_full:
             return BrokerUnavailable("too many entries are in flight", retry_after_ms=100)
         return None
