@@ -129,6 +129,20 @@ def test_threads_that_share_a_connection_all_move(trio):
     assert sorted(map(ids.to_text, trio.new.order)) == sorted(sent)
 
 
+def test_the_next_call_asks_a_question_that_an_interrupted_one_has_left(trio, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with Client(trio.addresses, **PATIENT) as client:
+        client.ping()
+        trio.replace_old(messages.Submit, messages.Submit)
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr("tq.client.transport.sync_connection.connect", interrupt)
+            client.submit_task("mail")
+        client.submit_task("mail")
+    assert len(trio.new.order) == 1
+
+
 def test_asking_starts_no_thread(trio, monkeypatch):
     started = []
     with Client(trio.addresses, **PATIENT) as client, monkeypatch.context() as patch:
