@@ -19,6 +19,21 @@ test("a snooze uses no retry, and a thrown value need not be an Error", async (t
   });
 });
 
+test("RetryLater waits as long as the retry policy says, unless it has its own delay", async (t) => {
+  const { run } = serve(t, {
+    run: (options, { attempt }) => {
+      if (attempt === 1) throw new tq.RetryLater("busy", options);
+      return attempt;
+    },
+  });
+  const retry = { strategy: "fixed", base: "1d" };
+  const waiting = await run.send({}, { retry });
+
+  assert.equal(await resultOf(run, { after: "1ms" }, { retry }), 2);
+  await until(async () => ["failed", "completed"].includes(await waiting.status()));
+  assert.equal(await waiting.status(), "failed");
+});
+
 test("a result that cannot be serialized dead-letters the task at once", async (t) => {
   const { run } = serve(t, { run: () => ({ page: new WeakMap() }) });
   await assert.rejects(resultOf(run), { cause: "fatal", message: /result.page is a WeakMap/ });

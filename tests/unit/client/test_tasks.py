@@ -210,8 +210,8 @@ def test_list_is_cut_by_count_and_by_bytes_keeping_order() -> None:
 def test_list_is_cut_where_there_are_too_many_dependencies() -> None:
     depends = TaskSpec(b"1" * 16, "t", dependencies=(b"0" * 16,) * DEPENDENCIES_MAX)
     in_one = BATCH_DEPENDENCIES_MAX // DEPENDENCIES_MAX
-    specs = [depends] * (in_one + 1) + [TaskSpec(b"2" * 16, "t")] * 5
-    assert [len(submit.tasks) for submit in chunk_submits(specs)] == [in_one, 6]
+    specs = [depends] * (2 * in_one + 1) + [TaskSpec(b"2" * 16, "t")] * 5
+    assert [len(submit.tasks) for submit in chunk_submits(specs)] == [in_one, in_one, 6]
 
 
 def test_batched_submits_respect_the_dependency_limit() -> None:
