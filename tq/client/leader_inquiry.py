@@ -47,7 +47,7 @@ class LeaderInquiry:
     @classmethod
     def of(cls, own: Dial, welcome: Welcomed) -> LeaderInquiry | None:
         """Return None if there is nobody to ask, or the node is a single broker or older than 0.9.0."""
-        return cls(own, welcome) if own.listed and welcome.address else None
+        return cls(own, welcome) if own.listed and welcome.is_cluster else None
 
     def patience_s(self, now_s: float) -> float:
         return self._patience_s if now_s < self._patient_until_s else PATIENCE_S

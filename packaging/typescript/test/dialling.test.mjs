@@ -7,6 +7,7 @@ import { test } from "node:test";
 import * as tq from "tq-sdk";
 
 import { AuthenticationFailed, BrokerUnavailable, NotLeader } from "../dist/errors.js";
+import { Backoff } from "../dist/transport/client.js";
 import { NodeSelector } from "../dist/transport/selector.js";
 import { parseAddress } from "../dist/transport/settings.js";
 
@@ -36,6 +37,16 @@ for (const { name, addresses, hosts, steps } of JSON.parse(readFileSync(CASES)))
     }
   });
 }
+
+test("the first redirect is followed at once, even after a lost connection and an election", () => {
+  const backoff = new Backoff();
+  const electing = Object.assign(new NotLeader("no leader"), { retryAfterMs: 20 });
+  assert.equal(backoff.nextMs(new BrokerUnavailable("lost")), 0);
+  for (let tries = 0; tries < 10; tries++) assert.ok(backoff.nextMs(electing) <= 22);
+  assert.equal(backoff.nextMs(new NotLeader("the leader is n2")), 0);
+  assert.ok(backoff.nextMs(new NotLeader("the leader is n1")) >= 25);
+  assert.ok(backoff.nextMs(new BrokerUnavailable("lost")) <= 50);
+});
 
 /** Resolve each of these names to the broker after its delay. The lookup of any other never ends. */
 function resolve(t, delaysMs) {

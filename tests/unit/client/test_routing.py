@@ -293,6 +293,29 @@ def test_fresh_leader_hint_is_followed_immediately_and_a_second_one_after_a_paus
     assert tries.pause_s(NotLeader(leader="a:1"), Half()) > 0
 
 
+def test_the_first_hint_is_followed_immediately_even_after_a_lost_connection() -> None:
+    tries = RetryState(messages.Submit)
+    for error in (OutcomeUnknown(), NotLeader(retry_after_ms=20)):
+        assert tries.pause_s(error, Half()) > 0
+    assert tries.pause_s(NotLeader(leader="b:2"), Half()) == 0
+
+
+def test_pauses_that_the_broker_suggested_do_not_lengthen_the_next_backoff() -> None:
+    tries = RetryState(messages.Submit)
+    for _ in range(10):
+        tries.pause_s(NotLeader(retry_after_ms=20), Half())
+    assert tries.pause_s(OutcomeUnknown(), Half()) == RetryState(messages.Submit).pause_s(
+        OutcomeUnknown(), Half()
+    )
+
+
+@pytest.mark.parametrize(("is_cluster", "backoffs"), [(True, 2), (False, 8)])
+def test_the_only_address_is_tried_again_at_once_if_it_has_led_to_a_cluster(is_cluster, backoffs) -> None:
+    selector = NodeSelector(parse_addresses("a:1"), lambda: 0)
+    selector.connected(is_cluster=is_cluster)
+    assert sum(selector.failed(selector.current, Half()) > 0 for _ in range(8)) == backoffs
+
+
 def test_not_leader_without_a_hint_waits() -> None:
     assert RetryState(messages.Submit).pause_s(NotLeader(), Half()) > 0
 

@@ -17,7 +17,7 @@ import * as constants from "../generated/constants.js";
 import type { Abort, Delivery, Rows, SettleItem, Welcomed } from "../generated/messages.js";
 import { newId } from "../ids.js";
 import { fitsName, show } from "../text.js";
-import { backoffMs, Client } from "../transport/client.js";
+import { Backoff, Client } from "../transport/client.js";
 import type { Connection } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
 import { deferred, onAbort, pause } from "../waiting.js";
@@ -183,24 +183,26 @@ export class Worker implements AttemptOwner {
   /** Rejects if the broker refuses the worker. */
   async #stayConnected(): Promise<void> {
     const { signal } = this.#closing;
+    let backoff = new Backoff();
     for (let failures = 0; !signal.aborted;) {
       try {
         const connection = await this.client.connect();
         if (!connection.isOpen) continue;
         if (this.program.schedules.size) void this.#declareSchedules(connection);
         failures = 0;
+        backoff = new Backoff();
         const reason = await new Promise<TqError>((resolve) => (this.client.onDisconnect = resolve));
         if (!this.#closing.signal.aborted)
           this.program.log("warning", "disconnected", `reconnecting: ${reason.message}`);
       } catch (error) {
         if (!(error instanceof TqError) || error.outcome === "rejected") throw error;
-        if (failures % 30 === 3)
+        if (failures++ % 30 === 3)
           this.program.log(
             "warning",
             "broker_unreachable",
             `still trying: ${this.client.explained(error).message}`,
           );
-        await pause(backoffMs(error, failures++), signal);
+        await pause(backoff.nextMs(error), signal);
       }
     }
   }
