@@ -40,10 +40,10 @@ def test_a_leader_that_the_others_hear_is_not_left(trio):
 def test_a_request_that_is_unsafe_to_repeat_gets_its_reply_from_the_old_leader(trio):
     trio.replace_old(messages.Retry)
     retry = 'const it = await new tq.App().external("mail").send(); await it.cancel(); await it.retry();'
-    # The second ping is that of the timeout, long after a question would have been asked.
+    # The second ping is that of the timeout, long after the question.
     with trio.answering_once(trio.old, lambda: trio.old.count(messages.Ping) >= 2):
         run(retry, *trio.nodes)
-    assert not trio.follower.hellos
+    assert (len(trio.follower.hellos), len(trio.new.hellos)) == (1, 0)
 
 
 def test_the_only_address_is_tried_again_beside_a_pick_that_stays_silent(trio, linux):

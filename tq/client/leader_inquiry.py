@@ -75,8 +75,9 @@ class LeaderInquiry:
             self._move_on(dial)
             return self._next_pause_s()
         if answer.term > self._welcome.term and answer.leader != self._welcome.address:
-            # The leader's own address may be out of reach, as it is behind a proxy.
-            self.successor = str(dial.address) if answer.leader == answer.address else answer.leader
+            # One of several addresses is surely in reach. The only one may pick the silent node next time.
+            is_found = answer.leader == answer.address and len(self._own.listed) > 1
+            self.successor = str(dial.address) if is_found else answer.leader
             return 0.0
         self._patience_s = min(2 * self.patience_s(now_s), PATIENCE_S_MAX)
         self._patient_until_s = now_s + FALSE_ALARM_MEMORY_S

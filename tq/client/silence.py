@@ -15,7 +15,7 @@ A cluster's node is left sooner if it has been replaced. These rules never chang
 5. While anything is awaited, the node is pinged after 0.4 s, or after 1 s if it has just answered a ping.
 6. 0.4 s after a ping, the program asks another listed address who leads, or its only address again.
 7. It leaves if the answer names another node as leader, in a later term than its own WELCOME had.
-8. It neither asks nor leaves early while a request that is unsafe to repeat has no reply.
+8. It does not leave early while a request that is unsafe to repeat has no reply.
 9. If no leader is named, it asks the next address after 0.05 s, doubling up to 0.8 s. A question gets 0.25 s
    for TCP and 0.5 s in all. Those double, at most twice, when more questions in a row have run out of time
    than there are addresses to ask.
@@ -146,7 +146,7 @@ class Silence:
     def explain(self) -> str:
         """Say why the node is left, in words that follow its address."""
         if self.successor:
-            return "did not respond, and another node leads now"
+            return "did not respond, and had been replaced as leader"
         return f"did not respond for {self.timeouts.ping_s + self.timeouts.answer_s:g} s"
 
     def _patience_s(self, now_s: float) -> float:
@@ -164,11 +164,9 @@ class Silence:
     def _inquire(self, inquiry: LeaderInquiry, now_s: float, *, is_repeatable: bool) -> Action:
         if not self._has_pinged:
             return self._ping(now_s)
-        if not is_repeatable:
-            self._inquiry_due_s = now_s + REPEAT_S
-            return Action.WAIT
         if inquiry.successor:
-            return Action.LEAVE
+            self._inquiry_due_s = now_s + REPEAT_S
+            return Action.LEAVE if is_repeatable else Action.WAIT
         self._inquiry_due_s = inf
         self.question = inquiry.next_question()
         return Action.ASK

@@ -89,10 +89,21 @@ def test_a_request_that_is_unsafe_to_repeat_gets_its_reply_from_the_old_leader(f
     with ClientDriver(flavour, trio.addresses, keepalive=6, timeout=DEADLINE_S) as client:
         client.ping()
         trio.replace_old(messages.Backup)
-        # The second ping is that of `keepalive`, long after a question would have been asked.
+        # The second ping is that of `keepalive`, long after the question.
         with trio.answering_once(trio.old, lambda: trio.old.count(messages.Ping) >= 3):
             assert client.backup("copy").directory == "copy"
-    assert not trio.follower.hellos
+    assert (len(trio.follower.hellos), len(trio.new.hellos)) == (1, 0)
+
+
+@every_flavour
+def test_the_call_after_an_unknown_outcome_does_not_return_to_the_silent_node(flavour, trio):
+    with ClientDriver(flavour, trio.addresses, keepalive=0.3) as client:
+        task_id = client.submit_task("mail")
+        trio.replace_old(messages.Retry)
+        with pytest.raises(OutcomeUnknown):
+            client.retry_task(task_id)
+        client.submit_task("mail")
+    assert len(trio.old.hellos) == 1
 
 
 @every_flavour

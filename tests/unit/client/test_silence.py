@@ -114,7 +114,7 @@ def test_a_node_is_left_at_its_timeout_unless_an_answer_names_a_later_leader(dat
 
     while (step := program.next_action(10_000))[1] is not Action.LEAVE:
         if step[1] is Action.ASK:
-            assert not is_replaced and not is_unsafe
+            assert not is_replaced
             questions += 1
             kind, result = data.draw(RESULTS)
             is_replaced = kind == "answer" and result["term"] > 5 and result["leader"] in ("n2:1", "n3:1")
@@ -124,5 +124,5 @@ def test_a_node_is_left_at_its_timeout_unless_an_answer_names_a_later_leader(dat
             program.play(step[0] + 1000 * took_s, kind, result)
 
     assert bool(program.silence.successor) == is_replaced
-    assert is_replaced or step[0] == 10_000
+    assert (is_replaced and not is_unsafe) or step[0] == 10_000
     assert questions <= 40

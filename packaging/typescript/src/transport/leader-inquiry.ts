@@ -72,8 +72,9 @@ export class LeaderInquiry {
       return this.#nextPauseMs();
     }
     if (answer.term > this.welcome.term && answer.leader !== this.welcome.address) {
-      // The leader's own address may be out of reach, as it is behind a proxy.
-      this.successor = answer.leader === answer.address ? dial.route.address.text : answer.leader;
+      // One of several addresses is surely in reach. The only one may pick the silent node next time.
+      const isFound = answer.leader === answer.address && this.own.listed.length > 1;
+      this.successor = isFound ? dial.route.address.text : answer.leader;
       return 0;
     }
     this.#patienceMs = Math.min(2 * this.patienceMs(nowMs), PATIENCE_MS_MAX);

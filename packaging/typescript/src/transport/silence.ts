@@ -127,7 +127,7 @@ export class Silence {
 
   /** Say why the node is left, in words that follow its address. */
   explain(): string {
-    return `has stopped answering${this.inquiry?.successor ? ", and another node leads now" : ""}`;
+    return `has stopped answering${this.inquiry?.successor ? ", and had been replaced as leader" : ""}`;
   }
 
   #patienceMs(nowMs: number): number {
@@ -146,11 +146,10 @@ export class Silence {
 
   #inquire(inquiry: LeaderInquiry, nowMs: number, isRepeatable: boolean): Action {
     if (!this.#hasPinged) return this.#ping(nowMs);
-    if (!isRepeatable) {
+    if (inquiry.successor) {
       this.#inquiryDueMs = nowMs + REPEAT_MS;
-      return "wait";
+      return isRepeatable ? "leave" : "wait";
     }
-    if (inquiry.successor) return "leave";
     this.#inquiryDueMs = Infinity;
     this.question = inquiry.nextQuestion();
     return "ask";
