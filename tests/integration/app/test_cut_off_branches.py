@@ -1,11 +1,12 @@
 """A task does not sleep on a wait while another branch could go on, unless it says so."""
 
 import asyncio
-import time
+import threading
 
 import anyio
 import pytest
 
+from tests.support.waiting import DEADLINE_S
 from tq import current
 
 
@@ -41,10 +42,15 @@ def run(tq_app, app, code):
 
 
 @pytest.mark.parametrize("combine", [race, asyncio.gather, hold, in_group, in_anyio_group])
-@pytest.mark.parametrize("pause", [lambda: asyncio.sleep(60), lambda: asyncio.to_thread(time.sleep, 0.1)])
-def test_a_branch_that_is_cut_off_is_named(tq_app, app, warnings, combine, pause):
+@pytest.mark.parametrize("is_in_thread", [False, True])
+def test_a_branch_that_is_cut_off_is_named(tq_app, app, warnings, combine, is_in_thread):
+    is_over = threading.Event()
+
     async def deliver():
-        await pause()
+        try:
+            await (asyncio.to_thread(is_over.wait, DEADLINE_S) if is_in_thread else asyncio.sleep(DEADLINE_S))
+        finally:
+            is_over.set()
 
     async def code():
         await combine(deliver(), current().await_signal("abort"))
