@@ -1,6 +1,7 @@
 """Injects one fault at a time beside a healthy quorum, and checks that the application notices none.
 
-1. No send fails, and each sender's tasks are stored once and in order.
+1. No send fails, unless a balancer picks an expired certificate. Each sender's tasks are stored once and in
+   order.
 2. Every sender, and `tq-admin`, gets through while the fault lasts.
 3. Once there is a leader, vanished hosts delay a new client only briefly.
 4. A long task on a healthy worker starts once.
@@ -16,6 +17,7 @@ from itertools import product
 from pathlib import Path
 from statistics import median
 
+from lab.hosts.progress import wait_for_success
 from lab.hosts.senders import KINDS, Sender, sdk_of
 from lab.hosts.site import FORMS, python_of
 from lab.processes import READY_SECONDS_MAX, wait_until
@@ -118,6 +120,9 @@ class Campaign:
 
     def inject(self, name, rng):
         self.faults[name] += 1
+        if FAULTS[name] is certificate_expires:
+            # A call that an earlier fault has delayed could outlast the handover and the certificate.
+            wait_for_success(self.senders, time.time())
         before_s = time.time()
         with FAULTS[name](self._site, rng):
             began_s = time.time()

@@ -11,18 +11,18 @@ def check_senders(site, senders):
         return [
             f"{sender.name}: {violation}"
             for sender in senders
-            for violation in violations(sender.sends(), _stored_ids(operator, sender.name))
+            for violation in violations(sender.sends(), _stored_ids(operator, sender.name), sender.form)
         ]
 
 
-def violations(sends, stored_ids):
+def violations(sends, stored_ids, form="listed"):
     """Judge all calls of one sender by the ids in its queue, oldest first.
 
     A task must follow each one that was acknowledged before its call began. Overlapping calls have no order.
     """
     found = []
     acknowledged = {each.task_id: each for each in sends if not each.error}
-    if errors := [each.error for each in sends if each.error]:
+    if errors := [each.error for each in sends if each.error and not _is_documented(each.error, form)]:
         found.append(f"{len(errors)} sends failed, the first with {errors[0]}")
     if lost := acknowledged.keys() - set(stored_ids):
         found.append(f"{len(lost)} acknowledged tasks are missing, such as {min(lost)}")
@@ -35,6 +35,11 @@ def violations(sends, stored_ids):
             return [*found, f"{send.task_id} is stored after a task that was sent later"]
         latest_began_s = max(latest_began_s, send.began_s)
     return found
+
+
+def _is_documented(error, form):
+    """A certificate that is not trusted is final at an address with a single endpoint."""
+    return form == "balanced" and "certificate has expired" in error
 
 
 def _stored_ids(operator, queue):
