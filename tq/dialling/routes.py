@@ -24,6 +24,8 @@ SLOW_LOOKUP_S = 0.25
 KEEP_ANSWER_S = 30.0
 """Covers one search for the leader."""
 KEEP_FAILURE_S_MAX = 5.0
+KEEP_REFUSALS_MAX = 5
+"""The answer for the only address outlasts this many refusals, which may be those of a balancer's picks."""
 LOOKUP_S_MAX = 30.0
 """The longest that one attempt waits for a lookup."""
 DEMOTED_MAX = 64
@@ -48,6 +50,7 @@ class Route:
         self._latest: Sequence[Endpoint] = ()
         self._kept: Sequence[Endpoint] | OSError = ()
         self._kept_until_s = -inf
+        self._refusal_count = 0
         self._demoted: list[Endpoint] = []
 
     @property
@@ -64,6 +67,7 @@ class Route:
             keep_s = min(took_s, KEEP_FAILURE_S_MAX) if isinstance(result, OSError) else KEEP_ANSWER_S
             self._kept = result
             self._kept_until_s = now_s + keep_s
+            self._refusal_count = 0
 
     def kept(self, now_s: float) -> Sequence[Endpoint]:
         """Return the answer of a recent slow lookup, or nothing. Raises its OSError if it failed."""
@@ -74,6 +78,11 @@ class Route:
 
     def forget_answer(self) -> None:
         self._kept_until_s = -inf
+
+    def count_refusal(self) -> None:
+        self._refusal_count += 1
+        if self._refusal_count > KEEP_REFUSALS_MAX:
+            self.forget_answer()
 
     def demote(self, endpoint: Endpoint) -> None:
         """Try this endpoint last from now on."""
@@ -156,7 +165,10 @@ class Dial:
 
     def tcp_failed(self, error: OSError, timeout_s: float) -> OSError:
         """Return the error to raise when no endpoint accepted the connection."""
-        self.route.forget_answer()  # the node may have moved
+        if self.is_repeated and isinstance(error, ConnectionRefusedError):
+            self.route.count_refusal()
+        else:
+            self.route.forget_answer()  # the node may have moved
         tried = ", ".join(
             f"{each.sockaddr[0]}: {self.refusals.get(each, 'no answer')}" for each in self.endpoints
         )

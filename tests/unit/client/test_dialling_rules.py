@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.support.paths import ROOT
 from tq.client.routing import NodeSelector, parse_addresses
-from tq.dialling.routes import KEEP_ANSWER_S, Dial, Endpoint, Failure
+from tq.dialling.routes import KEEP_ANSWER_S, KEEP_REFUSALS_MAX, Dial, Endpoint, Failure
 from tq.errors import AuthenticationFailed, BrokerUnavailable, NotLeader, Outcome
 
 CASES = json.loads((ROOT / "tests/conformance/vectors/dialling.json").read_text())
@@ -97,6 +97,16 @@ def test_only_a_slow_answer_is_kept_and_only_while_it_works():
     assert not dial.route.kept(5 + KEEP_ANSWER_S)
     dial.tcp_failed(ConnectionRefusedError(), 1)
     assert not dial.route.kept(6)
+
+
+def test_a_slow_answer_for_the_only_address_outlasts_a_few_refusals():
+    dial = NodeSelector(parse_addresses("a:1"), lambda: 0).next_dial()
+    for _ in range(2):
+        dial.route.looked_up(FOUND, 0, 5)
+        for _ in range(KEEP_REFUSALS_MAX + 1):
+            assert dial.route.kept(6) == FOUND
+            dial.tcp_failed(ConnectionRefusedError(), 1)
+        assert not dial.route.kept(6)
 
 
 def test_both_families_of_one_host_count_once():
