@@ -80,6 +80,7 @@ def leadership_as_received(sent: Leadership) -> Leadership:
     pair.to_broker()
     pair.broker.accept_hello("node1", leadership=sent)
     (welcome,) = pair.to_peer()
+    assert welcome.is_cluster == (welcome.address != "")
     return Leadership(welcome.term, welcome.address, welcome.leader)
 
 
