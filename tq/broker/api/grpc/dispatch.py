@@ -476,7 +476,7 @@ class _UnaryCall(Generic[M, R]):
         if isinstance(request, CompoundOperation):
             request.begin(self._call.service, caller, self._replied)
         else:
-            self._call.service.handle(caller, request, self._replied)
+            self._call.service.handle_in_turn(caller, request, self._size, self._replied)
 
     def _replied(self, reply: Reply | Exception) -> None:
         """Must not raise, because the engine treats an exception here as fatal."""

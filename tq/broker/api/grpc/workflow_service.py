@@ -19,6 +19,7 @@ from tq.broker.api.grpc.task_service import seconds_to_wait
 from tq.broker.api.grpc.waiting_peer import WaitingPeer
 from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
+from tq.broker.awaiting import awaited
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.json_views.workflows import ANSWER_STATUSES, STEP_KINDS, STEP_STATUSES, decodable_steps, with_parents
 from tq.limits import GET_WAIT_MS_MAX, SCHEDULE_NODES_MAX
@@ -90,7 +91,9 @@ class Workflows:
             raise self._calls.charged(caller, error) from None
 
         async def send(part: SubmitWorkflow) -> TaskRef:
-            reply = await service.call(caller._replace(is_charged=part.offset > 0, cost=part.total), part)
+            charged = caller._replace(is_charged=part.offset > 0, cost=part.total)
+            size = len(data) * len(part.nodes) // part.total
+            reply = await awaited(partial(service.handle_in_turn, charged, part, size))
             assert isinstance(reply, TaskRef)
             return reply
 

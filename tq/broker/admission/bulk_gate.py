@@ -1,0 +1,68 @@
+"""Admits a namespace's large writes a few at a time, so that small ones never queue behind a burst.
+
+1. A large write is admitted while fewer than WINDOW_BYTES of large writes are unanswered. Others wait in the
+   order of their arrival, and the API server that holds them counts them towards its memory budget.
+2. An admitted write counts until it is answered, even if its sender has left, because the log still has it.
+3. Only requests that wait for nothing but the log are counted.
+"""
+
+from __future__ import annotations
+
+from asyncio import get_running_loop
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+
+from tq.broker.backend import ReplyCallback
+from tq.errors import TqError
+from tq.messages import Reply
+from tq.protocol.operations import Idempotency, Resource, requests_where
+
+LARGE_BYTES = 128 * 1024
+"""Fewer bytes pass without waiting."""
+WINDOW_BYTES = 8 * 1024 * 1024
+"""Enough to keep the log busy, and about a third of a second of a cloud volume's writes."""
+GATED = requests_where(lambda op: Resource.NEW_DATA in op.uses and op.idempotency is Idempotency.SAFE_WRITE)
+"""The writes that carry new data. The unsafe ones only name stored tasks, and may take many log entries."""
+
+
+class BulkGate:
+    """Makes large writes take turns. Use it only from the event loop."""
+
+    def __init__(self) -> None:
+        self._admitted_bytes = 0
+        self._waiting: OrderedDict[Callable[[], None], None] = OrderedDict()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a write may enter without waiting."""
+        return self._admitted_bytes < WINDOW_BYTES and not self._waiting
+
+    @property
+    def waiting_count(self) -> int:
+        return len(self._waiting)
+
+    def wait(self, on_turn: Callable[[], None]) -> None:
+        """Call `on_turn` once its write may enter. The gate must not be open."""
+        self._waiting[on_turn] = None
+
+    def withdraw(self, on_turn: Callable[[], None]) -> None:
+        """Forget a sender that has left while it was waiting."""
+        self._waiting.pop(on_turn, None)
+
+    def enter(self, size: int, on_reply: ReplyCallback) -> ReplyCallback:
+        """Count a write's bytes until the returned callback gets its reply."""
+        self._admitted_bytes += size
+        return partial(self._leave, size, on_reply)
+
+    def _leave(self, size: int, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
+        self._admitted_bytes -= size
+        if self._waiting:
+            # Not at once: a submit is answered before its entry is applied, and no request may see that.
+            get_running_loop().call_soon(self._admit_waiting)
+        on_reply(reply)
+
+    def _admit_waiting(self) -> None:
+        while self._waiting and self._admitted_bytes < WINDOW_BYTES:
+            on_turn, _ = self._waiting.popitem(last=False)
+            on_turn()
