@@ -62,8 +62,11 @@ def shared_app() -> App:
     urls = [params.get("OPTIONS", {}).get("URL") for params in backends]
     app = SharedApp(**_connection(urls[0] if urls else None), **_value_settings(), **_deploy_settings())
     if backends:
+        from tq.integrations.django.results import find_task
         from tq.integrations.django.runner import run_task
+        from tq.integrations.django.unknown_tasks import UnknownTasks
 
+        app._decline = UnknownTasks(find_task).decline
         app.fallback(queues=[queue for params in backends for queue in params.get("QUEUES", ())])(run_task)
     with _lock:
         if _shared is None:

@@ -160,22 +160,12 @@ def test_a_task_is_not_repeated_because_its_result_is_not_json(store, finish):
     assert result.errors[0].traceback.endswith("\nTypeError: Unsupported type: <class 'set'>\n")
 
 
-@pytest.mark.parametrize(
-    ("task_type", "payload", "reason"),
-    [
-        ("os.getpid", b"{}", "not a Django task"),
-        ("store.tasks.missing", b"{}", "cannot be imported"),
-        ("unittest.__main__.main", b"{}", "not the import path"),
-        (".relative.name", b"{}", "not the import path"),
-        ("store.tasks.echo", b"[1]", "payload of a Django task is JSON"),
-        ("store.tasks.echo", b"\x92\x90\x80", "payload of a Django task is JSON"),
-    ],
-)
-def test_anything_but_a_call_of_a_django_task_is_dead_lettered_at_once(servers, task_type, payload, reason):
-    task = servers.finished(servers.client.submit_task(task_type, payload))
+@pytest.mark.parametrize("payload", [b"[1]", b"\x92\x90\x80"])
+def test_a_malformed_call_of_a_django_task_is_dead_lettered_at_once(servers, payload):
+    task = servers.finished(servers.client.submit_task("store.tasks.echo", payload))
 
     assert (task.status, len(task.attempts)) == ("dead_letter", 1)
-    assert reason in task.error.splitlines()[0]
+    assert "payload of a Django task is JSON" in task.error.splitlines()[0]
 
 
 def test_an_unknown_malformed_or_native_id_has_no_result(store):
