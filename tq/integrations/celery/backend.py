@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
@@ -10,6 +12,7 @@ from celery import states
 from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import BaseKeyValueStoreBackend
 from celery.exceptions import ImproperlyConfigured
+from celery.result import AsyncResult
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
@@ -147,6 +150,32 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
             self.client.kv.put(key, value, ttl=ttl or None, seal=seal, call_timeout=STORE_SECONDS)
         except PayloadTooLarge as error:
             raise EncodeError(f"the result is too large: {error.text}") from None  # fails the task
+
+    # Waiting
+
+    def add_pending_result(self, result: Any, weak: bool = False, start_drainer: bool = True) -> Any:
+        self.result_consumer.add_waiter(result)
+        return super().add_pending_result(result, weak, start_drainer)
+
+    def remove_pending_result(self, result: Any) -> Any:
+        self.result_consumer.remove_waiter(result)
+        kept = self._pending_results.concrete.get(result.id)
+        if isinstance(kept, AsyncResult) and kept is not result:
+            return result  # before 5.7, Celery would drop that other object, and with it its callbacks
+        return super().remove_pending_result(result)
+
+    def _collect_into(self, result: Any, bucket: deque[Any]) -> None:
+        """Celery keeps one bucket for each task id, and fills it only with results that it has waited for."""
+        if not result.on_ready.ready:
+            result.on_ready.then(bucket.append)
+
+    def iter_native(self, result: Any, no_ack: bool = True, **kwargs: Any) -> Iterator[tuple[str, Any]]:
+        """Another thread may end the wait before it has put the last member into the bucket."""
+        missing = {member.id: member for member in result.results if isinstance(member, AsyncResult)}
+        for task_id, meta in super().iter_native(result, no_ack, **kwargs):
+            missing.pop(task_id, None)
+            yield task_id, meta
+        yield from ((task_id, member._cache) for task_id, member in missing.items() if member._cache)
 
     # Chords
 
