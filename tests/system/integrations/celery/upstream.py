@@ -73,7 +73,7 @@ RELEASES = {
     "oldest": Release(
         ("celery==5.3.*", "kombu==5.3.*", "pytest-subtests"),
         197,
-        KNOWN_FAILURES | {"test_nested_group_chord_body_chain", "test_revoked_by_headers_complex_canvas"},
+        KNOWN_FAILURES | {"test_nested_group_chord_body_chain"},
     ),
 }
 

@@ -122,12 +122,14 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
             self._keep_if_awaited(key)
 
     def _drain(self, watch: Watch, timeout: float | None) -> None:
-        with suppress(TimeoutError):
-            while self._watches.get(os.getpid()) is watch:  # a fork copies a greenlet that is in this loop
+        while self._watches.get(os.getpid()) is watch:  # a fork copies a greenlet that is in this loop
+            try:
                 key, _, value = watch.get(timeout)
-                timeout = 0
-                if value is not None and key in watch.names:
-                    self._report(key, self.backend.decode_result(value))
+            except (TimeoutError, BrokerUnavailable):  # the latter ends the watch, which is then replaced
+                return
+            timeout = 0
+            if value is not None and key in watch.names:
+                self._report(key, self.backend.decode_result(value))
 
     def _open_watch(self) -> Watch:
         """Return this process's watch. Of those that several waiters open together, all use the first."""

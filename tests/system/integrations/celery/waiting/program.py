@@ -6,6 +6,8 @@ STYLE is `threads`, `gevent` or `eventlet`, where all waiters share a backend, o
 thread has one. With `preloaded`, gevent patches a process that has already waited for a result.
 """
 
+# ruff: noqa: E402  the imports follow the patch
+
 import sys
 
 STYLE, URL, COMMAND, ARGUMENT = sys.argv[1:]
