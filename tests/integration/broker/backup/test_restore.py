@@ -15,6 +15,7 @@ from tests.support.admin import Admin
 from tests.support.faulty_store import FaultyStore
 from tests.support.waiting import async_wait_until
 from tq.broker.backup.archive import Archive, Generation, ObjectDamaged, open_for_restore
+from tq.broker.backup.layout import Base
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.leases import SKIPPED_INDEXES
 from tq.broker.offline.rebuild import from_archive
@@ -202,6 +203,21 @@ def test_only_a_restore_waits_long_for_the_store(s3):
     assert patient.retry_config["retry_timeout"] > timedelta(minutes=1)
     assert patient.client_options["timeout"] == "1800s"
     assert (usual.retry_config["max_retries"], usual.client_options) == (REQUEST_RETRIES_MAX, None)
+
+
+def test_a_store_without_bulk_deletes_is_told_the_variable(s3, monkeypatch):
+    """The server answers 501 to any POST or DELETE."""
+    generation = Generation(Archive(S3_URL), 1)
+    for base in (Base(1, 1), Base(2, 2)):
+        generation.write_manifest(base, {"files": []})
+
+    with pytest.raises(BrokerUnavailable, match="set AWS_DISABLE_BULK_DELETE=true") as raised:
+        generation.prune(1)
+    assert "conditional writes" not in raised.value.text
+
+    monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
+    with pytest.raises(BrokerUnavailable, match="Error performing DELETE"):
+        Generation(Archive(S3_URL), 1).prune(1)
 
 
 def test_a_store_without_conditional_writes_is_named_as_the_cause(s3):
