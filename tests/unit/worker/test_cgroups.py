@@ -63,6 +63,15 @@ def test_active_file_cache_is_available_but_shared_memory_is_not(tmp_path, files
     assert group_of(tmp_path, files | {statistics: text}).memory() == [Memory(1000 * MIB, 900 * MIB)]
 
 
+def test_the_cache_of_file_names_is_available_but_the_rest_of_the_slab_is_not(tmp_path):
+    sizes = {"slab_reclaimable": 300, "slab_unreclaimable": 40, "slab": 340, "shmem": 60}
+    text = "\n".join(f"{key} {mib * MIB}" for key, mib in sizes.items())
+
+    group = group_of(tmp_path, V2 | {"sys/fs/cgroup/pod/memory.stat": text})
+
+    assert group.memory() == [Memory(1000 * MIB, 900 * MIB)]
+
+
 @pytest.mark.parametrize("own", [V1_UNLIMITED, V1_CONTAINER], ids=["unlimited", "higher"])
 def test_v1_limit_of_a_hidden_ancestor_applies(tmp_path, own):
     statistics = f"hierarchical_memory_limit {512 * MIB}\ntotal_inactive_file 0"

@@ -16,6 +16,7 @@ from tq import host
 
 UNLIMITED_BYTES = 2**60
 """v1 reports no limit as a number close to 2**63."""
+_CACHE_KEYS = ("active_file", "inactive_file", "slab_reclaimable")
 
 
 class Memory(NamedTuple):
@@ -103,8 +104,11 @@ def usable_cores(group: ControlGroup | None = None) -> int:
 
 
 def _memory_of(limit: int, usage_file: Path, statistics: dict[str, int], prefix: str) -> Memory:
-    """Shared memory and tmpfs files are not on the two lists of file pages, so they count as used."""
-    cache = sum(statistics.get(prefix + key, 0) for key in ("active_file", "inactive_file"))
+    """Shared memory and tmpfs files are not on the two lists of file pages, so they count as used.
+
+    The slab holds the names of files, even of deleted ones. Only v2 says how much of it can be reclaimed.
+    """
+    cache = sum(statistics.get(prefix + key, 0) for key in _CACHE_KEYS)
     used = max(0, int(usage_file.read_text()) - cache)
     return Memory(limit, max(0, limit - used))
 
