@@ -57,6 +57,6 @@ export function startTimer(callback: () => void, ms: number): () => void {
     const isLast = leftMs <= TIMER_MS_MAX;
     timer = isLast ? setTimeout(callback, leftMs) : setTimeout(wait, TIMER_MS_MAX, leftMs - TIMER_MS_MAX);
   };
-  wait(ms);
+  wait(Math.max(0, ms)); // Node warns of a negative delay, as after a missed deadline
   return () => clearTimeout(timer);
 }

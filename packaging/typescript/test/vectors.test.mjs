@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { durationMs } from "../dist/durations.js";
+import { durationMs, startTimer } from "../dist/durations.js";
 import { Keys } from "../dist/sending/keys.js";
 import { FrameReader } from "../dist/transport/frames.js";
 import { unpackCall } from "../dist/values/calls.js";
@@ -85,4 +85,10 @@ test("frames are the same however the data is split", () => {
       ["5 90", "6 9101"],
     );
   }
+});
+
+test("a timer for a missed deadline fires, and gives Node no negative delay", async (t) => {
+  const { mock } = t.mock.method(globalThis, "setTimeout");
+  await new Promise((resolve) => startTimer(resolve, -5));
+  assert.equal(mock.calls[0].arguments[1], 0);
 });
