@@ -11,7 +11,7 @@ from tq.clock import ManualClock
 from tq.errors import NotLeader
 from tq.ids import new_id
 from tq.messages import Claim, Deliver, GetTask, ResumeQueue, Settle, SettleItem, Watch
-from tq.task import CRASH_LIMIT, DEAD_LETTER, IN_PROGRESS, PENDING, TaskView
+from tq.task import CRASH_LIMIT, IN_PROGRESS, PENDING, TaskView
 
 HOUR_MS = 3_600_000
 
@@ -68,9 +68,9 @@ async def test_stepping_down_dismisses_workers_and_watchers(engine: Engine) -> N
     engine.backend.on_leadership_change(True)
 
 
-@pytest.mark.parametrize(("capacity", "state"), [(0, PENDING), (1, DEAD_LETTER)], ids=["claims", "has-slots"])
-async def test_failovers_do_not_count_as_crashes_for_claim_only_sessions(capacity: int, state: int) -> None:
-    """Such a client cannot resume, so its loss says nothing about the task."""
+@pytest.mark.parametrize("capacity", [0, 1], ids=["claims", "has-slots"])
+async def test_a_session_that_is_lost_together_with_the_leader_is_no_crash(capacity: int) -> None:
+    """A client that only claims cannot resume, and a worker has probably lost its host."""
 
     async with running_engine(clock=ManualClock()) as engine:
         (task_id,) = await engine.submit(spec())
@@ -78,9 +78,10 @@ async def test_failovers_do_not_count_as_crashes_for_claim_only_sessions(capacit
             worker = await engine.worker(capacity=capacity)
             assert await worker.delivered(1) if capacity else (await engine.call(Claim(1), worker)).tasks
             leads_again(engine)
+            await engine.call(ResumeQueue("default"))  # commits after the new leader's own commands
             engine.clock.advance(EngineSettings().grace_ms)
             engine.backend.default._sweep()
             await engine.worker(types=("other",))  # commits after the session is closed
         task = await engine.call(GetTask(task_id))
         assert isinstance(task, TaskView)
-        assert task.state == state
+        assert task.state == PENDING

@@ -355,8 +355,9 @@ class WorkerHandlers(Component):
     def _cause_of_loss(self, session_id: bytes) -> Cause:
         """Decide whether closing the session counts against its tasks' crash limit.
 
-        It does not for a claim-only session inherited from a failed broker: such a client (StackDuck's)
-        cannot resume and may never have received the tasks.
+        It does not for a session that was inherited from a failed leader and has not connected since,
+        because `start_grace_periods` has set its capacity to 0. A client that only claims (StackDuck's)
+        cannot resume, and a worker that is lost together with the leader has probably lost its host.
         """
         presence, session = self._registry.presence(session_id), self._state.sessions.get(session_id)
         has_come = presence is not None and presence.has_connected
