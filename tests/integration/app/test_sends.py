@@ -328,6 +328,23 @@ def test_a_replay_that_would_skip_other_work_is_parked(deploys, mail, effects, c
     assert effects == [1, 2]
 
 
+@pytest.mark.parametrize("by", ["handle", "key"])
+def test_a_replay_whose_loop_would_signal_other_tasks_is_parked(tq_app, deploys, session, by):
+    def signalling(names):
+        targets = [session.s(name) if by == "key" else handles[name] for name in names]
+        return lambda ctx: (
+            [ctx.send_signal("tell", each, "say", "hello") for each in targets],
+            ctx.wait_for_signal("go"),
+        )
+
+    handles = {name: session.send(name) for name in ("ada", "bob", "eve")}
+    deploys.start(signalling(["ada", "bob"]))
+    deploys.serve(signalling(["bob", "eve"]))
+    deploys.wake()
+
+    assert "was saved for other arguments" in deploys.cause
+
+
 def test_a_retried_loop_that_would_skip_its_last_item_is_warned(tq_app, app, mail, warnings):
     pending = ["ada", "bob"]
 
