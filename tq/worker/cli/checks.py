@@ -6,13 +6,15 @@ import asyncio
 import sys
 import sysconfig
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 
 from tq import ids
 from tq.app.app import App
 from tq.client.dial_history import FIRST_TRY_S
 from tq.client.transport.aio_connection import ClientConnection
+from tq.config import WorkerConfig
+from tq.config.settings import flags_of
 from tq.dialling.routes import Dial, Failure, Route
 from tq.errors import PermissionDenied, TqError
 from tq.messages import Heartbeat, Ping, Request, Retry
@@ -23,6 +25,8 @@ from tq.worker.runtime import Worker
 log = get_logger("worker")
 
 NEWEST_TESTED_PYTHON = (3, 15)
+_READ_BY_THE_APP = ("TQ_BROKER_ADDR", "TQ_API_KEY", "TQ_TLS")
+"""Prefixes of the variables that the App reads when it connects, which is after its import."""
 
 
 async def check_start(worker: Worker, connect: ConnectOptions, *, submits: bool) -> bool:
@@ -126,6 +130,23 @@ def warn_about_mixed_clusters(connect: ConnectOptions) -> None:
 def warn_about_settings(app: App, tasks_at_once_max: int) -> None:
     for problem in app.settings_check(tasks_at_once_max) if app.settings_check else ():
         log.warning("suspect_setting", problem)
+
+
+def warn_about_late_variables(before: Mapping[str, str], after: Mapping[str, str]) -> None:
+    """Warn of the worker's variables that the App's import has set or changed, as `load_dotenv` does."""
+    names = ["TQ_CONFIG", *(each.variable for each in flags_of(WorkerConfig).values())]
+    late = [
+        name
+        for name in names
+        if after.get(name) and after[name] != before.get(name) and not name.startswith(_READ_BY_THE_APP)
+    ]
+    if late:
+        log.warning(
+            "suspect_setting",
+            f"the worker ignores {', '.join(late)}, which the App set while it was imported, as from a .env"
+            " file; set the worker's variables before it starts, as with `dotenv run tq-worker ...`",
+            variables=late,
+        )
 
 
 def warn_about_mistakes(app: App, queues: Sequence[str]) -> None:
