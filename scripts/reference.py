@@ -60,7 +60,7 @@ SECTIONS = {
     "Writing your own worker": """tq.worker.session.Session tq.worker.session.SessionListener
         tq.client.role.declare_worker_process""",
     "Running a worker in your own program": """tq.worker.embedded.Worker tq.worker.embedded.WorkerOptions
-        tq.worker.embedded.ConnectOptions""",
+        tq.worker.embedded.ConnectOptions tq.worker.embedded.Address""",
     "Running another framework's tasks": """tq.worker.framework.FrameworkApp tq.worker.framework.WorkerFlags
         tq.worker.framework.WorkerPlan tq.worker.framework.RunningWorker tq.worker.framework.WorkerLink
         tq.worker.framework.HeldTask tq.worker.framework.AttemptResult tq.worker.framework.DeferredResult

@@ -268,7 +268,7 @@ TRAILING_SLASH = (
 
 
 class Address(NamedTuple):
-    """One broker. host: without brackets."""
+    """The address of one broker. Write an IPv6 `host` without brackets."""
 
     host: str
     port: int = DEFAULT_PORT
