@@ -21,6 +21,7 @@ nav:
   - Develop:
       - Write tasks: guides/tasks.md
       - Run workers: guides/worker.md
+      - Add, remove or rename a task: guides/deploys.md
       - Do it once: guides/do-it-once.md
       - Process items in batches: guides/batches.md
       - Build workflows: guides/workflows.md

@@ -34,7 +34,7 @@ def example(page, first_line):
 def test_a_web_server_runs_its_own_tasks_and_finishes_them_when_it_stops(impatient_project):
     client, directory = impatient_project.client, impatient_project.directory
     broker_port = impatient_project.address.rpartition(":")[2]
-    source = example("docs/guides/worker.md", "# web.py")
+    source = example("docs/reference/worker-reference.md", "# web.py")
     assert source.count("6379") == 1
     (directory / "web.py").write_text(source.replace("6379", broker_port) + SLOW_TASK)
 
