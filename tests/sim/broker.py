@@ -24,6 +24,7 @@ from tq.broker.engine.handlers.topics import Topics
 from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership
+from tq.broker.engine.limits.allowances import SendAllowances
 from tq.broker.engine.limits.depth_limits import DepthLimits
 from tq.broker.engine.queries.batcher import ReadBatcher, ReadTurns
 from tq.broker.engine.ticker import Ticker
@@ -126,9 +127,13 @@ class Broker:
         )
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
         reads = ReadBatcher(ReadTurns(around.disk_thread, self._applier.flush), around.clock.monotonic_ns)
+        self.components = self._list_components(store, reads)
+
+    def _list_components(self, store: Store, reads: ReadBatcher) -> Components:
         limits = DepthLimits(self.machine.state, self._proposer, now_ms=self._stamp, count_new=len)
         state, proposer = self.machine.state, self._proposer
-        admission = WorkflowAdmission(state, proposer, limits, self._stamp)
+        allowances = SendAllowances(state, limits)
+        admission = WorkflowAdmission(state, proposer, limits, allowances, self._stamp)
         holds = Holds(self._loop, state, proposer, self._stamp)
         components = [
             Leadership(
@@ -136,7 +141,9 @@ class Broker:
             ),
             self._dispatcher,
             self._workers,
-            TaskHandlers(self._loop, proposer, limits, state, BatchStager(state, proposer), holds),
+            TaskHandlers(
+                self._loop, proposer, limits, allowances, state, BatchStager(state, proposer), holds
+            ),
             admission,
             WorkflowHandlers(state, proposer, admission, holds.on_signal),
             holds,
@@ -147,7 +154,7 @@ class Broker:
             PublishedHandlers(self._loop, state, proposer, self._waiters, lambda job: job()),
             Topics(self._loop),
         ]
-        self.components = Components(components, proposer)
+        return Components(components, proposer)
 
     # ------------------------------------------------------------ life
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
+from tq.client.allowance import ATTEMPT
 from tq.clock import Clock
 from tq.messages import Delivery, HoldWait
 from tq.telemetry.task_logger import TaskLogger
@@ -90,5 +91,5 @@ class RunningTask(Protocol):
     def mark_stopped(self, reason: str) -> None: ...
 
 
-RUNNING: ContextVar[RunningTask] = ContextVar("tq_current_task")
+RUNNING = cast("ContextVar[RunningTask]", ATTEMPT)
 """Set by the executors around each handler call."""

@@ -89,6 +89,7 @@ class Capabilities(NamedTuple):
     jitter: retry jitter is applied; otherwise it is removed from the policy.
     ends_by_id: any caller can finish any task with a SettleItem of token 0; otherwise only jobs held by
     StackDuck clients.
+    allowances: it applies every limit on waiting tasks itself to a send that names its sender.
     """
 
     dependencies: bool = True
@@ -100,6 +101,7 @@ class Capabilities(NamedTuple):
     ends_by_id: bool = False
     priorities: bool = True
     jitter: bool = True
+    allowances: bool = False
 
 
 class Backend(Protocol):

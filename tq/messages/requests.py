@@ -49,12 +49,23 @@ _ParkReason: TypeAlias = Annotated[
 _Extension: TypeAlias = Annotated[tuple[Uuid, int, TimeoutMs], Columns("task_id", "token", "ms")]
 
 
+class Sender(NamedTuple):
+    """The running task that makes a send, and the token of its lease."""
+
+    task_id: Uuid
+    token: int
+
+
 class Submit(NamedTuple):
-    """Enqueue tasks atomically."""
+    """Enqueue tasks atomically.
+
+    sender: lets the tasks exceed the limits on waiting tasks a little. Set it only after a QueueFull.
+    """
 
     tasks: Annotated[
         tuple[TaskSpec, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True, allow_copies=True)
     ]
+    sender: Annotated[Sender | None, Since(8, is_hint=True)] = None
 
 
 class GetTask(NamedTuple):

@@ -8,7 +8,7 @@ from tq import limits
 from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.answers import Answer, NewAnswer
 from tq.messages.published import PublishedEntry
-from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
+from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL, Sender
 from tq.messages.streams import StreamNote
 from tq.retry import DELAY_MS_MAX, DelayMs
 from tq.task import Name, NameOrEmpty, TaskSpec
@@ -124,6 +124,7 @@ class SubmitWorkflow(NamedTuple):
     replaces: with `is_compensation`, the kind of the saved step whose compensation and signature it replaces.
     A CALL that had none gets it, even if its child has completed. 0 leaves a saved compensation as it is.
     is_input_raw: for such a call; see `Compensation`.
+    sender: as in `Submit`. It is ignored with `caller`.
     """
 
     workflow_id: Uuid
@@ -138,6 +139,7 @@ class SubmitWorkflow(NamedTuple):
     compensation: Annotated[Compensation | None, _SINCE_4] = None
     replaces: Annotated[int, Bounds(0, COMPENSATION), _SINCE_5] = 0
     is_input_raw: Annotated[bool, _SINCE_5] = False
+    sender: Annotated[Sender | None, Since(8, is_hint=True)] = None
 
 
 class SaveStep(NamedTuple):

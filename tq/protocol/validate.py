@@ -19,7 +19,7 @@ from tq.task import TaskSpec
 ERRORS_SHOWN_MAX = 50
 """Invalid fields listed in one error."""
 
-(_TASKS,) = REQUESTS[Submit].fields
+_TASKS = REQUESTS[Submit].fields[0]
 
 R = TypeVar("R", bound=Request)
 

@@ -125,6 +125,7 @@ from tq.messages import (
     ScheduleView,
     SearchPage,
     SearchTasks,
+    Sender,
     Series,
     SetCapacity,
     SetLimit,
@@ -281,6 +282,9 @@ CASES = [
          "0200ffa6696d61676573ccffcf0000018bcfe5680000cdea60009603cd03e8cd05dccdea600092cd03e8cd13"
          "8891c410000102030405060708090a0b0c0d0e0fcf0000e677d21fdbffa76772c3b6c39f65ce0036ee8081a6"
          "74656e616e74a161"),
+    Case(Submit((TaskSpec(A, "echo"),), Sender(B, 7)),
+         "00000030 01 93019192c410000102030405060708090a0b0c0d0e0fa46563686f92c4101011121314151617"
+         "18191a1b1c1d1e1f07"),
     Case(GetTask(A, 30_000, True, 2, False),
          "0000001b 07 9601c410000102030405060708090a0b0c0d0e0fcd7530c302c2"),
     Case(UpdateTask(A, 200, True),
@@ -523,12 +527,13 @@ CASES = [
          "00000004 05 9201c3",
          asked=DeleteSchedule("s")),
     Case(SubmitWorkflow(A, (WorkflowNode(TaskSpec(A, "t")),), 0, 1, StepRef(B, 7, "s", 2, 3, b"b", b"g"), (),
-                        9, 5, False, Compensation((WorkflowNode(TaskSpec(B, "u")),), True), 2, True),
-         "000000b5 5a 9d01c410000102030405060708090a0b0c0d0e0f9198dc0011c410000102030405060708090a"
+                        9, 5, False, Compensation((WorkflowNode(TaskSpec(B, "u")),), True), 2, True,
+                        Sender(B, 7)),
+         "000000c9 5a 9e01c410000102030405060708090a0b0c0d0e0f9198dc0011c410000102030405060708090a"
          "0b0c0d0e0fa174c400a764656661756c74cc960000ce000493e003c09000a0008000c000c000c2c3c0c20001"
          "97c410101112131415161718191a1b1c1d1e1f07a1730203c40162c40167900905c2929198dc0011c4101011"
          "12131415161718191a1b1c1d1e1fa175c400a764656661756c74cc960000ce000493e003c09000a0008000c0"
-         "00c000c2c3c0c2c302c3"),
+         "00c000c2c3c0c2c302c392c410101112131415161718191a1b1c1d1e1f07"),
     Case(SaveStep(StepRef(A, 7, "s", 2, -1, b"b", b"g"), b"v", "f", 2, "e", True, B, b"n", 9, 4, True, True),
          "00000043 5c 9d0197c410000102030405060708090a0b0c0d0e0f07a17302ffc40162c40167c40176a16602"
          "a165c3c410101112131415161718191a1b1c1d1e1fc4016e0904c3c3"),

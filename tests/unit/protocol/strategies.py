@@ -80,6 +80,7 @@ from tq.messages import (
     SaveStep,
     SearchMatch,
     SearchTasks,
+    Sender,
     SetCapacity,
     SetLimit,
     Settle,
@@ -493,6 +494,7 @@ held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)
 small = st.integers(0, 2)
 new_values = st.builds(published.NewValue, published_entries, blobs)
+senders = st.none() | st.builds(Sender, ids, tokens)
 step_refs = st.builds(StepRef, ids, tokens, names, st.integers(1, 10_000), st.integers(-1, 10_000), blobs)
 error_handlers = st.none() | st.builds(ErrorHandler, plain_tasks, small)
 workflow_nodes = st.lists(
@@ -501,7 +503,7 @@ workflow_nodes = st.lists(
     max_size=3,
 ).map(tuple)
 requests = st.one_of(
-    st.builds(Submit, batches(tasks | plain_tasks)),
+    st.builds(Submit, batches(tasks | plain_tasks), senders),
     st.builds(GetTask, ids, st.integers(0, 300_000), flags, st.integers(0, 2), flags),
     st.builds(Watch, different_ids),
     st.builds(
@@ -543,6 +545,7 @@ requests = st.one_of(
         st.integers(-1, DELAY_MS_MAX),
         compensation=st.none() | st.builds(Compensation, workflow_nodes, flags),
         replaces=st.integers(0, 4),
+        sender=senders,
     ),
     st.builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
     st.builds(

@@ -159,7 +159,11 @@ def test_bytes_one_by_one_give_the_value(case: Case) -> None:
     assert len(events) == 1 and same(events[0], expected_event(case))
 
 
-WHOLE_CASES = [case for case in CASES if case.name not in SHORTENED and 0x90 <= case.data[5] < 0x9F]
+WHOLE_CASES = [
+    case
+    for case in CASES
+    if case.name not in SHORTENED and getattr(case.value, "sender", True) and 0x90 <= case.data[5] < 0x9F
+]
 
 
 @pytest.mark.parametrize("case", WHOLE_CASES, ids=lambda case: case.name)

@@ -147,7 +147,7 @@ def test_unknown_role_is_refused_with_the_known_ones() -> None:
 
 def test_newer_peer_is_answered_with_the_version_both_speak() -> None:
     broker = Connection(Role.BROKER)
-    broker.receive(hello(version=7))
+    broker.receive(hello(version=limits.PROTOCOL_VERSION + 1))
     broker.accept_hello("node1")
 
     assert msgpack.unpackb(body(broker.data_to_send()))[0] == limits.PROTOCOL_VERSION

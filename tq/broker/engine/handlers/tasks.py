@@ -9,6 +9,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
 from tq.broker.engine.handlers.staging import KEYED_TASKS_MAX, KEYED_WEIGHT, BatchStager
+from tq.broker.engine.limits.allowances import SendAllowances
 from tq.broker.engine.limits.depth_limits import DepthLimits
 from tq.broker.engine.limits.revivals import revivals
 from tq.broker.engine.workflows.holds import Holds
@@ -36,6 +37,7 @@ class TaskHandlers(Component):
         loop: AbstractEventLoop,
         proposer: Proposer,
         limits: DepthLimits,
+        allowances: SendAllowances,
         state: MachineState,
         stager: BatchStager,
         holds: Holds,
@@ -44,6 +46,7 @@ class TaskHandlers(Component):
         self._loop = loop
         self._state = state
         self._limits = limits
+        self._allowances = allowances
         self._stager = stager
         self._proposer = proposer
         self.retention_ms = 0
@@ -55,8 +58,8 @@ class TaskHandlers(Component):
 
     def _submit(self, peer: Peer, request: Submit, on_reply: ReplyCallback) -> None:
         tasks, count = request.tasks, len(request.tasks)
-        if self._limits.checks_submits:
-            admitted = self._limits.admit(tasks, on_reply)
+        if self._limits.checks_submits or request.sender is not None:
+            admitted = self._admit(request, on_reply)
             if isinstance(admitted, TqError):
                 on_reply(admitted)
                 return
@@ -76,6 +79,11 @@ class TaskHandlers(Component):
         # Each dependency costs a look-up when the entry is applied.
         touched = count + dependencies + (KEYED_WEIGHT - 1) * keyed
         self._proposer.add(SubmitTasks(tasks), on_reply, tasks=touched, size=size, new=count)
+
+    def _admit(self, request: Submit, on_reply: ReplyCallback) -> ReplyCallback | TqError:
+        if request.sender is None:
+            return self._limits.admit(request.tasks, on_reply)
+        return self._allowances.admit(request, on_reply)
 
     def _check_unique_ttl(self, spec: TaskSpec) -> None:
         """Deleting a task frees its unique key, and only a `result_ttl` keeps a task beyond the retention."""

@@ -4,8 +4,8 @@ The leader checks them before it proposes any command that adds waiting tasks. T
 limit for a plain submit, since every backend has that one. The limits of the schedule and the broker apply to
 the sum of all namespaces.
 
-Compensations, automatic retries and calls cannot be refused, and may take a namespace beyond its quota. That
-excess counts against the namespace alone, whichever way it arose.
+Compensations, automatic retries, calls and the sends of running tasks may take a namespace beyond its quota.
+That excess counts against the namespace alone, whichever way it arose.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class DepthLimits(Component):
         """Set the namespace's limit; 0 for none."""
         self._quota = max_waiting or INT_MAX
         self.checks_submits = self._checks_queues or bool(max_waiting)
-        self._cluster.quota_room.pop(self._proposer.number, None)
+        self._cluster.forget_quota(self._proposer.number)
         self.publish_usage()
 
     @property
@@ -110,6 +110,7 @@ class DepthLimits(Component):
         state, scheduled = self._state, self._own_scheduled() if self._has_schedule else 0
         waiting = self._own_depth()
         if self._quota != INT_MAX:
+            self._cluster.excess[self._proposer.number] = max(waiting - self._quota, 0)
             waiting, scheduled = min(waiting, self._quota), min(scheduled, self._quota)
             self._cluster.quota_room[self._proposer.number] = self._quota - waiting
         self._cluster.update(self._usage, waiting, scheduled, state.totals[IN_PROGRESS], bool(state.sessions))
@@ -117,7 +118,7 @@ class DepthLimits(Component):
     def withdraw_usage(self) -> None:
         """Stop counting a deleted namespace, whatever it releases later."""
         self._cluster.update(self._usage, 0, 0, 0, False)
-        self._cluster.quota_room.pop(self._proposer.number, None)
+        self._cluster.forget_quota(self._proposer.number)
         self._cluster = ClusterUsage()
 
     def limit(self, queue: str) -> int:
@@ -136,6 +137,22 @@ class DepthLimits(Component):
         if len(self._rejected) > REPORTED_MAX:
             del self._rejected[next(iter(self._rejected))]
         return QueueFull(self._describe(full[0]), retry_after_ms=RETRY_AFTER_MS)
+
+    def may_overfill(self, counts: Counts) -> bool:
+        """Whether the tasks stay within twice each limit."""
+        return all(self._may_overfill(queue, new) for queue, new in counts.items() if new)
+
+    def _may_overfill(self, queue: str, new: int) -> bool:
+        """Tasks beyond the namespace's quota must stay within the broker's own limit."""
+        if queue != BROKER:
+            return new <= self.room(queue) + self.limit(queue)
+        broker_max = self._limits[BROKER] or INT_MAX
+        quota_depth = self._quota_depth() + new
+        if quota_depth <= self._quota:
+            return self.broker_depth + new <= 2 * broker_max
+        excess = self._cluster.excess
+        uncounted = sum(excess.values()) - excess.get(self._proposer.number, 0)
+        return quota_depth <= 2 * self._quota and self.broker_depth + uncounted + new <= broker_max
 
     def too_large_error(self, queue: str, count: int, subject: str) -> BadRequest:
         if queue == BROKER and count > self._quota:
@@ -181,14 +198,7 @@ class DepthLimits(Component):
             return refusal
         if not self._checks_queues:
             return on_reply
-        batches: dict[str, list[TaskSpec]] = {}
-        now_ms = self._now_ms()
-        for spec in tasks:
-            # A task with dependencies may be blocked first, so it counts towards its queue.
-            is_scheduled = (spec.delay_ms or spec.schedule_at_ms > now_ms) and not spec.dependencies
-            batches.setdefault(SCHEDULE if self._has_schedule and is_scheduled else spec.queue, []).append(
-                spec
-            )
+        batches = self.by_queue(tasks)
         counts = {queue: len(batch) for queue, batch in batches.items()}
         # Duplicates add nothing, and a client that resends them must learn that they were accepted.
         new = {
@@ -197,6 +207,17 @@ class DepthLimits(Component):
             if count > self.room(queue)
         }
         return self.refuse(new) or self.reserve_until(counts, on_reply)
+
+    def by_queue(self, tasks: Sequence[TaskSpec]) -> dict[str, list[TaskSpec]]:
+        """Group tasks by the queue that they count towards, which may be SCHEDULE."""
+        batches: dict[str, list[TaskSpec]] = {}
+        now_ms = self._now_ms()
+        for spec in tasks:
+            # A task with dependencies may be blocked first, so it counts towards its queue.
+            is_scheduled = (spec.delay_ms or spec.schedule_at_ms > now_ms) and not spec.dependencies
+            queue = SCHEDULE if self._has_schedule and is_scheduled else spec.queue
+            batches.setdefault(queue, []).append(spec)
+        return batches
 
     def problems(self) -> tuple[str, ...]:
         """Describe the queues that refused tasks and still have no space for them, and a full broker."""

@@ -28,6 +28,12 @@ class ClusterUsage:
         self.waiting = self.scheduled = self.running = self.namespaces_with_workers = 0
         self.quota_room: dict[int, int] = {}
         """By the number of a namespace with a quota: how many more of its tasks would count."""
+        self.excess: dict[int, int] = {}
+        """By the same number: its waiting tasks beyond the quota, which the sums leave out."""
+
+    def forget_quota(self, number: int) -> None:
+        self.quota_room.pop(number, None)
+        self.excess.pop(number, None)
 
     def update(self, usage: Usage, waiting: int, scheduled: int, running: int, has_workers: bool) -> None:
         """Change a namespace's share, and the sums with it. Most entries change only the first number."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
+from tq.broker.engine.limits.allowances import SendAllowances
 from tq.broker.engine.limits.depth_limits import BROKER, DepthLimits
 from tq.broker.machine.commands import CancelTask
 from tq.broker.machine.effects import ApplyResult
@@ -39,11 +40,17 @@ class _Incomplete:
 
 class WorkflowAdmission(Component):
     def __init__(
-        self, state: MachineState, proposer: Proposer, limits: DepthLimits, now_ms: Callable[[], int]
+        self,
+        state: MachineState,
+        proposer: Proposer,
+        limits: DepthLimits,
+        sends: SendAllowances,
+        now_ms: Callable[[], int],
     ) -> None:
         self._state = state
         self._proposer = proposer
         self._limits = limits
+        self._sends = sends
         self._now_ms = now_ms
         self._incomplete: dict[bytes, _Incomplete] = {}
         self._allowances: Counter[tuple[int, str]] = Counter()
@@ -100,8 +107,10 @@ class WorkflowAdmission(Component):
             if count > limits.limit(queue):
                 return limits.too_large_error(queue, count, "a workflow")
         refusal = limits.refuse(new)
-        if not isinstance(refusal, QueueFull) or request.caller is None:
+        if not isinstance(refusal, QueueFull):
             return refusal
+        if request.caller is None:
+            return None if self._sends.grant(request.sender, new, request.workflow_id) else refusal
         level = self._level_of(request.caller.task_id)
         if any(self._allowances[level, queue] + count > limits.limit(queue) for queue, count in new.items()):
             return refusal

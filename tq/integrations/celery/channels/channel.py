@@ -15,6 +15,7 @@ from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.exchanges import Binding, is_mailbox
 from tq.integrations.celery.channels.subscriptions import TopicQueue
 from tq.integrations.celery.leases.message import Message
+from tq.integrations.celery.leases.senders import sending_as_current_task
 from tq.integrations.celery.messages.envelope import Envelope
 from tq.integrations.celery.messages.lookup import consumer_counts, ready_count
 from tq.integrations.celery.messages.revocations import free_places, record_command
@@ -177,7 +178,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         has_priority = bool(message.properties.get("priority"))
         for queue in self._transport.exchanges.route(message):
             is_high_first = has_priority and self._transport.priorities.is_high_first(queue)
-            submit(self._client, message, queue, is_high_first=is_high_first)
+            with sending_as_current_task():
+                submit(self._client, message, queue, is_high_first=is_high_first)
             if "task" in message.headers:  # replies go to a new queue for every caller
                 self._transport.shared_queues.record(queue)
         if revoked:

@@ -20,6 +20,7 @@ from celery.worker.request import Request
 from tq import Cause
 from tq.integrations.celery.leases.lease import Lease
 from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure, outcome_of, stored_outcome
+from tq.integrations.celery.leases.senders import note_lease
 from tq.integrations.celery.leases.start_records import LOST_TEXT
 from tq.integrations.celery.leases.stored_results import final_meta
 
@@ -53,6 +54,7 @@ class RequestTracker:
 
     def execute_using_pool(self, *args: Any, **kwargs: Any) -> Any:
         self._lease.will_report = True
+        note_lease(self._request, self._lease.delivery)
         return self._base.execute_using_pool(self._request, *args, **kwargs)
 
     def revoked(self) -> bool:

@@ -1,0 +1,95 @@
+"""Lets running tasks send beyond the limits on waiting tasks, so that a full broker finishes its work.
+
+Otherwise such tasks would fill every slot, and wait for room that nobody makes.
+
+1. A refused send is repeated with its `Sender`. It gets an allowance only if that attempt holds its lease.
+2. An attempt may send ALLOWANCE_TASKS tasks beyond the limits. A send is admitted whole or not at all.
+3. `DepthLimits.may_overfill` bounds all allowances together.
+4. A durable task starts an attempt after every wait, also after a wait for room. Unless it has failed since,
+   it gets a new allowance only once the last task that it sent with the old one has ended.
+
+Only the leader counts, and a new leader starts with unused allowances.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tq.broker.backend import ReplyCallback
+from tq.broker.engine.component import Component
+from tq.broker.engine.limits.depth_limits import BROKER, Counts, DepthLimits
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.state import MachineState
+from tq.errors import QueueFull, TqError
+from tq.messages import Sender, Submit
+
+ALLOWANCE_TASKS = 100
+
+
+@dataclass(slots=True)
+class _Allowance:
+    """What one task has used."""
+
+    token: int
+    """That of the attempt which got it."""
+    failures: int
+    """The task's count at that time."""
+    used: int = 0
+    last_sent_id: bytes = b""
+
+
+class SendAllowances(Component):
+    def __init__(self, state: MachineState, limits: DepthLimits) -> None:
+        self._state = state
+        self._limits = limits
+        self._allowances: dict[bytes, _Allowance] = {}
+        """By the id of the sender, until it ends."""
+
+    def admit(self, request: Submit, on_reply: ReplyCallback) -> ReplyCallback | TqError:
+        """`DepthLimits.admit` for a submit that names its sender. It checks the broker's limit too."""
+        limits = self._limits
+        batches = limits.by_queue(request.tasks)
+        new = {queue: limits.count_new(batch) for queue, batch in batches.items()}
+        new[BROKER] = limits.count_new(request.tasks)
+        refusal = limits.refuse(new)
+        if isinstance(refusal, QueueFull) and self.grant(request.sender, new, request.tasks[-1].task_id):
+            refusal = None
+        counts = {queue: len(batch) for queue, batch in batches.items()}
+        return refusal or limits.reserve_until(counts, on_reply)
+
+    def grant(self, sender: Sender | None, new: Counts, sent_id: bytes) -> bool:
+        """Charge the tasks that do not fit to the sender's allowance, or return False if they exceed it.
+
+        sent_id: the last of the tasks, or their workflow.
+        """
+        if sender is None or (task := self._state.live_tasks.get(sender.task_id)) is None:
+            return False
+        if task.lease is None or task.lease.token != sender.token:
+            return False
+        limits = self._limits
+        allowance = self._allowance_of(task, sender.token)
+        beyond = max(count - max(limits.room(queue), 0) for queue, count in new.items())
+        if allowance.used + beyond > ALLOWANCE_TASKS or not limits.may_overfill(new):
+            return False
+        allowance.used += beyond
+        allowance.last_sent_id = sent_id
+        self._allowances[task.task_id] = allowance
+        return True
+
+    def on_tasks_ended(self, outcome: ApplyResult) -> None:
+        if self._allowances:
+            for task in outcome.ended:
+                self._allowances.pop(task.task_id, None)
+
+    def on_step_down(self) -> None:
+        self._allowances.clear()
+
+    def _allowance_of(self, task: LiveTask, token: int) -> _Allowance:
+        counters = task.counters
+        failures = counters.errors + counters.timeouts + counters.crashes
+        old = self._allowances.get(task.task_id)
+        if old is None:
+            return _Allowance(token, failures)
+        is_resumed = old.failures == failures and old.last_sent_id in self._state.live_tasks
+        return old if old.token == token or is_resumed else _Allowance(token, failures)

@@ -1,0 +1,39 @@
+"""Tells the processes of Celery's own pools which lease a task runs under, for the allowance of its sends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from celery import current_app
+
+from tq.client.allowance import FIND_SENDER
+from tq.messages import Delivery, Sender
+
+LEASE_PROPERTY = "tq_lease"
+"""Unlike a header or the delivery's details, a property is not copied to the message of a retry."""
+
+
+def note_lease(request: Any, delivery: Delivery) -> None:
+    """Add the lease to a request that is about to be passed to the pool."""
+    request.request_dict["properties"][LEASE_PROPERTY] = f"{delivery.task_id.hex()}:{delivery.token}"
+
+
+@contextmanager
+def sending_as_current_task() -> Iterator[None]:
+    """Let a send that is refused in this block name the Celery task that is running."""
+    token = FIND_SENDER.set(_current_sender)
+    try:
+        yield
+    finally:
+        FIND_SENDER.reset(token)
+
+
+def _current_sender() -> Sender | None:
+    task = current_app.current_worker_task
+    properties = None if task is None else task.request.properties
+    if not properties or LEASE_PROPERTY not in properties:
+        return None
+    task_id, _, token = properties[LEASE_PROPERTY].partition(":")
+    return Sender(bytes.fromhex(task_id), int(token))
