@@ -34,11 +34,12 @@ class _Branch:
 
     failures_before, listed_before: how many failures the run had seen when it began its first step, and when
     it was first known to exist.
+    runner: None once the run has ended.
     inherited: if a call had failed before its first step, the exceptions of the code that awaited it then.
     """
 
     run: object
-    runner: BranchRunner
+    runner: BranchRunner | None
     parent: _Branch | None
     failures_before: int
     listed_before: int
@@ -92,6 +93,7 @@ class FailureTracker:
 
     def __init__(self) -> None:
         self.branches = 0
+        self._branches: list[_Branch] = []
         self._run = object()
         self.failures = 0
         self._begun: list[tuple[Key, _Branch, BaseException | None]] = []
@@ -102,16 +104,23 @@ class FailureTracker:
         if branch is None or branch.runner is not runner:
             seen = self._first_seen.get(runner, self.failures) if self._first_seen else self.failures
             _BRANCH.set(branch := _Branch(self._run, runner, branch, self.failures, seen))
+            self._branches.append(branch)
             self.branches += 1
             if self._first_seen and seen and isinstance(runner, asyncio.Task):
                 branch.inherited = exceptions_above(runner)
         if self.failures:
             self._begun.append((key, branch, sys.exception()))
 
-    def end_branch(self) -> None:
-        """Forget the current branch, which forms a cycle with its asyncio task's context."""
-        if self._branch() is not None:
-            _BRANCH.set(None)
+    def runners(self) -> list[BranchRunner]:
+        """Return the asyncio tasks and threads that have begun a step."""
+        return [runner for each in list(self._branches) if (runner := each.runner) is not None]
+
+    def end_branches(self) -> None:
+        """Call when the run has ended. A branch forms a cycle with its asyncio task's context."""
+        while self._branches:
+            branch = self._branches.pop()
+            branch.runner = None
+            branch.inherited = ()
 
     def raised(self, error: BaseException, *, lists_branches: bool = False) -> Raised:
         """Call in the branch that is about to get the exception."""
