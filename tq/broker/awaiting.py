@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 Result = TypeVar("Result")
@@ -15,14 +16,17 @@ async def awaited(begin: Callable[[Callable[[Result | Any], None]], None]) -> Re
     Cancelling the wait does not cancel the operation.
     """
     waiter: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+    begin(partial(_resolve, waiter))
+    try:
+        return await waiter
+    finally:
+        del waiter  # its exception would form a cycle with this frame
 
-    def done(result: Any) -> None:
-        if waiter.done():
-            return
-        if isinstance(result, Exception):
-            waiter.set_exception(result)
-        else:
-            waiter.set_result(result)
 
-    begin(done)
-    return await waiter
+def _resolve(waiter: asyncio.Future[Result], result: Any) -> None:
+    if waiter.done():
+        return
+    if isinstance(result, Exception):
+        waiter.set_exception(result)
+    else:
+        waiter.set_result(result)

@@ -34,6 +34,16 @@ def tune_collector() -> None:
     gc.set_threshold(50_000, 2, 1_000)
 
 
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Call for an error that has been answered. It also applies to the errors that led to this one.
+
+    A frame that refers to the error forms a cycle with it, which would keep the request and its connection.
+    """
+    while error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        error = error.__cause__ or error.__context__
+
+
 class Reclaimer:
     """Frees the machines of deleted namespaces. They are cyclic, and the tuned collector would never run."""
 

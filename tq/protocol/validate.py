@@ -60,7 +60,7 @@ def _field_errors(field: Field, value: object) -> Iterator[FieldError]:
     try:
         field.read(value)
     except FieldError as invalid:
-        whole = invalid
+        whole = invalid.with_traceback(None)  # it would form a cycle with this frame, and keep the request
     else:
         return
     is_whole = True

@@ -113,6 +113,8 @@ class MetricsServer:
                 self._writers[writer] = self._writers.pop(writer, None)
         self._writers.pop(writer, None)
         writer.close()
+        if (error := reader.exception()) is not None:
+            error.__traceback__ = None  # it forms a cycle with the reader, which would keep the TLS buffers
 
     async def _serve_request(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         """Serve one request and return whether to keep the connection open."""

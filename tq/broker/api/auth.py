@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from copy import copy
 from functools import partial
 from http import HTTPStatus
 from typing import Generic, TypeVar
@@ -32,7 +33,7 @@ async def authenticate_token(
     service.authenticate(token, verdict, address, accepts_proxy=accepts_proxy)
     found = verdict.found or await verdict.later(wait_s_max, "the key")
     if isinstance(found, TqError):
-        raise found
+        raise copy(found)  # the error itself would form a cycle with this frame
     return found
 
 
@@ -44,7 +45,7 @@ async def select_service(
     service.select(who, named, verdict, address)
     found = verdict.found or await verdict.later(wait_s_max, "the namespace")
     if isinstance(found, TqError):
-        raise found
+        raise copy(found)  # the error itself would form a cycle with this frame
     return found
 
 

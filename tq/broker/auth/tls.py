@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable
+from copy import copy
 from typing import Any, NamedTuple
 
 from tq.telemetry.logs import get_logger
@@ -194,13 +195,13 @@ class _ServerConnection(ssl.SSLObject):
 
     def do_handshake(self) -> None:
         if self._failure is not None:
-            raise self._failure
+            raise copy(self._failure)
         try:
             super().do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            self._failure = error
+            self._failure = copy(error)  # without the traceback, which would form a cycle
             self.log_failure(self._explain(error))
             raise ssl.SSLWantReadError from error
         if self.session_reused and not self.may_resume:

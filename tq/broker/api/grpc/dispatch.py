@@ -35,6 +35,7 @@ from tq.broker.api.grpc.runtime.call import (
 from tq.broker.api.stream_peer import StreamPeer
 from tq.broker.auth.permissions import Principal
 from tq.broker.backend import Peer
+from tq.broker.garbage import drop_tracebacks
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, NullPeer, Service
 from tq.broker.shares import Shares
@@ -212,6 +213,7 @@ class GrpcDispatcher:
         _log.debug("request_refused", error.text, code=error.code)
         status = grpc.StatusCode[status_of(error).grpc]
         context.end(status, error.text[:DETAILS_CHARS_MAX], trailing_metadata_of(error))
+        drop_tracebacks(error)
 
     def fail_internally(self, context: Context, error: Exception) -> None:
         """Log an internal error and end the call without details."""

@@ -236,6 +236,7 @@ class Work:
             except TqError:
                 await self._read_first_message(context)
                 raise
+            stack.callback(delattr, stream, "caller")  # its `peer` forms a cycle with the stream
             self._streams.add(stream)
             stack.callback(context.service.disconnected, stream)
             stack.callback(self._streams.remove, stream)

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import weakref
 from enum import Enum, auto
+from functools import partial
 from typing import Protocol, cast
 
 from httptools import HttpParserError, HttpParserUpgrade
@@ -84,8 +86,9 @@ class ConnectionOwner(Protocol):
 
 class HttpConnection(HttpToolsProtocol):
     def __init__(self, owner: ConnectionOwner) -> None:
-        super().__init__(owner.config, owner.state, {})
         self._owner = owner
+        # A request's scope must not form a cycle with its connection.
+        self._charge_weakly = partial(_charge_if_open, weakref.ref(self))
         self.refusal: TqError | None = None
         """Set if the server is full. Sent in response to anything but a health probe or a scrape."""
         self._is_rejected = False
@@ -99,6 +102,8 @@ class HttpConnection(HttpToolsProtocol):
         self._slow_reader = SlowReaderDetector()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        # Not earlier: the parser forms a cycle, and a failed TLS handshake calls no `connection_lost`.
+        super().__init__(self._owner.config, self._owner.state, {})
         super().connection_made(transport)
         self._output = _ResponseBuffer(transport, self._owner.output)
         # A pipelined request waits until the previous responses are read, so that they cannot add up.
@@ -154,6 +159,7 @@ class HttpConnection(HttpToolsProtocol):
                 # An EventSocket takes over the transport, and gets its connection_lost.
                 self._owner.mark_busy(self)
                 self.handle_websocket_upgrade()
+                self.parser = None  # type: ignore[assignment]  # as `connection_lost` would, to end a cycle
             else:
                 self._reject(_malformed("only WebSocket upgrades are supported"))
         except HttpParserError as error:
@@ -225,7 +231,7 @@ class HttpConnection(HttpToolsProtocol):
         if self._body_bytes_left is None:
             raise _malformed("pipelined after a chunked body")
         super().on_message_begin()
-        cast("dict[str, object]", self.scope)[CHARGE] = self._charge
+        cast("dict[str, object]", self.scope)[CHARGE] = self._charge_weakly
 
     def _charge(self, namespace: str) -> TqError | None:
         refusal = self._owner.charge(self.transport, namespace)
@@ -324,6 +330,11 @@ class HttpConnection(HttpToolsProtocol):
         if phase in (Phase.DISCARDING, Phase.REJECTED):
             return limits.linger_ms
         return float("inf")
+
+
+def _charge_if_open(reference: weakref.ref[HttpConnection], namespace: str) -> TqError | None:
+    connection = reference()
+    return None if connection is None else connection._charge(namespace)
 
 
 def _malformed(reason: str) -> BadRequest:

@@ -11,6 +11,7 @@ from starlette.responses import Response
 
 from tq.broker.api.errors import status_of
 from tq.broker.api.rest.models.responses import ERROR
+from tq.broker.garbage import drop_tracebacks
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.clock import Clock
 from tq.errors import (
@@ -125,6 +126,7 @@ class ErrorResponder:
         return status_and_document(error, self._now_ms())
 
     def _count(self, error: TqError | HttpError) -> None:
+        drop_tracebacks(error)
         self._rejections[error.code] += 1
         _log.debug("request_refused", error.text, code=error.code)
 

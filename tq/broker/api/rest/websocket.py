@@ -22,6 +22,7 @@ from websockets.http11 import Response
 from tq.broker.api.rest.connection import ConnectionOwner, SlowReaderDetector
 from tq.broker.api.rest.dispatch import CHARGE
 from tq.broker.api.rest.errors import JSON, HttpError, internal_error, upgrade_required
+from tq.broker.garbage import drop_tracebacks
 from tq.broker.output.budget import POLL_S
 from tq.errors import BadRequest, TqError
 from tq.telemetry.logs import get_logger
@@ -48,6 +49,11 @@ class EventSocket(WebSocketsSansIOProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._owner.on_closed(self, self.transport)
+        # Each of these forms a cycle, which would keep the transport's buffers or the parser's.
+        del self.conn.reject
+        self.conn.parser.close()
+        for error in (self.conn.handshake_exc, self.conn.parser_exc):
+            drop_tracebacks(error)
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from operator import attrgetter
 from typing import TypeVar
 
@@ -169,29 +170,36 @@ class WorkerHandlers(Component):
                     self.disconnected(peer)
             on_reply(reply)
 
-        command = _open_session_command(request)
-
-        def open_session(reply: Reply | TqError | None = None) -> None:
-            if isinstance(reply, TqError):
-                registered(reply)
-            elif self._registering[request.session_id] > 1 and reply is not None:
-                # A later registration, on a newer connection, must not be overridden.
-                registered(BrokerUnavailable("the session registered again"))
-            elif is_new and has_many_unlinked(self._state, command.queues, command.task_types):
-                # Each such command links some more queue types, so no entry has to link them all.
-                self._proposer.add(command._replace(capacity=0, holds=()), open_session, tasks=LINKS_MAX)
-            else:
-                # Checking a lease or a queue costs about a tenth as much as a submit.
-                self._proposer.add(
-                    command, registered, tasks=1 + (len(command.holds) + len(command.queues)) // 10
-                )
-                if request.queue_weights:
-                    self._proposer.add(
-                        SetQueueWeights(request.session_id, request.queue_weights), ignore_reply
-                    )
-
         is_new = request.session_id not in self._state.sessions
-        open_session()
+        self._open_session(request, _open_session_command(request), is_new, registered)
+
+    def _open_session(
+        self,
+        request: Register,
+        command: OpenSession,
+        is_new: bool,
+        registered: ReplyCallback,
+        reply: Reply | TqError | None = None,
+    ) -> None:
+        """Propose the command. reply: that to the previous part, if the session is opened in parts.
+
+        A closure that called itself would form a cycle, and keep the worker's connection.
+        """
+        if isinstance(reply, TqError):
+            registered(reply)
+        elif self._registering[request.session_id] > 1 and reply is not None:
+            # A later registration, on a newer connection, must not be overridden.
+            registered(BrokerUnavailable("the session registered again"))
+        elif is_new and has_many_unlinked(self._state, command.queues, command.task_types):
+            # Each such command links some more queue types, so no entry has to link them all.
+            go_on = partial(self._open_session, request, command, is_new, registered)
+            self._proposer.add(command._replace(capacity=0, holds=()), go_on, tasks=LINKS_MAX)
+        else:
+            # Checking a lease or a queue costs about a tenth as much as a submit.
+            tasks = 1 + (len(command.holds) + len(command.queues)) // 10
+            self._proposer.add(command, registered, tasks=tasks)
+            if request.queue_weights:
+                self._proposer.add(SetQueueWeights(request.session_id, request.queue_weights), ignore_reply)
 
     def heartbeat(self, peer: Peer, request: Heartbeat, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)

@@ -295,6 +295,7 @@ class Call:
 
     def _on_handler_done(self) -> None:
         """Reset the call if its handler exited without a status."""
+        self._task = None  # a cancelled task keeps its frames, which form a cycle with this call
         if not self._is_ended:
             self._is_ended = self._is_sent = True
             self.reset()

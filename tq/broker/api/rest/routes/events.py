@@ -26,6 +26,7 @@ from tq.broker.api.rest.router import Router
 from tq.broker.api.stream_peer import StreamPeer
 from tq.broker.auth.proxy_users import USER_HEADER
 from tq.broker.events import BrokerEvent, EventBus, Subscription
+from tq.broker.garbage import drop_tracebacks
 from tq.broker.service import Caller
 from tq.errors import AuthenticationFailed, BadRequest, TqError
 from tq.limits import INT_MAX
@@ -189,6 +190,7 @@ class EventStream:
 
     def close(self) -> None:
         self._subscription.close()
+        del self._subscription  # it forms a cycle with this stream, which would keep the socket's buffers
 
     def _wants(self, event: BrokerEvent) -> bool:
         return self._filter.wants(event)
@@ -226,8 +228,8 @@ def add_event_routes(
             await socket.accept(SUBPROTOCOL if SUBPROTOCOL in socket.scope["subprotocols"] else None)
             code, reason = await _run(stream, deleted, dispatcher, caller, stopping, check_s)
             await socket.close(code, reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore"))
-        except WebSocketDisconnect:
-            return
+        except WebSocketDisconnect as left:
+            drop_tracebacks(left)
         finally:
             stream.close()
             service.disconnected(connection)
