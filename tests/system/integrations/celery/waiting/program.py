@@ -1,6 +1,6 @@
 """Waits for results in one style of concurrency, and prints the outcomes as JSON. It needs only Celery.
 
-    python program.py STYLE URL orders|fork|failover JSON
+    python program.py STYLE URL orders|burst|fork|failover JSON
 
 STYLE is `threads`, `gevent` or `eventlet`, where all waiters share a backend, or `own-backends`, where each
 thread has one. With `preloaded`, gevent patches a process that has already waited for a result.
@@ -127,6 +127,18 @@ def wait_for_new_task(value):
     return join(), weakref.ref(result)
 
 
+def run_burst(count):
+    """The first waits of the process begin together, and each result comes only after a timeout."""
+    results = [app.AsyncResult(str(uuid.uuid4())) for _ in range(count)]
+    begun = threading.Event()
+    joins = [start(lambda each=each: begun.wait() and outcome(each)) for each in results]
+    begun.set()
+    assert outcome(app.AsyncResult(str(uuid.uuid4())), BRIEF_S) == "timeout"
+    for number, result in enumerate(results):
+        finish(result.id, number)
+    return [join() for join in joins]
+
+
 def run_fork(count):
     """Both processes wait for a task that the parent had begun to watch, and for new ones."""
     inherited = app.AsyncResult(str(uuid.uuid4()))
@@ -160,6 +172,11 @@ if STYLE == "preloaded":
     assert outcome(app.AsyncResult(first)) == 1
     patch()
 
-commands = {"orders": lambda orders: together(run_order, orders), "fork": run_fork, "failover": run_failover}
+commands = {
+    "orders": lambda orders: together(run_order, orders),
+    "burst": run_burst,
+    "fork": run_fork,
+    "failover": run_failover,
+}
 print(json.dumps({"event": "done", "outcomes": commands[COMMAND](json.loads(ARGUMENT))}), flush=True)
 os._exit(0)

@@ -35,6 +35,11 @@ def test_every_wait_ends_as_it_must_in_generated_orders(tmp_path, url, style):
 
 
 @pytest.mark.parametrize("style", ["threads", "gevent"])
+def test_the_first_waiters_of_a_process_may_begin_together(tmp_path, url, style):
+    assert orders.outcomes_of(orders.start(tmp_path, style, url, "burst", 20)) == list(range(20))
+
+
+@pytest.mark.parametrize("style", ["threads", "gevent"])
 def test_a_forked_process_gets_results_and_both_free_them(tmp_path, url, style):
     orders.assert_both_processes_get_results_after_a_fork(tmp_path, style, url)
 
