@@ -142,6 +142,8 @@ def run_burst(count):
 def run_fork(count):
     """Both processes wait for a task that the parent had begun to watch, and for new ones."""
     inherited = app.AsyncResult(str(uuid.uuid4()))
+    # This connects. A greenlet that is connecting during a fork would go on in both processes, on one socket.
+    assert not inherited.ready()
     assert outcome(inherited, BRIEF_S) == "timeout"
     reading, writing = os.pipe()
     is_child = (pid := os.fork()) == 0
