@@ -19,7 +19,7 @@ from benchmarks.harness import ROOT
 from lab.processes import start_worker, stop_on_signals
 from tq import Client, TqError
 
-API_KEY = "the benchmark's key"
+API_KEY = "bursts-benchmark-key"
 PAUSE_S = 0.05
 BURST_SECONDS_MAX = 120
 DRAIN_SECONDS_MAX = 15
