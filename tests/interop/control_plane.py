@@ -12,31 +12,21 @@ import httpx
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from lab.builds import cache_directory, run
+from lab.builds import run
+from lab.kubernetes import programs
 from lab.ports import LOOPBACK, ReservedPort
 from lab.processes import Process
 from tests.support.waiting import wait_until
 
-VERSION = "1.34.3"
 CONTROLLERS = ("statefulset", "deployment", "replicaset", "disruption", "serviceaccount")
 POLL_S = 0.1
-
-
-def install():
-    """Return the directory of the programs, which come from conda-forge."""
-    prefix = cache_directory() / f"kubernetes-{VERSION}"
-    if not (prefix / "bin" / "kube-apiserver").exists():
-        packages = (f"kubernetes-server={VERSION}", f"kubernetes-client={VERSION}", "etcd")
-        channel = ("--override-channels", "--channel", "conda-forge")
-        run("micromamba", "create", "--yes", "--prefix", prefix, *channel, *packages)
-    return prefix / "bin"
 
 
 class ControlPlane:
     """Every client uses the kubeconfig that this class writes, never the user's own."""
 
     def __init__(self, directory, stack):
-        self._directory, self._stack, self._programs = directory, stack, install()
+        self._directory, self._stack, self._programs = directory, stack, programs.kubernetes()
         self._kubeconfig = directory / "kubeconfig"
         self._servers = []
         self._start_api_server(self._start_etcd())

@@ -1,7 +1,6 @@
 """Builds the container image from the real Dockerfile with buildah, and runs its programs. It needs root.
 
-No registry is used: a Debian system from debootstrap stands in for the base image. Containers are isolated by
-chroot, so they share this machine's network and process ids.
+Containers are isolated by chroot, so they share this machine's network and process ids.
 """
 
 import json
@@ -9,14 +8,14 @@ import os
 import re
 import shutil
 import signal
-import sys
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 import yaml
 
-from lab.builds import cache_directory, run
+from lab.builds import run
+from lab.container_images import Buildah
 from lab.ports import ReservedPort
 from lab.processes import Process, broker_address
 from tests.support.paths import ROOT
@@ -26,73 +25,16 @@ from tq.version import VERSION
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="debootstrap and buildah need root")
 
-DOCKERFILE = ROOT / "deploy/compose/Dockerfile"
 SERVICES = yaml.safe_load((ROOT / "deploy/compose/compose.yaml").read_text())["services"]
 IMAGE = "localhost/tq"
-DEBIAN_RELEASES = {"python:3.11-slim": "bookworm"}
-"""For each base image, the Debian release that has its version of Python."""
-PIP_SETTINGS = ("index-url", "extra-index-url", "trusted-host", "proxy", "timeout", "default-timeout")
-
-
-class Buildah:
-    """buildah with a private image store in `directory`."""
-
-    def __init__(self, directory):
-        self.directory = directory
-        store = ("--root", directory / "store", "--runroot", directory / "run", "--storage-driver", "vfs")
-        self.command = ["buildah", *map(str, store)]
-
-    def __call__(self, *arguments):
-        return run(*self.command, *arguments).strip()
-
-    def create(self, image):
-        return self("from", "--pull-never", image)
-
-
-def debian_with_python(release):
-    """Return a root directory with `python` and `pip` in /usr/local, as Python's own images have them."""
-    root = cache_directory() / f"debian-{release}"
-    if not root.exists():
-        partial = root.with_suffix(".partial")
-        shutil.rmtree(partial, ignore_errors=True)
-        mirrors = run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").split()
-        packages = "--include=python3,python3-venv,ca-certificates"
-        run("debootstrap", "--variant=minbase", packages, release, partial, *mirrors[:1])
-        run("chroot", partial, "/usr/bin/python3", "-m", "venv", "/usr/local")
-        shutil.rmtree(partial / "var/cache/apt/archives")
-        partial.rename(root)
-    return root
-
-
-def pip_mounts(directory):
-    """Return the options that lend this machine's package index and CAs to a build, but not to the image."""
-    lines = run(sys.executable, "-m", "pip", "config", "list").splitlines()
-    settings = {}
-    for line in sorted(lines, key=lambda line: line.startswith(":env:")):  # the environment wins
-        name, _, value = line.partition("=")
-        settings[name.rpartition(".")[2]] = value.strip("'").replace(r"\n", " ")
-    kept = {name: settings[name] for name in PIP_SETTINGS if name in settings}
-    mounts = []
-    if "cert" in settings:
-        kept["cert"] = "/run/pip-ca.pem"
-        mounts.append(f"--volume={settings['cert']}:{kept['cert']}:ro")
-    file = directory / "pip.conf"
-    file.write_text("[global]\n" + "".join(f"{name} = {value}\n" for name, value in kept.items()))
-    return [*mounts, f"--volume={file}:/etc/pip.conf:ro"]
 
 
 @pytest.fixture(scope="module")
 def buildah(tmp_path_factory):
     """Its store holds IMAGE."""
     buildah = Buildah(tmp_path_factory.mktemp("image"))
-    (base,) = re.findall(r"^FROM (\S+)", DOCKERFILE.read_text(), re.MULTILINE)
     try:
-        container = buildah.create("scratch")
-        buildah("add", container, debian_with_python(DEBIAN_RELEASES[base]), "/")
-        buildah("config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
-        buildah("commit", "--rm", container, base)
-        options = ["--isolation=chroot", "--pull-never", "--format=docker"]
-        buildah("build", *options, *pip_mounts(buildah.directory), "--file", DOCKERFILE, "--tag", IMAGE, ROOT)
+        buildah.build_tq(ROOT, IMAGE)
         yield buildah
     finally:
         shutil.rmtree(buildah.directory)

@@ -1,0 +1,1 @@
+"""Kubernetes with three kubelets on one machine, for the tests of its guide."""
