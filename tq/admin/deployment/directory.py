@@ -20,7 +20,7 @@ from tq.admin.deployment import cluster_file
 from tq.admin.deployment.certificates import CA_CERTIFICATE, CA_KEY, Authority
 from tq.admin.deployment.cluster_file import API_KEYS
 from tq.admin.deployment.errors import InitFailed
-from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, template
+from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, install_script, template
 from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.config import BrokerConfig
 from tq.credentials import UTF_16_MARKS
@@ -89,8 +89,8 @@ def initialize(
         _write_host(writer, node, text, config, raft_secrets)
     _write_clients(writer, hosts, config, keys)
     writer.replace("tq-worker@.service", template("tq-worker@.service"), PUBLIC)
-    for script in ("deploy.sh", "install.sh"):
-        writer.replace(script, template(script), EXECUTABLE)
+    writer.replace("deploy.sh", template("deploy.sh"), EXECUTABLE)
+    writer.replace("install.sh", install_script(), EXECUTABLE)
     return Deployment(
         nodes, cluster_file.raft_port(config), writer.written, [*_warnings(hosts, config, keys)]
     )

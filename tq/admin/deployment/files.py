@@ -23,6 +23,12 @@ def template(name: str, **values: str) -> str:
     return _Template(text).substitute(values) if values else text
 
 
+def install_script() -> str:
+    """Return install.sh with its Python program inside, so that a host needs no further file."""
+    program = (files(__package__) / "environment_name.py").read_text(encoding="utf-8")
+    return template("install.sh").replace("# tq-admin init puts environment_name.py here.\n", program)
+
+
 class Writer:
     """Writes files below `root`. `written` lists those whose content changed."""
 

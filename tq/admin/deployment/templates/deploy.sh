@@ -1,5 +1,6 @@
 #!/bin/sh
 # Installs or updates tq over SSH, as root or with passwordless sudo. Written by `tq-admin init`.
+# It stops at the first host that fails. Running it again continues a deploy that failed or was interrupted.
 set -eu
 
 usage() {
@@ -21,51 +22,91 @@ install_on() {
   destination=$1 arguments=$2
   shift 2
   echo "$destination: installing $arguments"
-  tar -chf - install.sh packages "$@" | ssh -- "$destination" \
+  # Not a pipeline, which would hide a file that tar cannot read. The archive has secrets, so it keeps no name.
+  archive=$(mktemp)
+  exec 3>"$archive" 4<"$archive"
+  rm "$archive"
+  tar -chf - install.sh packages "$@" >&3 || fail "cannot read the files for $destination"
+  ssh -- "$destination" <&4 3>&- 4<&- \
     "d=\$(mktemp -d) && trap 'rm -rf \$d' EXIT && tar -xof - -C \$d && $SUDO sh \$d/install.sh $arguments" ||
-    fail "the installation on $destination failed"
+    fail "the installation on $destination failed, and this deploy stops there"
+  exec 3>&- 4<&-
 }
 
 # Waits about three minutes: a broker verifies its data before it listens.
 wait_for_broker() {
   address=${1#*@}:${TQ_BROKER_ADDR##*:}
+  times_down=0
   for _ in $(seq 60); do
     status=0
     output=$(tq-admin --broker-addr "$address" health 2>&1) || status=$?
-    test "$status" = 3 || return 0
-    ssh -n -- "$1" systemctl is-active --quiet tq-broker || break
+    if ! ssh -n -- "$1" "$SUDO systemctl is-active --quiet tq-broker"; then
+      # A broker that was failing before this deploy is down once more before it reads the new files.
+      times_down=$((times_down + 1))
+      test "$times_down" -lt 3 || break
+    elif test "$status" -le 1; then # a broker without a quorum answers with 1
+      case $output in *AUTHENTICATION_FAILED*) echo "warning: $1: $output" >&2 ;; esac
+      return
+    fi
   done
-  fail "$output
+  ssh -n -- "$1" "$SUDO journalctl --no-pager --output cat --lines 10 --unit tq-broker" >&2 || true
+  fail "the broker on $1 does not serve, and this deploy stops there.
+$output
 Check \`journalctl -u tq-broker\` on $1, and that the firewall allows $address"
 }
 
-wait_for_cluster() {
-  tq-admin cluster-status --wait >/dev/null ||
-    fail "a node is missing or behind, so no further broker is restarted.
-Repair it and run this again, or run \`systemctl restart tq-broker\` on each host yourself"
+needs_restart() {
+  status=0
+  ssh -n -- "$1" test -e /etc/tq/restart-needed || status=$?
+  test "$status" -le 1 || fail "cannot reach $1, so it and the later brokers were not restarted; run this again"
+  return "$status"
 }
 
-deploy_brokers() {
-  command -v tq-admin >/dev/null || fail "tq-admin is not on the PATH; activate its virtual environment"
+restart_broker() {
+  echo "$1: restarting"
+  ssh -n -- "$1" \
+    "$SUDO flock /run/tq-install.lock sh -c 'systemctl restart tq-broker && rm -f /etc/tq/restart-needed'" ||
+    fail "the restart on $1 failed or was cut off, and this deploy stops there; run it again"
+  wait_for_broker "$1"
+  tq-admin cluster-status --wait >/dev/null ||
+    fail "the cluster has not recovered from the restart of $1, and this deploy stops there.
+Repair it and run this again"
+}
+
+check_directory() {
   for target; do
     test -f "hosts/${target#*@}/broker.env" ||
       fail "${target#*@} is not one of the nodes:" $(ls hosts) "- add it with tq-admin init --nodes"
     cmp -s cluster.yaml "hosts/${target#*@}/cluster.yaml" ||
       fail "cluster.yaml has changed; run \`tq-admin init $PWD\` first"
+    cmp -s ca.pem "hosts/${target#*@}/ca.pem" ||
+      echo "warning: $target gets an earlier ca.pem; run \`tq-admin init $PWD\` and deploy again" >&2
   done
+}
+
+# Finishes one host before it changes the next, so that a bad release or setting reaches only one. If the cluster
+# is not whole, a later host may be the one that this deploy repairs, so the restarts wait until all are installed.
+deploy_brokers() {
+  command -v tq-admin >/dev/null || fail "tq-admin is not on the PATH; activate its virtual environment"
+  check_directory "$@"
   . ./operator.env
+  postponed=
   for target; do
     install_on "$target" "broker ${target#*@}" "hosts/${target#*@}"
     wait_for_broker "$target"
-  done
-  for target; do
-    if ssh -n -- "$target" test -e /etc/tq/restart-needed; then
-      wait_for_cluster
-      echo "$target: restarting"
-      ssh -n -- "$target" "$SUDO sh -c 'systemctl restart tq-broker && rm /etc/tq/restart-needed'"
-      wait_for_broker "$target"
-      wait_for_cluster
+    needs_restart "$target" || continue
+    if test -z "$postponed" && tq-admin cluster-status --wait --wait-timeout 20s >/dev/null 2>&1; then
+      restart_broker "$target"
+    else
+      echo "$target: its restart waits, because a node is missing or behind"
+      postponed="$postponed $target"
     fi
+  done
+  for target in $postponed; do
+    tq-admin cluster-status --wait >/dev/null ||
+      fail "a node is missing or behind, so $target and the later brokers are not restarted.
+Repair it and run this again, or run \`systemctl restart tq-broker\` on each host yourself"
+    restart_broker "$target"
   done
 }
 

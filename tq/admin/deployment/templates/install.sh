@@ -1,42 +1,69 @@
 #!/bin/sh
 # Installs a broker or a worker on this host, as root. deploy.sh runs it. Written by `tq-admin init`.
 #   install.sh broker HOST | install.sh worker NAME
+# It may be interrupted after any command, even by a power loss. The next run then completes its work.
 set -eu
 umask 022
 cd "$(dirname "$0")"
 bundle=$PWD
+LOCK=/run/tq-install.lock
+LOCK_WAIT_SECONDS=1800
 
 fail() {
   echo "install.sh: $*" >&2
   exit 1
 }
 
+# An installation goes on when its SSH connection ends, so that of an interrupted deploy may still be running.
+# Subprocesses inherit the lock, so that it also covers a pip that outlives this script.
+take_lock() {
+  exec 9>$LOCK
+  flock --nonblock 9 && return
+  echo "waiting for another installation on this host"
+  flock --wait $LOCK_WAIT_SECONDS 9 ||
+    fail "another installation still holds $LOCK after $LOCK_WAIT_SECONDS s; end it and run this again"
+}
+
 add_user() {
-  id "$1" >/dev/null 2>&1 ||
-    useradd --system --user-group --home-dir "/var/lib/$1" --shell /usr/sbin/nologin "$1"
+  id "$1" >/dev/null 2>&1 && return
+  groupadd --system --force "$1"
+  useradd --system --gid "$1" --home-dir "/var/lib/$1" --shell /usr/sbin/nologin "$1"
 }
 
 # build_release OPTION FILE: set $release to a virtual environment with tq and a constraints or requirements
 # file. It is named after its inputs, so running programs never see their files change.
 build_release() {
   test -f "$2" || set -- --constraint /dev/null
-  release=/opt/tq/releases/$(cat "$bundle"/packages/tq-*.whl "$2" | sha256sum | cut -c1-12)
+  python3 -Ic 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "python3 must be 3.11 or newer"
+  release=$(name_release /opt/tq/releases "$bundle/packages" "$1" "$2")
   test ! -e "$release/complete" || return 0
-  python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "python3 must be 3.11 or newer"
-  python3 -m venv --clear "$release" || fail "cannot create $release; on Debian, install python3-venv"
-  "$release/bin/pip" install --quiet --find-links "$bundle/packages" "$1" "$2" "$bundle"/packages/tq-*.whl
+  echo "building $release"
+  python3 -m venv --clear "$release" ||
+    fail "cannot create $release, for the reason above; if that is ensurepip, Debian needs python3-venv"
+  "$release/bin/pip" install --quiet --find-links "$bundle/packages" "$1" "$2" "$bundle"/packages/tq-*.whl ||
+    fail "pip could not install tq and $2, for the reason above; nothing that runs was changed"
+  # A power loss must neither keep the mark without the files, nor lose the mark of a release that is in use.
+  sync --file-system "$release"
   touch "$release/complete"
+  sync "$release/complete" "$release"
+}
+
+name_release() {
+  python3 -I - "$@" <<'END'
+# tq-admin init puts environment_name.py here.
+END
 }
 
 # put OWNER MODE FILE TARGET: replace a file atomically.
 put() {
   install -o "$1" -m "$2" "$3" "$4.new"
+  sync "$4.new"
   mv "$4.new" "$4"
 }
 
 # Refuses to move a host to another cluster, as a directory that was initialized anew would.
 check_same_cluster() {
-  test -e /etc/tq/broker.env || return 0
+  test -s /etc/tq/broker.env || return 0
   for name in TQ_RAFT_SECRET TQ_NODE_ID; do
     # In a rotation, the host's second secret becomes its first.
     sed 's/^TQ_RAFT_SECOND_SECRET=/TQ_RAFT_SECRET=/' /etc/tq/broker.env | grep -qxF "$(grep "^$name=" broker.env)" ||
@@ -50,7 +77,8 @@ install_broker() {
   check_same_cluster
   build_release --constraint "$bundle/packages/constraints.txt"
   (set -a && . ./broker.env && CA_PATH=ca.pem CERT_PATH=broker.pem KEY_PATH=broker.key \
-    "$release/bin/tq-broker" --config cluster.yaml --validate >/dev/null)
+    "$release/bin/tq-broker" --config cluster.yaml --validate >/dev/null) ||
+    fail "the broker would not start, so tq-broker was left as it is"
   add_user tq
   install -d -m 755 /etc/tq
   install -d -o tq -g tq -m 750 /var/backups/tq
@@ -69,9 +97,11 @@ install_broker() {
   if systemctl is-active --quiet tq-broker; then
     systemctl reload tq-broker
   else
-    systemctl enable --now tq-broker
+    systemctl enable tq-broker
+    systemctl restart tq-broker
     rm -f /etc/tq/restart-needed
   fi
+  sync --file-system /etc/tq /etc/systemd/system /usr/local/bin
 }
 
 # Prints a file's settings without a byte order mark, carriage returns or `export`, which systemd misreads.
@@ -98,11 +128,27 @@ check_worker() (
     done <"$file"
   done
   test -n "${TQ_APP:-}${TQ_CONFIG:-}" || echo "workers/$1.env has no TQ_APP, so it serves the built-in tasks"
-  cd "/srv/$1"
-  install -d -o tq-worker -g tq-worker "/var/lib/tq-worker/$1"
+  cd "/srv/$1" && install -d -o tq-worker -g tq-worker "/var/lib/tq-worker/$1" || exit
   HOME=/var/lib/tq-worker STATE_DIRECTORY=/var/lib/tq-worker/$1 TQ_TLS_CA=$trial_ca \
-    /usr/bin/setpriv --reuid tq-worker --regid tq-worker --init-groups "$release/bin/tq-worker" --check
+    /usr/bin/setpriv --reuid tq-worker --regid tq-worker --init-groups "$release/bin/tq-worker" --check 9>&-
 )
+
+# watch_worker UNIT SECONDS: fail if the unit's process fails within that time. It reads no log line, because
+# the user chooses their level and format.
+watch_worker() {
+  first=$(systemctl show --value --property MainPID "$1")
+  for _ in $(seq "$2"); do
+    sleep 1
+    test "$first" != 0 && test "$(systemctl show --value --property MainPID "$1")" = "$first" && continue
+    if test "$(systemctl is-active "$1")" = inactive; then
+      echo "warning: $1 has ended without an error, as it does with TQ_BURST, and takes no more tasks" >&2
+      return
+    fi
+    journalctl --no-pager --output cat --lines 20 --unit "$1" >&2
+    fail "$1 passed its check, but fails under systemd, so it takes no tasks on this host.
+If its sandbox is the cause, allow what it needs with \`systemctl edit $1\`"
+  done
+}
 
 install_worker() {
   normalize "workers/$1.env" >settings.env
@@ -120,7 +166,9 @@ install_worker() {
   trial_ca=/etc/tq/ca.trial.pem
   trap 'rm -f $trial_ca' EXIT
   put root 644 ca.pem $trial_ca
+  began=$(date +%s)
   check_worker "$1" || fail "the worker would not start, so tq-worker@$1 was left as it is"
+  check_seconds=$(($(date +%s) - began + 1))
   put root 644 ca.pem /etc/tq/ca.pem
   put root 600 worker.env /etc/tq/worker.env
   put root 600 settings.env "/etc/tq/worker-$1.env"
@@ -128,10 +176,14 @@ install_worker() {
   ln -sfn "$release" "/opt/tq/workers/$1"
   systemctl daemon-reload
   systemctl enable "tq-worker@$1"
+  sync --file-system /etc/tq /etc/systemd/system /opt/tq/workers "/srv/$1"
   systemctl restart "tq-worker@$1"
+  # The check ran outside the unit's sandbox. A worker starts about as quickly inside it.
+  watch_worker "tq-worker@$1" $((2 * check_seconds + 2))
 }
 
 test "$(id -u)" = 0 || fail "run this as root"
+take_lock
 case "$#:${1:-}" in
   2:broker) install_broker "$2" ;;
   2:worker) install_worker "$2" ;;
