@@ -13,9 +13,17 @@ import pytest
 
 from tests.integration.app import parcels
 from tests.support.logged import logged
-from tq import Snooze, current, group, limits
+from tq import AsyncClient, Client, Snooze, current, group, limits
 from tq.app.steps import POSTPONE_MS, REQUEST_TRIES_MAX
-from tq.errors import BadRequest, InvalidStatus, OutcomeUnknown, PayloadTooLarge, QueueFull, TaskFailed
+from tq.errors import (
+    AuthenticationFailed,
+    BadRequest,
+    InvalidStatus,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    QueueFull,
+    TaskFailed,
+)
 
 HOUR_MS = 3_600_000
 
@@ -434,6 +442,59 @@ def test_lost_replies_do_not_reach_the_handler(tq_app, app, effects, monkeypatch
 
     assert [tq_app.finish(charge.send())] == effects == ["charged"]
     assert tq_app.clock.now_ms() - started_ms == waited_ms
+
+
+def refuse_the_key(*_, **__):
+    raise AuthenticationFailed("the key is not known to this broker")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_task_with_saved_steps_waits_while_its_key_is_refused(
+    tq_app, app, effects, monkeypatch, has_waited, is_async
+):
+    """During a change of keys, one node may refuse the key with which the leader still delivers tasks."""
+
+    def refuse_from_now_on():
+        refusals.setattr(Client, "call", refuse_the_key)
+        refusals.setattr(AsyncClient, "call", refuse_the_key)
+
+    def ship():
+        effects("shipped")
+        if effects.count("shipped") == 1 and not has_waited:
+            refuse_from_now_on()
+
+    def order():
+        ctx = current()
+        ctx.step("charge", effects, "charged")
+        ctx.sleep("pack", "1h" if has_waited else 0)
+        ctx.step("ship", ship)
+
+    async def async_order():
+        ctx = current()
+        await ctx.astep("charge", effects, "charged")
+        await ctx.asleep("pack", "1h" if has_waited else 0)
+        await ctx.astep("ship", ship)
+
+    handle = app.task(name="order", max_retries=0)(async_order if is_async else order).send()
+    with monkeypatch.context() as refusals:
+        tq_app.drain()
+        if has_waited:
+            refuse_from_now_on()
+        for _ in range(3):
+            tq_app.advance("1h")
+            tq_app.drain()
+
+    tq_app.finish(handle)
+    assert effects == ["charged", *["shipped"] * (1 if has_waited else 2)]
+
+
+def test_a_first_step_does_not_repeat_for_ever_if_the_apps_key_is_wrong(tq_app, app, effects, monkeypatch):
+    app.task(name="charge")(lambda: current().step("charge", effects, "charged")).send()
+    monkeypatch.setattr(tq_app.client, "call", refuse_the_key)
+
+    assert [sent.status for sent in tq_app.drain()] == ["dead_letter"]
+    assert effects == ["charged"]
 
 
 def test_a_parent_frees_its_slot_while_the_queue_is_full(tq_app, app, double, monkeypatch):

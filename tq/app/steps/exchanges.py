@@ -17,9 +17,9 @@ from tq.app.running import RunningTask
 from tq.app.send_hooks import SendHooks
 from tq.app.steps.keys import Key, refusal
 from tq.app.values.classes import ValueTypes
-from tq.errors import BrokerUnavailable, LeaseLost, Outcome, QueueFull, TqError
+from tq.errors import AuthenticationFailed, BrokerUnavailable, LeaseLost, Outcome, QueueFull, TqError
 from tq.messages import Request
-from tq.messages.workflows import CALL
+from tq.messages.workflows import CALL, Step
 
 T = TypeVar("T")
 
@@ -89,6 +89,7 @@ class Exchanges:
     def __init__(self, context: RunningTask, app: StepApp) -> None:
         self._context = context
         self._app = app
+        self._has_saved_steps = bool(context.delivery.saved_steps)
 
     def run(self, key: Key, exchange: Exchange[T], *, is_save: bool = False) -> T:
         try:
@@ -99,6 +100,7 @@ class Exchanges:
                 except TqError as error:
                     call, tries = self._after_error(key, exchange, call, error, tries + 1, is_save)
                 else:
+                    self._has_saved_steps |= isinstance(reply, Step)
                     call, tries = exchange.send(reply), 0
         except StopIteration as finished:
             return finished.value  # type: ignore[no-any-return]
@@ -128,6 +130,7 @@ class Exchanges:
                         raise
                     cancels.append(cancel)
                 else:
+                    self._has_saved_steps |= isinstance(reply, Step)
                     call, tries = exchange.send(reply), 0
         except StopIteration as finished:
             return finished.value  # type: ignore[no-any-return]
@@ -144,7 +147,10 @@ class Exchanges:
             raise Stopped("its lease was lost") from None
         if isinstance(call, BestEffort) and (not call.is_repeated or error.outcome is Outcome.REJECTED):
             return exchange.send(None), 0
-        if error.outcome is Outcome.REJECTED:
+        # During a change of keys, failing would compensate the task. Without a saved step there is nothing to
+        # compensate, and a later run would call the first step again before it noticed the refusal.
+        needs_another_key = isinstance(error, AuthenticationFailed) and self._has_saved_steps
+        if error.outcome is Outcome.REJECTED and not needs_another_key:
             rejection = refusal(key, error)
             rejection.__suppress_context__ = True
             return exchange.throw(rejection), 0
@@ -154,7 +160,7 @@ class Exchanges:
         has_no_space = isinstance(error, QueueFull) or (
             key.kind == CALL and isinstance(error, BrokerUnavailable)
         )
-        if tries == REQUEST_TRIES_MAX or has_no_space:
+        if tries == REQUEST_TRIES_MAX or has_no_space or needs_another_key:
             self._context.logger.warning("step_postponed", f"{key}: {error.text}")
             raise waiting_for(key, POSTPONE_MS)
         return call, tries
