@@ -161,6 +161,13 @@ def test_every_page_that_the_code_names_exists() -> None:
     assert {pair for pair in named if not (ROOT / pair[1]).exists()} == set()
 
 
+def test_the_production_guide_installs_a_cluster_in_at_most_ten_commands() -> None:
+    block = text_of(ROOT / "docs/operations/production.md").split("```\n")[1]
+
+    assert "deploy.sh broker" in block and len(block.splitlines()) <= 10
+    assert not re.search(r"[;&|]|\bfor\b", block)
+
+
 def test_the_lifecycle_diagram_has_every_status() -> None:
     diagram = text_of(ROOT / "docs" / "lifecycle.md").split("```")[1]
 

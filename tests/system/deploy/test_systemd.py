@@ -1,4 +1,4 @@
-"""systemd's own rating of the units. tests/interop/systemd runs them."""
+"""systemd's own rating of the units. `make interop-hosts` runs them."""
 
 import shutil
 import subprocess

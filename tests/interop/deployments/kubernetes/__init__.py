@@ -1,0 +1,1 @@
+"""docs/operations/kubernetes.md on `lab.kubernetes`. `make interop-kubernetes` runs these."""
