@@ -67,6 +67,9 @@ def soak(directory: Path, run_s: float, rate: int) -> Record:
 def _follow_schedule(programs: Programs, began_s: float, run_s: float, record: Record) -> None:
     for at_s, action in events_of(run_s):
         time.sleep(max(0, began_s + at_s - time.monotonic()))
+        if time.monotonic() - began_s > run_s:
+            record.failures.append(f"the run ended before its event at {at_s:.0f} s; use an idle machine")
+            return
         memory = " ".join(f"{each.value:4.0f}" for each in programs.sample(at_s) if each.measure == MEMORY)
         print(f"[{time.monotonic() - began_s:4.0f} s] {memory} MB; {action.value}", file=sys.stderr)
         try:
