@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -30,7 +31,8 @@ def measure(pid: int, directory: Path) -> dict[str, float]:
 
 def _disk_mb(directory: Path) -> float:
     total = 0
-    for path in directory.rglob("*"):
-        with suppress(FileNotFoundError):  # deleted by a compaction
-            total += path.stat().st_blocks * 512
+    for parent, _, names in os.walk(directory):  # unlike `rglob`, it skips a directory that has gone
+        for name in names:
+            with suppress(FileNotFoundError):  # deleted by a compaction
+                total += Path(parent, name).stat().st_blocks * 512
     return total / 1e6
