@@ -66,7 +66,7 @@ def soak(directory: Path, run_s: float, rate: int) -> Record:
 
 def _follow_schedule(programs: Programs, began_s: float, run_s: float, record: Record) -> None:
     for at_s, action in events_of(run_s):
-        time.sleep(max(0, began_s + at_s - time.monotonic()))
+        _wait_until(began_s + at_s)
         if time.monotonic() - began_s > run_s:
             record.failures.append(f"the run ended before its event at {at_s:.0f} s; use an idle machine")
             return
@@ -76,7 +76,11 @@ def _follow_schedule(programs: Programs, began_s: float, run_s: float, record: R
             record.verified["burst"] += perform(action, programs)
         except (TqError, TimeoutError, ProcessFailed, ValueError) as error:
             record.failures.append(f"could not {action.value} at {at_s:.0f} s: {error!r:.300}")
-    time.sleep(max(0, began_s + run_s - time.monotonic()))
+    _wait_until(began_s + run_s)
+
+
+def _wait_until(monotonic_s: float) -> None:
+    threading.Event().wait(max(0, monotonic_s - time.monotonic()))
 
 
 @contextmanager

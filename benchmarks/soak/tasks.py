@@ -42,8 +42,8 @@ def python_digest(text: str) -> str:
 
 
 @app.external(name="node.digest", queue="node")
-def node_digest(text: str) -> str:
-    raise NotImplementedError("node.mjs has the handler")
+def node_digest(text: str) -> str:  # type: ignore[empty-body]
+    """Its handler is in node.mjs."""
 
 
 @app.task(name="count")
