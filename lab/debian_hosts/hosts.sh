@@ -39,7 +39,6 @@ start_network() {
 
 mount_disk() {
   mkdir -p "$disk" "$root"
-  # A new loop device, because a host that booted later may still hold the file system from before a power loss.
   device=$(losetup --find --show "$LAB/$host.disk")
   trap 'losetup --detach "$device"' EXIT # the kernel then frees it when its last user ends
   mount -o noinit_itable "$device" "$disk"
@@ -109,6 +108,9 @@ fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587D, struct.pack("I", 2))'
   timeout 60 sh -c 'while grep -q "populated 1" "$0"; do sleep 0.1; done' "$group/cgroup.events"
   echo 0 >"$group/cgroup.freeze"
   umount "$root" "$disk"
+  # A host that booted later still holds the old file system, whose cached blocks could yet be written to its file.
+  cp --sparse=always "$LAB/$host.disk" "$LAB/$host.copy"
+  mv "$LAB/$host.copy" "$LAB/$host.disk"
   rm -rf "/run/systemd/nspawn/propagate/$host"
 }
 
