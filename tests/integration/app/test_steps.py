@@ -489,6 +489,29 @@ def test_a_task_with_saved_steps_waits_while_its_key_is_refused(
     assert effects == ["charged", *["shipped"] * (1 if has_waited else 2)]
 
 
+def test_a_task_that_has_saved_only_a_compensation_waits_while_its_key_is_refused(
+    tq_app, app, effects, monkeypatch
+):
+    refund = app.task(name="refund")(lambda: effects("refunded"))
+
+    def charge():
+        effects("charged")
+        if len(effects) == 1:
+            refusals.setattr(Client, "call", refuse_the_key)
+
+    @app.task(max_retries=0)
+    def order():
+        current().compensate("refund", refund.s())
+        current().step("charge", charge)
+
+    handle = order.send()
+    with monkeypatch.context() as refusals:
+        tq_app.drain()
+
+    tq_app.finish(handle)
+    assert effects == ["charged", "charged"]
+
+
 def test_a_first_step_does_not_repeat_for_ever_if_the_apps_key_is_wrong(tq_app, app, effects, monkeypatch):
     app.task(name="charge")(lambda: current().step("charge", effects, "charged")).send()
     monkeypatch.setattr(tq_app.client, "call", refuse_the_key)

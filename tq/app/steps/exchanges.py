@@ -19,7 +19,7 @@ from tq.app.steps.keys import Key, refusal
 from tq.app.values.classes import ValueTypes
 from tq.errors import AuthenticationFailed, BrokerUnavailable, LeaseLost, Outcome, QueueFull, TqError
 from tq.messages import Request
-from tq.messages.workflows import CALL, Step
+from tq.messages.workflows import CALL
 
 T = TypeVar("T")
 
@@ -86,10 +86,10 @@ class Exchanges:
     With `is_save`, an exchange records something that has already happened, so a cancel does not end it.
     """
 
-    def __init__(self, context: RunningTask, app: StepApp) -> None:
+    def __init__(self, context: RunningTask, app: StepApp, has_saved_steps: Callable[[], bool]) -> None:
         self._context = context
         self._app = app
-        self._has_saved_steps = bool(context.delivery.saved_steps)
+        self._has_saved_steps = has_saved_steps
 
     def run(self, key: Key, exchange: Exchange[T], *, is_save: bool = False) -> T:
         try:
@@ -100,7 +100,6 @@ class Exchanges:
                 except TqError as error:
                     call, tries = self._after_error(key, exchange, call, error, tries + 1, is_save)
                 else:
-                    self._has_saved_steps |= isinstance(reply, Step)
                     call, tries = exchange.send(reply), 0
         except StopIteration as finished:
             return finished.value  # type: ignore[no-any-return]
@@ -130,7 +129,6 @@ class Exchanges:
                         raise
                     cancels.append(cancel)
                 else:
-                    self._has_saved_steps |= isinstance(reply, Step)
                     call, tries = exchange.send(reply), 0
         except StopIteration as finished:
             return finished.value  # type: ignore[no-any-return]
@@ -149,7 +147,7 @@ class Exchanges:
             return exchange.send(None), 0
         # During a change of keys, failing would compensate the task. Without a saved step there is nothing to
         # compensate, and a later run would call the first step again before it noticed the refusal.
-        needs_another_key = isinstance(error, AuthenticationFailed) and self._has_saved_steps
+        needs_another_key = isinstance(error, AuthenticationFailed) and self._has_saved_steps()
         if error.outcome is Outcome.REJECTED and not needs_another_key:
             rejection = refusal(key, error)
             rejection.__suppress_context__ = True
