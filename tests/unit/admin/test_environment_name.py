@@ -64,6 +64,8 @@ def is_renamed_by(path):
         ("vendor/billing-1.0-py3-none-any.whl", "vendor/billing-1.0-py3-none-any.whl"),
         ("./billing-1.0.tar.gz[pdf] ; python_version > '3'", "billing-1.0.tar.gz"),
         ("billing[pdf] @ file://{here}/billing-1.0.zip", "billing-1.0.zip"),
+        ("-e .", "pyproject.toml"),
+        ("./libs/billing[pdf]", "libs/billing/setup.py"),
         ("--find-links vendor\nbilling", "vendor/billing-1.0-py3-none-any.whl"),
     ],
 )

@@ -1,9 +1,11 @@
 """Names a virtual environment after everything that decides its contents, and prints its path.
 
 The inputs are the Python, the archives in `packages/`, the requirements file, the files that it includes, and
-the local archives that they name. A directory counts only by its path, so that a change of code builds
-nothing. install.sh has a copy of this program and runs it before tq is installed, so it imports only the
-standard library.
+the local archives that they name. A directory counts only by its path and the files that declare its
+dependencies, so that a change of code builds nothing.
+
+install.sh has a copy of this program and runs it before tq is installed, so it imports only the standard
+library.
 """
 
 import codecs
@@ -18,6 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 NAME_LENGTH = 12
 _ARCHIVES = (".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
+_PROJECT_FILES = ("pyproject.toml", "setup.cfg", "setup.py")
 _OPTION = re.compile(r"(--[a-z-]+|-[a-z])[\s=]*(\"[^\"]*\"|'[^']*'|\S*)")
 _LOCATION = re.compile(r"(?:[\w.-]+\s*(?:\[[^]]*\])?\s*@\s*)?(.*?)(?:\[[^]]*\])?(?:\s*;.*|\s+--.*)?")
 """What is left of a requirement without its name, extras, markers and hashes."""
@@ -67,6 +70,8 @@ class Inputs:
             return _FIXED_URL.search(line) is not None
         if ("/" in target or target.startswith(".")) and path.is_dir():
             self.add(bytes(path.resolve()))  # two applications may have the same line
+            for file in (path / name for name in _PROJECT_FILES):
+                self.add(file.read_bytes() if file.is_file() else b"")
             return option != ""
         self._add_archive(path)
         return True
