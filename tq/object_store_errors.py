@@ -30,6 +30,12 @@ _NEXT_STEPS = {
     "": "check the endpoint's address, and that the store is running and reachable",
 }
 """By a part of the cause. The first match applies."""
+_REFUSALS = {
+    "NoSuchBucket": "create the bucket, or correct its name",
+    "ExpiredToken": "renew the credentials",
+    "RequestTimeTooSkewed": "correct this machine's clock",
+}
+"""By the code in S3's reply."""
 _VARIABLE_PREFIXES = {"Generic MicrosoftAzure": "AZURE", "Generic GCS": "GOOGLE"}
 
 
@@ -56,6 +62,9 @@ def _next_step(text: str, cause: str) -> str:
     for path, remedy in _MISSING_CREDENTIALS.items():
         if path in text:
             return f"no credentials are set, and the machine's own could not be fetched; {remedy}"
+    for code, remedy in _REFUSALS.items():
+        if f"<Code>{code}</Code>" in text:
+            return remedy
     if "builder error" in text:  # all that obstore says when it refuses an endpoint without TLS
         prefix = next((each for store, each in _VARIABLE_PREFIXES.items() if store in text), "AWS")
         return f"for an http:// endpoint, set {prefix}_ALLOW_HTTP=true"

@@ -157,3 +157,11 @@ def test_recorded_errors_get_their_next_step(recorded, expected):
 )
 def test_a_signature_a_token_and_the_rest_of_the_dump_stay_out(text):
     assert "hunter2" not in summarize(Exception(text))
+
+
+@pytest.mark.parametrize(
+    ("code", "next_step"),
+    [("NoSuchBucket", "create the bucket"), ("ExpiredToken", "renew"), ("RequestTimeTooSkewed", "correct")],
+)
+def test_a_refusal_by_s3_has_a_next_step(code, next_step):
+    assert f"; {next_step}" in summarize(Exception(f"400 Bad Request: <Error><Code>{code}</Code></Error>"))
