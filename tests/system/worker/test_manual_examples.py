@@ -16,11 +16,16 @@ async def outlast_the_server() -> str:
         await asyncio.sleep(0.01)
     return "finished"
 """
+FAILING_HOOK = """
+@app.on_startup
+def connect():
+    raise ConnectionError("the database is down")
+"""
 LOGGING_TASK = """
 @app.task
 def charge():
     structlog.contextvars.bind_contextvars(request_id="r1")
-    structlog.get_logger().error("declined", order=7)
+    structlog.get_logger().error("declined", order=7, name="visa", args=[1])
     print('{"level": "error"}')
 """
 
@@ -51,12 +56,26 @@ def test_a_web_server_runs_its_own_tasks_and_finishes_them_when_it_stops(impatie
     assert (task.status, len(task.attempts)) == ("completed", 1)
 
 
+def test_a_web_server_stops_if_its_worker_cannot_start(tmp_path):
+    source = example("docs/reference/worker-reference.md", "# web.py")
+    with ReservedPort() as closed:
+        (tmp_path / "web.py").write_text(source.replace("6379", str(closed.number)) + FAILING_HOOK)
+        command = [program("uvicorn"), "web:api", "--port", "0"]
+        with Process(command, log_path=tmp_path / "web.log", directory=tmp_path) as web:
+            assert web.wait() != 0
+
+    assert "the database is down" in web.log_path.read_text()
+
+
 def test_structlog_keeps_its_level_and_its_fields_and_printed_text_stays_text(project):
-    project.write(example("docs/operations/observability.md", "import structlog") + LOGGING_TASK)
+    project.write(
+        example("docs/operations/observability.md", "import logging\n\nimport structlog") + LOGGING_TASK
+    )
     worker, task_id = project.start(), project.send("charge")
 
     printed, line = worker.wait_for_event("task_output"), worker.wait_for_event("library_log")
 
     expected = {"level": "error", "message": "declined", "order": 7, "request_id": "r1", "task_id": task_id}
     assert {name: line.get(name) for name in expected} == expected
+    assert (line["name_"], line["args_"]) == ("visa", [1])
     assert (printed["level"], printed["message"]) == ("info", '{"level": "error"}')
