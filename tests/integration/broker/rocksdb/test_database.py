@@ -217,7 +217,8 @@ def test_refusal_changes_nothing(copy: Path) -> None:
 
 def test_flipped_bit_in_a_log_is_refused_and_the_log_is_named(killed: tuple[Path, int], copy: Path) -> None:
     """RocksDB's default mode opens with half of it."""
-    newest = wal_files(str(copy))[-1][1]
+    # The writer may have been killed just after it began a log.
+    *_, newest = (path for _, path in wal_files(str(copy)) if len(list(records(path))) > SYNC_EVERY)
     content = bytearray(newest.read_bytes())
     content[len(content) // 2] ^= 1
     newest.write_bytes(content)
