@@ -1,4 +1,4 @@
-"""Tunes the garbage collector for a process that may hold millions of long-lived objects."""
+"""Tunes the garbage collector for a process with millions of long-lived objects, and returns free memory."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from tq import host
+
+TRIM_INTERVAL_SECONDS = 5.0
 RECLAIM_INTERVAL_SECONDS = 5.0
 RECLAIM_TASKS_MAX = 100_000
 """A full collection visits every waiting task, so it is put off while there are more than this."""
@@ -42,6 +45,13 @@ def drop_tracebacks(error: BaseException | None) -> None:
     while error is not None and error.__traceback__ is not None:
         error.__traceback__ = None
         error = error.__cause__ or error.__context__
+
+
+async def return_free_memory() -> None:
+    """Run until cancelled. The heap keeps a burst's buffers, because longer-lived objects lie between."""
+    while True:
+        await asyncio.sleep(TRIM_INTERVAL_SECONDS)
+        await asyncio.to_thread(host.trim_heap)
 
 
 class Reclaimer:

@@ -113,6 +113,15 @@ def limit_heap(buffer_bytes_max: int, spare_bytes_max: int) -> None:
             mallopt(_M_TRIM_THRESHOLD, spare_bytes_max)
 
 
+def trim_heap() -> None:
+    """Make glibc return the free pages inside its heap. By itself it returns only those at the end."""
+    if sys.platform != "win32":
+        import ctypes
+
+        if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+            malloc_trim(ctypes.c_size_t(0))
+
+
 def is_subreaper() -> bool:
     """Whether orphaned descendants become children of this process."""
     import ctypes
