@@ -117,6 +117,7 @@ class FailureTracker:
 
     def end_branches(self) -> None:
         """Call when the run has ended. A branch forms a cycle with its asyncio task's context."""
+        self._begun.clear()
         while self._branches:
             branch = self._branches.pop()
             branch.runner = None

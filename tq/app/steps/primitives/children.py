@@ -157,8 +157,8 @@ class Children:
         if step.state == TIMED_OUT:
             raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
         if step.state == FAILED:
-            failure = await op.run(_failure(step), must_finish=True)
-            raise self._failing(key, mark_intended(failure) if step.is_intended else failure)
+            # A variable for the exception would form a cycle with this frame.
+            raise self._failing(key, await op.run(_failure(step), must_finish=True))
         return await op.download(step) if step.value and OFFLOADED_PREFIX in step.value else step
 
     async def _open_call(
@@ -278,6 +278,9 @@ def _failure(step: Step) -> Exchange[TaskFailed]:
     """The step holds only a summary. The child has the status and traceback, if the API key may read it."""
     child_id = ids.to_text(step.child_id or b"")
     child = yield BestEffort(methodcaller("get_task", child_id, call_timeout=REQUEST_SECONDS))
+    failure: TaskFailed
     if child is not None and child.has_ended and not child.succeeded:
-        return child.failure()  # type: ignore[no-any-return]
-    return TaskFailed(f"task {child_id} failed: {step.error}", task_id=child_id, error=step.error)
+        failure = child.failure()
+    else:
+        failure = TaskFailed(f"task {child_id} failed: {step.error}", task_id=child_id, error=step.error)
+    return mark_intended(failure) if step.is_intended else failure

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.app.steps.concurrency.failure_tracker import BranchRunner, origins
+from tq.app.steps.concurrency.failure_tracker import origins
 from tq.app.steps.run.operations import Operation
 
 
@@ -15,9 +15,8 @@ class ErrorOrigins:
         """Note that an operation has raised this. Of several nested ones, the innermost counts."""
         self._raised.setdefault(id(error), (error, op))
 
-    def all(self) -> list[tuple[Exception, BranchRunner]]:
-        """Return each exception, and the branch that got it."""
-        return [(error, op.runner) for error, op in list(self._raised.values())]
+    def forget(self) -> None:
+        self._raised.clear()
 
     def find(self, error: BaseException) -> Operation | None:
         """Return the operation that raised this exception, or one that it contains or was raised from."""

@@ -264,6 +264,15 @@ class Failures:
         later = map(self._replay.stored, self._tracker.handlers(failure.raised, handler))
         return [key for key in later if key in self._replay.reached and key not in failed]
 
+    def forget(self) -> None:
+        """Call when the run has ended. The frames of an exception lead back to the steps."""
+        self.unsaved.clear()
+        self._saved.clear()
+        self._first_raised.clear()
+        self._last_raised.clear()
+        self._unsaved_results.clear()
+        self._repeated_results.clear()
+
     @property
     def is_empty(self) -> bool:
         return not (self._saved or self.unsaved)

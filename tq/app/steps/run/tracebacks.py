@@ -1,8 +1,10 @@
-"""Drops the tracebacks of a run's exceptions once its outcome has been reported.
+"""Drops the tracebacks of the exceptions that have stopped a run, once its outcome has been reported.
 
-The steps keep those exceptions, whose frames lead back to the steps. That cycle would keep the handler's
-variables until a full collection. The frames are not cleared, because that could close a suspended coroutine
-which is still in use, such as one that has passed its error on through a future.
+The steps and their asyncio tasks keep those exceptions, whose frames lead back to the steps. That cycle would
+keep the handler's variables until a full collection. An `Exception` is never changed, because the application
+may report it later, as from another thread. The steps forget it instead.
+
+The frames are not cleared, because that could close a suspended coroutine which is still in use.
 """
 
 from __future__ import annotations
@@ -14,11 +16,11 @@ from contextlib import suppress
 
 from tq.app.asyncio_internals import has_unread_exception, peek_exception
 from tq.app.control import Suspended
-from tq.app.steps.concurrency.failure_tracker import BranchRunner, current_runner, members
+from tq.app.steps.concurrency.failure_tracker import BranchRunner, members
 
 
 class Tracebacks:
-    """Collects the exceptions that end a run or its branches."""
+    """Collects the suspensions, cancellations and `Stopped` exceptions that end a run or its branches."""
 
     def __init__(self) -> None:
         self.of_handler: BaseException | None = None
@@ -30,47 +32,28 @@ class Tracebacks:
         self._stops.append(weakref.ref(stop))
         return stop
 
-    def drop(
-        self, raised: Iterable[tuple[BaseException, BranchRunner]], branches: Iterable[BranchRunner]
-    ) -> None:
-        """Call in the handler's own branch. raised: the errors of operations, and where they were raised.
-
-        An error that another branch or asyncio may still log keeps its traceback.
-        """
+    def drop(self, branches: Iterable[BranchRunner]) -> None:
+        """Call in the handler's own branch."""
         pending = [stop for reference in list(self._stops) if (stop := reference()) is not None]
-        pending += [error for branch in branches if (error := _take_error(branch)) is not None]
+        pending += [stop for branch in branches if (stop := _take_stop(branch)) is not None]
         if self.of_handler is not None:
             pending.append(self.of_handler)
-        reported = set(map(id, pending))
-        seen: dict[int, BaseException] = {}
-        for error, runner in raised:
-            if id(error) in reported or not _may_log(runner):
-                pending.append(error)
-            else:
-                seen[id(error)] = error
         self.of_handler = None
-        while pending:
-            for each in members(pending.pop()):
-                if id(each) not in seen:
-                    seen[id(each)] = each
-                    BaseException.with_traceback(each, None)  # a frozen dataclass refuses an assignment
-                    pending += [other for other in (each.__cause__, each.__context__) if other is not None]
+        for error in pending:
+            for each in members(error):
+                if not isinstance(each, Exception):
+                    each.__traceback__ = None
+                    each.__context__ = None  # the error that the code was handling has frames too
 
 
-def _take_error(branch: BranchRunner) -> BaseException | None:
-    """Return the exception that has ended an asyncio task, unless asyncio has yet to log it."""
-    error = peek_exception(branch)
-    if error is None or (has_unread_exception(branch) and not isinstance(error, Suspended)):
+def _take_stop(branch: BranchRunner) -> BaseException | None:
+    """Return the stop that has ended an asyncio task, unless asyncio has yet to log it."""
+    stop = peek_exception(branch)
+    if isinstance(stop, Exception | None):
+        return None
+    if has_unread_exception(branch) and not isinstance(stop, Suspended):
         return None
     assert isinstance(branch, asyncio.Task)
-    with suppress(type(error)):
+    with suppress(type(stop)):
         branch.result()  # the task has its own reference to the traceback, which only this gives up
-    return error
-
-
-def _may_log(runner: BranchRunner) -> bool:
-    if runner is current_runner():
-        return False
-    if isinstance(runner, asyncio.Task):
-        return not runner.done() or has_unread_exception(runner)
-    return runner.is_alive()
+    return stop
