@@ -119,8 +119,9 @@ async def test_a_sender_that_leaves_the_gate_is_freed_without_the_collector(tls)
         assert len(api.backend.tasks) == 2
 
 
-async def test_writes_at_the_gate_count_towards_the_memory_budget():
-    async with serving(Limits(bytes_unfinished_total_max=WINDOW * 7 // 2)) as api:
+async def test_writes_at_the_gate_use_the_room_for_requests_in_flight_and_for_partial_frames():
+    limits = Limits(bytes_in_flight_total_max=WINDOW * 3, bytes_unfinished_total_max=WINDOW * 3 // 2)
+    async with serving(limits) as api:
         await shut_gate(api)
         for count in (1, 2, 3):
             (await api.dial()).send(large())
