@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from tq import host
 
@@ -51,7 +51,8 @@ async def return_free_memory() -> None:
     """Run until cancelled. The heap keeps a burst's buffers, because longer-lived objects lie between."""
     while True:
         await asyncio.sleep(TRIM_INTERVAL_SECONDS)
-        await asyncio.to_thread(host.trim_heap)
+        with suppress(RuntimeError):  # a limit on threads must not stop the broker
+            await asyncio.to_thread(host.trim_heap)
 
 
 class Reclaimer:
