@@ -45,6 +45,7 @@ def test_json_arguments_call_a_task_and_its_result_is_a_value(tab, site, tmp_pat
     assert tab.find("result").locator("pre").inner_text() == "42"
     assert tab.find("payload").locator("pre").inner_text().strip() == "day='2030-02-11'"
     tab.find("as-json").click()
+    tab.page.locator("[data-test=payload][data-form=json]").wait_for()
     assert json.loads(tab.find("payload").locator("pre").inner_text()) == {"day": "2030-02-11"}
 
 
