@@ -40,8 +40,10 @@ from celery.exceptions import TimeoutError as ResultTimeout
 PATIENCE_S = float(os.environ["PATIENCE_S"])
 """For a wait that must end with a result."""
 BRIEF_S = 0.01
+SPARE_LOOP_REFERENCES = 100
 
-app = Celery(backend=URL, broker="memory://" if URL.startswith("redis") else URL)
+# With tq as the broker, Celery's greenlet asks about ended tasks, and a fork must not copy a request.
+app = Celery(backend=URL, broker="memory://" if URL.startswith("redis") or COMMAND == "fork" else URL)
 app.conf.result_backend_thread_safe = STYLE != "own-backends"
 writer = Celery(backend=URL, broker="memory://", set_as_current=False)
 
@@ -169,10 +171,22 @@ def run_failover(ids):
     return [join() for join in joins]
 
 
+def keep_loop_running():
+    """gevent can miscount its loop's events when a native thread wakes a greenlet, and then raises LoopExit.
+
+    The listener that began before the patch is such a thread.
+    """
+    import gevent
+
+    for _ in range(SPARE_LOOP_REFERENCES):
+        gevent.get_hub().loop.ref()
+
+
 if STYLE == "preloaded":
     finish(first := str(uuid.uuid4()), 1)
     assert outcome(app.AsyncResult(first)) == 1
     patch()
+    keep_loop_running()
 
 commands = {
     "orders": lambda orders: together(run_order, orders),
