@@ -54,7 +54,9 @@ def surprises(suite, outcomes):
     found += [
         f"{test} {failure}"
         for test, failure in outcomes.items()
-        if failure and not (test in expected and expected[test].symptom in failure)
+        if failure
+        and not (test in expected and expected[test].symptom in failure)
+        and not (failure.startswith("skipped") and any(reason in failure for reason in suite.skip_reasons))
     ]
     if len(outcomes) < suite.tests_min:
         found.append(f"only {len(outcomes)} of {suite.tests_min} tests ran")

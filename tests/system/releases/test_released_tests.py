@@ -38,13 +38,14 @@ def test_a_module_has_changed_if_it_is_edited_or_gone_or_its_table_is_edited(tmp
     [
         ({"t/same": None, "t/known": "failed: KeyError"}, []),
         ({"t/same": "skipped: why", "t/known": "failed: KeyError"}, ["t/same skipped: why"]),
+        ({"t/same": "skipped: old Python", "t/known": "failed: KeyError"}, []),
+        ({"t/same": "failed: old Python", "t/known": "failed: KeyError"}, ["t/same failed: old Python"]),
         ({"t/same": None, "t/known": "failed: OSError"}, ["t/known failed: OSError"]),
         ({"t/same": None, "t/known": None}, ["t/known no longer fails; remove it from the differences"]),
         ({"t/known": "failed: KeyError"}, ["only 1 of 2 tests ran"]),
     ],
 )
 def test_only_the_listed_differences_are_accepted(outcomes, expected):
-    suite = Suite(
-        "t", "", tests_min=2, differences=(Difference("known", "KeyError", "a reason", "a quotation"),)
-    )
+    known = Difference("known", "KeyError", "a reason", "a quotation")
+    suite = Suite("t", "", tests_min=2, differences=(known,), skip_reasons=("old Python",))
     assert surprises(suite, outcomes) == expected
