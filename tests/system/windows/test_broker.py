@@ -8,6 +8,7 @@ from urllib.request import Request, urlopen
 
 import grpc
 import msgpack
+import psutil
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
@@ -18,7 +19,15 @@ from tests.system.windows.wine import Jobs, run, start_broker
 from tq import Client, TqError
 
 
-def kill_under_load(broker, address):
+def kill_from_linux(directory):
+    """After `taskkill`, Wine's server can keep the dead process's sockets open, and with them its port."""
+    own = [each for each in psutil.process_iter(["cwd"]) if each.info["cwd"] == str(directory)]
+    data = str(directory / "data")
+    (broker,) = [each for each in own if any(file.path.startswith(data) for file in each.open_files())]
+    broker.kill()
+
+
+def kill_under_load(broker, address, directory):
     """Return the tasks that the broker acknowledged."""
     acknowledged, is_killed = [], threading.Event()
 
@@ -32,7 +41,7 @@ def kill_under_load(broker, address):
         submitting = pool.submit(submit)
         try:
             wait_until(lambda: len(acknowledged) >= 300 or submitting.done())
-            run("taskkill", "/f", "/pid", broker.wait_for_event("starting")["pid"])
+            kill_from_linux(directory)
             broker.wait()
             assert not list(broker.events("stopping"))
         finally:
@@ -58,7 +67,7 @@ def test_a_killed_broker_loses_no_task_and_no_step(tmp_path):
             wait_until((tmp_path / "saved").exists, what=worker.log_tail)
 
             for _ in range(2):
-                acknowledged += kill_under_load(broker, address)
+                acknowledged += kill_under_load(broker, address, tmp_path)
                 broker = start()
 
             assert {client.get_task(task_id).status for task_id in acknowledged} == {"pending"}
