@@ -8,7 +8,6 @@ from urllib.request import Request, urlopen
 
 import grpc
 import msgpack
-import psutil
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
@@ -19,15 +18,7 @@ from tests.system.windows.wine import Jobs, run, start_broker
 from tq import Client, TqError
 
 
-def kill_from_linux(directory):
-    """After `taskkill`, Wine's server can keep the dead process's sockets open, and with them its port."""
-    own = [each for each in psutil.process_iter(["cwd"]) if each.info["cwd"] == str(directory)]
-    data = str(directory / "data")
-    (broker,) = [each for each in own if any(file.path.startswith(data) for file in each.open_files())]
-    broker.kill()
-
-
-def kill_under_load(broker, address, directory):
+def kill_under_load(broker, address):
     """Return the tasks that the broker acknowledged."""
     acknowledged, is_killed = [], threading.Event()
 
@@ -41,7 +32,7 @@ def kill_under_load(broker, address, directory):
         submitting = pool.submit(submit)
         try:
             wait_until(lambda: len(acknowledged) >= 300 or submitting.done())
-            kill_from_linux(directory)
+            run("taskkill", "/f", "/pid", broker.wait_for_event("starting")["pid"])
             broker.wait()
             assert not list(broker.events("stopping"))
         finally:
@@ -52,23 +43,25 @@ def kill_under_load(broker, address, directory):
 
 def test_a_killed_broker_loses_no_task_and_no_step(tmp_path):
     with ExitStack() as stack:
-        port = stack.enter_context(ReservedPort())  # Wine sets SO_REUSEADDR on every TCP socket
-        address = port.address
+        # Wine sets SO_REUSEADDR on every TCP socket. Its server can keep a killed process's sockets open,
+        # so each start has its own port.
+        ports = [stack.enter_context(ReservedPort()) for _ in range(3)]
+        address = ",".join(port.address for port in ports)
 
-        def start():
+        def start(port):
             broker = stack.enter_context(start_broker(tmp_path, *TCP_ONLY, port=port.number))
-            assert broker_address(broker) == address
+            assert broker_address(broker) == port.address
             return broker
 
-        broker, acknowledged = start(), []
+        broker, acknowledged = start(ports[0]), []
         jobs = Jobs(client := stack.enter_context(Client(address)), address, tmp_path)
         with jobs.start_worker("--concurrency", "1") as worker:
             durable = jobs.send("durable", directory=str(tmp_path))
             wait_until((tmp_path / "saved").exists, what=worker.log_tail)
 
-            for _ in range(2):
-                acknowledged += kill_under_load(broker, address, tmp_path)
-                broker = start()
+            for port in ports[1:]:
+                acknowledged += kill_under_load(broker, broker_address(broker))
+                broker = start(port)
 
             assert {client.get_task(task_id).status for task_id in acknowledged} == {"pending"}
             client.signal(durable, "go", msgpack.packb("resumed"))
