@@ -253,7 +253,7 @@ def test_child_runs_under_its_parents_ordered_key(world, task):
     assert [world.finish(handle) for handle in parent.send_many([("a",), ("a",)])] == ["a", "a"]
 
 
-def test_deploy_that_renames_a_step_is_reported(world, task, effects):
+def test_a_renamed_step_parks_the_task(world, task, effects):
     names = ["charge"]
 
     @task
@@ -265,9 +265,9 @@ def test_deploy_that_renames_a_step_is_reported(world, task, effects):
     world.until(is_waiting(handle))
     names.append("charge card")
     handle.signal("go")
-    world.finish(handle)
-    assert effects == ["charge", "charge"]
-    assert "charge card" in world.log.text
+    world.until(lambda: "parked: this code starts step 'charge card'" in handle.info().state_reason)
+    assert effects == ["charge"]
+    handle.cancel(force=True)
 
 
 def test_unread_signal_is_reported(world, task):

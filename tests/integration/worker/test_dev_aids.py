@@ -4,47 +4,11 @@ import io
 import os
 import re
 
-import pytest
 from watchfiles import Change
 
-from tests.integration.worker.harness import worker_of_broker
 from tests.support.logged import logged
-from tests.support.waiting import DEADLINE_S
-from tq import App, current
 from tq.telemetry import logs
 from tq.worker.supervision.dev import SourceFilter
-
-
-def durable():
-    current().step("one", int)
-
-
-@pytest.mark.parametrize(
-    ("function", "of_app", "of_task", "is_dev", "hints"),
-    [
-        (durable, {}, {}, True, 1),
-        (durable, {}, {}, False, 0),
-        (lambda: None, {}, {}, True, 0),
-        (durable, {"replay": "lenient"}, {}, True, 0),
-        (durable, {"on_exhausted": "dead_letter"}, {}, True, 0),
-        (durable, {}, {"replay": "lenient"}, True, 0),
-        (durable, {}, {"on_exhausted": "park"}, True, 0),
-    ],
-)
-async def test_a_durable_task_without_either_option_gets_one_hint(
-    tq_broker, function, of_app, of_task, is_dev, hints
-):
-    app = App(tq_broker.address, **of_app)
-    task = app.task(function, name="job", **of_task)
-
-    with logged() as log:
-        async with worker_of_broker(app, tq_broker.address, tq_broker.clock, gives_hints=is_dev):
-            for _ in range(2):
-                await (await task.asend()).aresult(DEADLINE_S)
-    app.close()
-    await app.aclose()
-
-    assert len(log.lines("deploy_options_unset")) == hints
 
 
 def test_an_installed_package_causes_no_reload(tmp_path, monkeypatch):

@@ -199,7 +199,6 @@ def test_dev_reloads_survives_errors_and_keeps_its_data(project):
     assert "<html" in fetch(dashboard)
     assert project.result(project.send("version")) == 1
     wait_for_text(worker, "your application sends to 127.0.0.1:1,")
-    wait_for_text(worker, r"INFO .*\[deploy_options_unset\] worker_id=")
 
     project.write(source.format("("))
     wait_for_text(worker, "(?s)SyntaxError.*save to try again")
