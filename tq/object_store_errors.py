@@ -36,11 +36,21 @@ _REFUSALS = {
     "RequestTimeTooSkewed": "correct this machine's clock",
 }
 """By the code in S3's reply."""
+_UNUSABLE_SETTINGS = {
+    "InvalidUri": "the endpoint is not a URL; write AWS_ENDPOINT as https://host:port, without quotes or"
+    " spaces, and check AWS_REGION and the bucket's name",
+    "InvalidHeaderValue": "a credential cannot be sent in a header; remove the line break or other control"
+    " character from AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION",
+}
+"""By the Rust error with which obstore panics while it signs a request."""
 _VARIABLE_PREFIXES = {"Generic MicrosoftAzure": "AZURE", "Generic GCS": "GOOGLE"}
 
 
 def summarize(error: BaseException) -> str:
     text, _, dump = str(error).partition(_DUMP)
+    for name, problem in _UNUSABLE_SETTINGS.items():
+        if name in text:
+            return problem
     cause = _connection_fault(dump) if "HTTP error" in text else ""
     summary = ": ".join(filter(None, (_masked(text)[:TEXT_CHARS_MAX], _masked(cause))))
     return "; ".join(filter(None, (summary, _next_step(text, cause))))

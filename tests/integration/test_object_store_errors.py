@@ -165,3 +165,19 @@ def test_a_signature_a_token_and_the_rest_of_the_dump_stay_out(text):
 )
 def test_a_refusal_by_s3_has_a_next_step(code, next_step):
     assert f"; {next_step}" in summarize(Exception(f"400 Bad Request: <Error><Code>{code}</Code></Error>"))
+
+
+@pytest.mark.parametrize("form", ["{}", '"http://{}"', "http://{} "])
+def test_an_endpoint_that_makes_obstore_panic_is_a_failure_of_the_store(error_at, closed, form):
+    text = error_at(form.format(closed))
+
+    assert "write AWS_ENDPOINT as https://host:port" in text and closed not in text
+
+
+@pytest.mark.parametrize("variable", ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"])
+def test_a_credential_with_a_line_break_is_named_without_its_value(error_at, store, monkeypatch, variable):
+    monkeypatch.setenv(variable, "hunter2\n")
+
+    text = error_at(store.endpoint)
+
+    assert "line break" in text and variable in text and "hunter2" not in text

@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar
 
+from tq.panics import failures
+
 TURN_NS = 5_000_000
 """No further job starts in a turn once its jobs have taken this long."""
 RESUMED_JOBS_MAX = 100
@@ -42,7 +44,7 @@ class LoopBudget:
             if not future.cancelled():
                 try:
                     future.set_result(job())
-                except Exception as error:  # noqa: BLE001  raised in the caller
+                except failures() as error:  # raised in the caller
                     future.set_exception(error)
 
         self.run(namespace, complete)

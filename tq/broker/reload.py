@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from tq.broker.replication.transport.security import PeerSecurity, load_peer_security
 from tq.config import BrokerConfig, ConfigProblems, Problem, RaftSection, differences
+from tq.panics import failures
 from tq.telemetry.logs import get_logger
 
 _KEYS = ("auth.api_keys",)
@@ -41,7 +42,7 @@ async def reload_when_asked(
             for problem in problems.problems:
                 _log.error("reload_refused", f"{problem}; nothing was changed", path=problem.path)
             continue
-        except Exception as error:  # noqa: BLE001  later reloads must still work
+        except failures() as error:  # later reloads must still work
             _log.error("reload_failed", "the reload failed and may be incomplete", exc_info=error)
             continue
         waiting = _waiting_for_a_restart(running, config)

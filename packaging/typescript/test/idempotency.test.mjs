@@ -1,8 +1,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { Fatal } from "tq-sdk";
+
 import { deriveKey } from "../dist/working/idempotency.js";
-import { resultOf, serve } from "./serving.mjs";
+import { resultOf, serve, until } from "./serving.mjs";
 
 const keyOf = (handle, restarts, name, occurrence = 1) =>
   deriveKey("default", { taskType: "bill", taskId: handle.id, restarts }, name && { name, occurrence });
@@ -80,4 +82,30 @@ test("a task that has started over, or can undo its named child, is warned", asy
   await resultOf(order);
   assert.deepEqual(warned, ["undone", "late"]);
   await assert.rejects(order.named(7).s({}).signal("paid"), /is named, so it runs only once/);
+});
+
+test("children and compensations get their ids from their steps, as in Python", async (t) => {
+  const ids = {};
+  const { bill, note } = serve(t, {
+    note(what, ctx) {
+      ids[what] = ctx.taskId;
+    },
+    async bill(_, ctx) {
+      await ctx.call("pay", note.s("first"));
+      await ctx.call("pay", note.s("second"), { compensate: note.si("refund") });
+      await ctx.compensate("pay", note.si("release"));
+      throw new Fatal("sold out");
+    },
+  });
+  const handle = await bill.send();
+  await assert.rejects(handle.result(), { message: /sold out/ });
+  await until(() => ids.refund);
+  const idOf = (role, occurrence) =>
+    deriveKey(role, { taskType: "bill", taskId: handle.id, restarts: 0 }, { name: "pay", occurrence });
+  assert.deepEqual(ids, {
+    first: idOf("tq child", 1),
+    second: idOf("tq child", 2),
+    refund: idOf("tq child compensation", 2),
+    release: idOf("tq compensation", 1),
+  });
 });

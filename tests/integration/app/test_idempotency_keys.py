@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from tq import App, Fatal, TaskFailed, current
+from tq import App, Fatal, TaskFailed, chain, current, group
 from tq.app.idempotency import derive_key
 
 
@@ -39,7 +39,7 @@ def test_a_task_keeps_its_key_until_it_continues_as_new(tq_app, task):
     assert keys == [key_of(handle), key_of(handle), key_of(handle, restarts=1)]
 
 
-def test_a_key_is_the_id_of_a_sent_task_or_a_compensation_as_the_guide_advises(tq_app):
+def test_a_key_can_be_given_as_the_id_of_a_sent_task_or_a_compensation(tq_app):
     app, ran = App("tq://127.0.0.1:1/shop"), []
     record = app.task(name="record")(lambda: ran.append(current().task_id))
 
@@ -136,3 +136,63 @@ def test_a_direct_call_has_its_callers_key_or_a_random_one(tq_app, task):
 
     assert [UUID(key).version for key in set(inner())] == [4, 4]
     assert tq_app.finish(handle := task(lambda: inner()).send()) == [key_of(handle)] * 2
+
+
+@pytest.fixture
+def order():
+    """An order that fails after children and compensations of every shape, and the keys that those get."""
+    app, keys = App("tq://127.0.0.1:1/shop"), []
+    note = app.task(name="note")(lambda what: keys.append((what, read())))
+
+    @app.task(name="order")
+    def order():
+        ctx = current()
+        for turn in range(2):
+            ctx.call("bill", note.si(f"bill {turn}"), compensate=note.si(f"refund {turn}"))
+        ctx.compensate("bill", note.si("release"))
+        ctx.call("ship", chain(note.si("pack"), group(note.si("label"), note.si("post"))))
+        raise Fatal("sold out")
+
+    return order, keys
+
+
+def test_children_and_compensations_keep_their_keys_if_the_broker_has_lost_them(tq_app, order):
+    task, keys = order
+    runs = []
+    for _ in range(2):
+        task.options(task_id="5d0a1c52-7b53-4f0e-9d55-0c3c1b0a8f11").send()
+        tq_app.drain()
+        runs.append(dict(keys))
+        keys.clear()
+        tq_app.client.purge("dead_letter")
+        tq_app.drain()
+
+    assert runs[0] == runs[1] and len(set(runs[0].values())) == 8
+
+
+def test_children_and_compensations_get_new_keys_in_a_restart_and_in_another_task(tq_app, order):
+    task, keys = order
+    handle = task.send()
+    task.send()
+    tq_app.drain()
+    handle.retry(restart=True)
+    tq_app.drain()
+
+    assert len({key for _, key in keys}) == 3 * 8
+
+
+def test_a_child_keeps_its_key_in_a_retry_from_its_call(tq_app):
+    app, keys = App("tq://127.0.0.1:1/shop"), []
+    bill = app.task(name="bill")(lambda: keys.append(read()))
+
+    @app.task(name="order")
+    def order():
+        current().call("bill", bill.s())
+        raise Fatal
+
+    handle = order.send()
+    tq_app.drain()
+    handle.retry(from_step="bill")
+    tq_app.drain()
+
+    assert len(keys) == 2 and keys[0] == keys[1]

@@ -29,6 +29,7 @@ from tq.broker.auth.permissions import BUSY_RETRY_MS, AuthCallback, Principal
 from tq.credentials import masked_repr
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.host import lower_thread_priority
+from tq.panics import failures
 from tq.telemetry.logs import get_logger
 
 THREADS = 1
@@ -134,7 +135,7 @@ class KeyCheckQueue:
 def _matches(token: bytes, key_hash: bytes) -> bool:
     try:
         return bcrypt.checkpw(token, key_hash)  # constant-time comparison; releases the GIL
-    except ValueError:
+    except failures():  # some versions of bcrypt panic
         _log.error(
             "key_hash_unusable",
             "a configured key hash is not a bcrypt hash; generate one with tq-admin hash-key",

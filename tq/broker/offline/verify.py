@@ -27,6 +27,7 @@ from tq.broker.storage import data_dir, rocks
 from tq.broker.storage.keys import name_key
 from tq.broker.tables import Table
 from tq.errors import BadRequest, StoreDamaged
+from tq.panics import failures
 
 CACHE_BYTES = 16 * 1024**2
 
@@ -143,7 +144,7 @@ def _rows(rdict: Rdict, name: str, path: str, start: bytes = b"") -> list[tuple[
     family = rdict.get_column_family(name)
     try:
         return list(rows.ascending(family, start))
-    except Exception as error:
+    except failures() as error:
         raise translate_error(error, path) from error
     finally:
         family.close()

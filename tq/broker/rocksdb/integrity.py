@@ -22,6 +22,7 @@ from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.sync_marker import SyncPosition, read_sync_marker
 from tq.broker.rocksdb.wal_reader import corruption_at, end_of_records
 from tq.errors import StoreDamaged
+from tq.panics import failures
 
 EAGER_BYTES_MAX = 16 * 1024**2
 """A history column family up to this size is always verified before the database opens."""
@@ -153,7 +154,7 @@ def _verify(path: str, rdict: Rdict, name: str, on_verified: OnVerified) -> None
     family = rdict.get_column_family(name)
     try:
         total = rows.count(family, lambda rows_read: on_verified(name, rows_read))
-    except Exception as error:
+    except failures() as error:
         raise translate_error(error, path) from error
     finally:
         family.close()

@@ -18,6 +18,7 @@ from tq.broker.rocksdb.options import (
 )
 from tq.broker.rocksdb.wal_reader import end_of_records
 from tq.errors import StoreDamaged
+from tq.panics import failures
 
 _CORRUPTION_PREFIXES = ("Corruption", "Invalid argument", "Not found", "Not implemented")
 """Prefixes of RocksDB errors that indicate corruption. At open, the last three mean that a flipped bit named
@@ -47,7 +48,7 @@ def open_rdict(
     while True:
         try:
             return Rdict(path, options, column_families=by_family, access_type=access)
-        except Exception as error:
+        except failures() as error:
             tries += 1
             if _NO_SPACE not in str(error) or tries == NO_SPACE_TRIES_MAX:
                 raise translate_error(error, path) from error
@@ -67,7 +68,7 @@ def existing_families(path: str, families: Sequence[Family]) -> tuple[Family, ..
         # RocksDB loops forever on some corrupt manifests.
         end_of_records(manifest_path(path, manifest_number(path)))
         names = Rdict.list_cf(path, database_options(create=False))
-    except Exception:  # noqa: BLE001  rocksdict's exceptions have no class of their own
+    except failures():  # rocksdict's exceptions have no class of their own
         return ()
     return tuple(family for family in families if family.name in names)
 

@@ -7,6 +7,7 @@ from threading import Event, Thread
 from time import monotonic
 
 from tq.broker.rocksdb.database import Database
+from tq.panics import failures
 
 SLICE_S = 0.001
 """How long to read before pausing. rocksdict's iterators hold the GIL."""
@@ -36,7 +37,7 @@ class Scrubber:
         try:
             while unverified and self._scrub(unverified[-1]):
                 unverified.pop()
-        except Exception as error:  # noqa: BLE001 - passed to on_error
+        except failures() as error:  # passed to on_error
             self._on_error(error)
 
     def _scrub(self, name: str) -> bool:

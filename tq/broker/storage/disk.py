@@ -93,8 +93,9 @@ class DiskThread:
             job, done = item
             try:
                 result = job()
-            except Exception as error:  # noqa: BLE001 - passed to done or on_fatal
-                result = error
+            except BaseException as error:  # noqa: BLE001 - passed to done or on_fatal
+                # Callers recognize a failure as an Exception, which a panic of rocksdict is not.
+                result = error if isinstance(error, Exception) else OSError(f"the database failed: {error!r}")
                 if done is None:
                     done = self._on_fatal
             self._jobs_run += 1

@@ -185,7 +185,7 @@ class Children:
             problem = "stream=True needs one task, without an error handler; a chain or group has no stream"
             raise refusal(key, BadRequest(problem))
         if undo is not None:
-            compensation = await self._flows.of_compensation(op, undo, has_input=True)
+            compensation = await self._flows.of_compensation(op, key, undo, has_input=True)
             options["compensation"] = (
                 converting(compensation) if workflow.has_external_result else compensation
             )

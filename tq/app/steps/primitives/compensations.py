@@ -238,7 +238,7 @@ class Compensations:
                 " ctx.compensate until such tasks have ended",
             )
             return
-        root = await self._flows.of_compensation(op, wanted.flow, has_input=call is not None)
+        root = await self._flows.of_compensation(op, wanted.key, wanted.flow, has_input=call is not None)
         if wanted.replaces:
             ref = replay.ref(wanted.key)._replace(depth=NO_PROGRESS, signature=wanted.fingerprint.pack())
             root = converting(root) if call is not None and call.has_external_result else root

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from tq.app.idempotency import CHILD, CHILD_COMPENSATION, OWN_COMPENSATION, derive_child_key, derive_id
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import StepApp
 from tq.app.steps.keys import Key, refusal
@@ -16,11 +17,13 @@ from tq.app.steps.saved import digests
 from tq.app.steps.saved.transfers import transfer
 from tq.app.workflows import NeedsUpload, Workflow, calls_of, check_workflow
 from tq.errors import BadRequest, TqError
+from tq.ids import to_text
 from tq.limits import STEP_BYTES_MAX
+from tq.messages.workflows import COMPENSATION
 from tq.task import FlowSpec
 from tq.task_metadata import application_entries, with_entries
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
-from tq.workflow import Call, Node, map_calls
+from tq.workflow import Call, Node, map_calls, with_ids
 
 INHERITED_BYTES_MAX = 32 * 1024 * 1024
 """Metadata that one call copies to its tasks, in total. A compensation copies a quarter of its size limit."""
@@ -33,16 +36,19 @@ class Flows:
         self._replay = replay
 
     async def of_call(self, op: Operation, workflow: Workflow[Any]) -> Node:
-        return await self._node(op, workflow, INHERITED_BYTES_MAX)
+        return self._with_ids(CHILD, op.key, await self._node(op, workflow, INHERITED_BYTES_MAX))
 
     async def of_send(self, op: Operation, workflow: Workflow[Any]) -> Node:
         """Its tasks are no children, so they inherit no metadata."""
         return self._hooked(op.key, await self._built(op, workflow, has_input=False))
 
     async def of_compensation(
-        self, op: Operation, workflow: Workflow[Any], *, has_input: bool = False
+        self, op: Operation, key: Key, workflow: Workflow[Any], *, has_input: bool = False
     ) -> Node:
-        """The work may be done by now, so an option that a workflow cannot have is no reason to refuse it."""
+        """Return the tree of the compensation that is saved under `key`, which may be a call's.
+
+        The work may be done by now, so an option that a workflow cannot have is no reason to refuse it.
+        """
 
         def without_merging(call: Call) -> Call:
             task, flow = call.task, call.task.flow
@@ -57,9 +63,15 @@ class Flows:
             plain = task._replace(unique_key="", unique_ttl_ms=0, flow=None if flow == FlowSpec() else flow)
             return call._replace(task=plain)
 
-        return map_calls(
-            await self._node(op, workflow, STEP_BYTES_MAX // 4, has_input=has_input), without_merging
-        )
+        root = await self._node(op, workflow, STEP_BYTES_MAX // 4, has_input=has_input)
+        role = OWN_COMPENSATION if key.kind == COMPENSATION else CHILD_COMPENSATION
+        return self._with_ids(role, key, map_calls(root, without_merging))
+
+    def _with_ids(self, role: str, key: Key, root: Node) -> Node:
+        """Derive the missing ids from the step, so that its tasks keep their idempotency keys in a repeat."""
+        task, step = self._context.delivery, self._replay.names.original(key)
+        parent = (task.task_type, to_text(task.task_id), self._context.restarts)
+        return with_ids(root, partial(derive_id, derive_child_key(role, *parent, step.occurrence, step.name)))
 
     def digest(self, key: Key, workflow: Workflow[Any]) -> bytes:
         """Return the digest of a workflow's calls. It is the saved one if only its tasks were renamed."""

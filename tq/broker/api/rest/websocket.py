@@ -25,6 +25,7 @@ from tq.broker.api.rest.errors import JSON, HttpError, internal_error, upgrade_r
 from tq.broker.garbage import drop_tracebacks
 from tq.broker.output.budget import POLL_S
 from tq.errors import BadRequest, TqError
+from tq.panics import failures
 from tq.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ class EventSocket(WebSocketsSansIOProtocol):
             await self.app(self.scope, self.receive, self.send)
         except ClientDisconnected:
             return
-        except Exception as error:  # noqa: BLE001  a bug ends only this stream
+        except failures() as error:  # a bug ends only this stream
             _log.error("unexpected", f"an event stream failed: {type(error).__name__}", exc_info=error)
             self.send_500_response()
         finally:

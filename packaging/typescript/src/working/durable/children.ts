@@ -9,6 +9,7 @@ import { failureOf } from "../../sending/handle.js";
 import { partsOf } from "../../sending/sender.js";
 import { flatten, hasRawResult, rootOf } from "../../sending/workflows.js";
 import { warnOnce } from "../../text.js";
+import { type ChildRole, deriveChildKey, deriveId } from "../idempotency.js";
 import type { Link } from "./link.js";
 
 const READ_MS = 5_000;
@@ -18,13 +19,16 @@ export class Children {
 
   /** Submit a child, which also opens the wait for it. */
   async call(caller: StepRef, child: unknown, timeoutMs: number, undo: unknown): Promise<void> {
-    const nodes = await this.#nodes(child, "the child", false);
+    const nodes = await this.#nodes(caller, child, "tq child");
     if (undo !== undefined || this.link.attempt.delivery.restarts) this.#warnOfNames(nodes);
     const parts = partsOf(nodes);
     const compensation =
       undo === undefined
         ? undefined
-        : { nodes: (await this.#undoing(undo, true)).nodes, isInputRaw: hasRawResult(rootOf(child, "")) };
+        : {
+            nodes: (await this.#undoing(caller, undo, "tq child compensation")).nodes,
+            isInputRaw: hasRawResult(rootOf(child, "")),
+          };
     for (const part of parts) {
       const isLast = part === parts.at(-1);
       await this.link.ask("SubmitWorkflow", {
@@ -38,7 +42,7 @@ export class Children {
 
   async compensate(caller: StepRef, undo: unknown): Promise<void> {
     await this.link.save("SubmitWorkflow", {
-      ...(await this.#undoing(undo, false)),
+      ...(await this.#undoing(caller, undo, "tq compensation")),
       caller,
       isCompensation: true,
     });
@@ -48,7 +52,7 @@ export class Children {
   async compensateCall(caller: StepRef, child: unknown, undo: unknown): Promise<void> {
     const isInputRaw = hasRawResult(rootOf(child, ""));
     await this.link.save("SubmitWorkflow", {
-      ...(await this.#undoing(undo, true)),
+      ...(await this.#undoing(caller, undo, "tq child compensation")),
       caller,
       isCompensation: true,
       replaces: StepKind.CALL,
@@ -81,8 +85,8 @@ export class Children {
   }
 
   /** The work may be done by now, so an option that a workflow cannot have is no reason to refuse it. */
-  async #undoing(undo: unknown, hasInput: boolean): Promise<SubmitWorkflow> {
-    const nodes = await this.#nodes(undo, "the compensation", hasInput);
+  async #undoing(caller: StepRef, undo: unknown, role: ChildRole): Promise<SubmitWorkflow> {
+    const nodes = await this.#nodes(caller, undo, role);
     for (const node of nodes.filter(({ task }) => task.uniqueKey || task.flow?.debounceMs)) {
       const { task } = node;
       this.link.attempt.warn(
@@ -100,8 +104,12 @@ export class Children {
     return part;
   }
 
-  async #nodes(workflow: unknown, what: string, hasInput: boolean): Promise<WorkflowNode[]> {
+  /** The missing ids follow from the step, so that its tasks keep their idempotency keys in a repeat. */
+  async #nodes(caller: StepRef, workflow: unknown, role: ChildRole): Promise<WorkflowNode[]> {
     const { delivery, metadata, owner } = this.link.attempt;
+    const root = rootOf(workflow, role === "tq child" ? "the child" : "the compensation");
+    const hasInput = role === "tq child compensation";
+    const key = deriveChildKey(role, delivery, caller);
     // The headers of a trace describe one task.
     const headers = ["traceparent", "tracestate", ...(delivery.metadata[PROPAGATED]?.split(",") ?? [])];
     const inherited = Object.fromEntries(
@@ -110,7 +118,7 @@ export class Children {
     const { transfers } = this.link;
     const objects: Objects = new Map();
     const nodes = transfers.offloader.referNodes(
-      flatten(rootOf(workflow, what), owner.client.settings.namespace, hasInput),
+      flatten(root, owner.client.settings.namespace, hasInput, {}, (number) => deriveId(key, number)),
       objects,
     );
     await transfers.write(this.link.attempt, objects);
