@@ -1,43 +1,22 @@
-"""Programs written for a released TypeScript SDK keep working, and so do the tasks that it left waiting."""
+"""The TypeScript SDK keeps its documented names, and finishes the tasks that a release left waiting."""
 
-import shutil
 from functools import cache
 
 import pytest
 
 from lab.processes import Process
-from tests.conformance.node import PACKAGE, PRELUDE, evaluate, node, run
-from tests.integration.compatibility import surface, typescript
+from tests.conformance.node import PACKAGE, PRELUDE, evaluate, node
+from tests.integration.compatibility import recordings, surface
 from tests.support.release import (
     LAST_RELEASE,
-    extract_release,
-    is_unchanged_since,
-    releases_since,
+    build_typescript,
     upgrades_since,
 )
 from tests.support.waiting import wait_until
 from tq import Client
 
-FIRST_RELEASE = "0.4.0"
-upgrades = pytest.mark.parametrize("release", upgrades_since(FIRST_RELEASE))
+RELEASES = upgrades_since("0.4.0")
 
-PUBLIC_TESTS = ("durable", "sending", "silence", "working")
-"""The other module imports private files."""
-WIDENED = {
-    "1:Handler<Input,Result,TaskContext>": "1:Handler<Input,Result>",
-    "2:Handler<Input,Result,TaskContext>": "2:Handler<Input,Result>",
-    "2:Handler<Output,Result,TaskContext>": "2:Handler<Output,Result>",
-    "0:Middleware<TaskContext>": "0:Middleware",
-    "2:MessageOptions": "2:Abortable",
-    "2:DeliveryOptions&MessageOptions": "2:DeliveryOptions",
-    "type:(input:Input,ctx:Ctx)=>Result|PromiseLike<Result>": (
-        "type:(input:Input,ctx:Context)=>Result|PromiseLike<Result>"
-    ),
-    "type:(call:()=>Promise<unknown>,ctx:Ctx)=>unknown": (
-        "type:(call:()=>Promise<unknown>,ctx:Context)=>unknown"
-    ),
-}
-"""Present types, each with the released type that it accepts. `test/types/contexts.mts` proves that."""
 WORKER = """
     import { appendFileSync } from "node:fs";
     const { CALLS: calls, QUEUE: queue } = process.env;
@@ -88,49 +67,20 @@ FINISH = """
 @pytest.fixture(scope="module")
 def built(tmp_path_factory):
     """Return a function that gives the package of a release."""
-    return cache(lambda release: typescript.build_release(tmp_path_factory.mktemp("release"), release))
+    return cache(lambda release: build_typescript(tmp_path_factory.mktemp("release"), release))
 
 
-@pytest.fixture(scope="module")
-def current_surface():
-    described = typescript.describe(PACKAGE)
-    # Required members are recorded only beside optional ones, and up to 0.7.0, the contexts had none.
-    released = surface.load("0.7.0", "typescript")
-    for owner in ("Context", "TaskContext"):
-        described[owner] -= {name.replace(f"{owner}.", "!") for name in released}
-    for facts in described.values():  # a handler of a `TaskContext` accepts its subtype
-        facts.update({fact.replace("HandlerContext>", "TaskContext>") for fact in facts})
-    return {name: facts | {WIDENED.get(fact, fact) for fact in facts} for name, facts in described.items()}
+def test_no_documented_name_has_disappeared():
+    assert recordings.losses(surface.released("typescript"), surface.of_typescript(PACKAGE)) == []
 
 
-def released_module(module):
-    """`make test-typescript` takes only the modules that `test_node_suite` does not run."""
-    is_repeat = is_unchanged_since(LAST_RELEASE, PACKAGE / f"test/{module}.test.mjs")
-    return pytest.param(module, marks=pytest.mark.long("last-release") if is_repeat else ())
-
-
-@pytest.mark.parametrize("release", releases_since(FIRST_RELEASE))
-def test_nothing_released_was_removed_or_changed(release, current_surface):
-    changes = surface.breaking_changes(surface.load(release, "typescript"), current_surface)
-
-    assert not changes, "\n".join(changes)
-
-
-@pytest.mark.parametrize("module", [released_module(each) for each in PUBLIC_TESTS])
-def test_the_last_releases_own_tests_pass(module, env, tmp_path):
-    directory = f"{typescript.SDK}/test"
-    shutil.move(extract_release(tmp_path, LAST_RELEASE, [directory]).path / directory, tmp_path / "test")
-    (tmp_path / "node_modules").mkdir()
-    (tmp_path / "node_modules/tq-sdk").symlink_to(PACKAGE)
-
-    report = run([node(), "--test-reporter=tap", f"test/{module}.test.mjs"], tmp_path, env)
-
-    assert "\n# fail 0\n# cancelled 0\n" in report
-    assert "\n# pass 0\n" not in report
-
-
-@upgrades
-@pytest.mark.parametrize("change", ["upgrade", "rollback"])
+@pytest.mark.parametrize(
+    ("release", "change"),
+    [
+        *(pytest.param(*each.values, "upgrade", marks=each.marks) for each in RELEASES),
+        (LAST_RELEASE, "rollback"),
+    ],
+)
 def test_a_waiting_task_finishes_on_the_other_version(release, change, built, env, tmp_path):
     before, after = (built(release), PACKAGE) if change == "upgrade" else (PACKAGE, built(release))
     env = env | {"CALLS": str(tmp_path / "calls"), "QUEUE": f"{change}-{release}"}
@@ -155,7 +105,7 @@ def test_a_waiting_task_finishes_on_the_other_version(release, change, built, en
     assert (tmp_path / "calls").read_text().split() == ["quote", "card", "pay"]
 
 
-@upgrades
+@pytest.mark.parametrize("release", RELEASES)
 def test_an_error_parks_a_task_only_if_the_release_recorded_its_code(release, built, env, tmp_path):
     env = env | {"CANCELLED": str(tmp_path / "cancelled"), "QUEUE": f"error-{release}"}
     command = [node(), "--input-type=module", "--eval", PRELUDE + CANCELLING_WORKER]

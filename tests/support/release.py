@@ -28,8 +28,10 @@ RELEASES = {
     "0.6.0": "1ec86315b746bd73188c10799edc9b3fcad2009c",
     "0.7.0": "4ce1370531163ae283964fdcd5b6c4d364542851",
     "0.8.0": "99b24db99aba104bcb7bd1cb3b21ae139d71077c",
+    "0.9.0": "4a64aeb8792f791b2f4e5e98b23bae3838e1bafb",
 }
 LAST_RELEASE = list(RELEASES)[-1]
+TYPESCRIPT = "packaging/typescript"
 
 
 def releases_since(version: str) -> list[str]:
@@ -79,10 +81,12 @@ def extract_release(directory: Path, version: str, paths: Sequence[str] = ("tq",
     return Release(directory)
 
 
-def is_unchanged_since(version: str, path: Path) -> bool:
-    """Whether a file of the working tree is as in a release. False without the git history."""
-    command = ["git", "diff", "--quiet", RELEASES[version], "--", path]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
+def build_typescript(directory: Path, version: str) -> Path:
+    """Build a release's TypeScript SDK, with the compiler and dependency of `make typescript`."""
+    package = extract_release(directory, version, [TYPESCRIPT]).path / TYPESCRIPT
+    (package / "node_modules").symlink_to(ROOT / TYPESCRIPT / "node_modules")
+    subprocess.run([package / "node_modules/.bin/tsc", "--noCheck"], cwd=package, check=True)
+    return package
 
 
 def _shared_package(commit: str) -> Path:

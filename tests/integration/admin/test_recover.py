@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import tq
-from tests.integration.compatibility import surface
+from tests.integration.compatibility import recordings
 from tests.integration.compatibility.application import task_id
 from tests.integration.compatibility.broker import NAMESPACE, RECORDED_AT_MS, serving
 from tests.integration.compatibility.travel import GUEST, Travel
@@ -377,7 +377,7 @@ def test_nothing_changes_for_an_unknown_namespace_a_corrupt_backup_or_without_co
     [*((each, "default") for each in RELEASES), ("0.3.0", NAMESPACE), (LAST_RELEASE, NAMESPACE)],
 )
 def test_each_task_in_the_backup_of_a_release_is_recovered_or_reported(tmp_path, release, namespace):
-    unpack((surface.directory_of(release) / "directories.tar.xz").read_bytes(), tmp_path)
+    unpack((recordings.directory_of(release) / "directories.tar.xz").read_bytes(), tmp_path)
     assert (
         Admin().run("restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "whole")).exit_code == 0
     )

@@ -58,7 +58,7 @@ def address_of(addresses: dict[str, str], namespace: str) -> str:
 
 
 async def read_contents(addresses: dict[str, str]) -> dict[str, set[str]]:
-    """Every stored field that a request can read, as a surface description. Names start with their kind."""
+    """Every stored field that a request can read, as a description. Names start with their kind."""
     async with AsyncClient(addresses["tcp"]) as client:
         namespaces = (await client.call(messages.ListNamespaces())).namespaces
     contents = {f"namespace/{each.name}": _facts("", each._replace(workers=0)) for each in namespaces}

@@ -7,122 +7,110 @@ into its table files, and `make typescript`.
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import inspect
 import pkgutil
-import runpy
+import re
 import subprocess
 import sys
-from collections.abc import Iterator
-from functools import partial
-from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, ParamSpec, TypeVar
 
-from tests.integration.compatibility import members, rows, surface, typescript
-from tests.integration.compatibility.broker import read_openapi
+from tests.integration.compatibility import recordings, rows, surface
+from tests.integration.compatibility.recordings import Description
 from tests.integration.compatibility.stored_state import DIRECTORIES, write_directories
 from tests.support.paths import ROOT
-from tests.support.release import LAST_RELEASE, extract_release
+from tests.support.release import LAST_RELEASE, build_typescript, extract_release
 
-PUBLIC_MODULES = """
-    tq tq.errors tq.task tq.retry tq.ids tq.clock tq.config tq.logs tq.verbs tq.client.rustq tq.testing
-    tq.worker.app tq.worker.middleware tq.worker.cron tq.worker.task_function tq.worker.definition
-    tq.messages tq.workflow tq.timing tq.client.tls tq.client.info tq.client.schedule_info tq.worker.session
-    tq.integrations.rustq tq.testing.app_under_test tq.integrations.sqlalchemy
-"""
-PUBLIC_OBJECTS = """
-    tq.testing.memory_broker:MemoryBroker tq.app.schedules:AppSchedules
-    tq.integrations.celery.register:SERIALIZER
-    tq.client.sync_kv:KeyValue tq.client.sync_schedules:Schedules tq.client.sync_topics:Topics
-    tq.client.aio_kv:AsyncKeyValue tq.client.aio_schedules:AsyncSchedules tq.client.aio_topics:AsyncTopics
-    tq.worker.context:TaskContext tq.broker.main:main tq.worker.main:main tq.admin.main:main
-"""
-PUBLIC_SPECIAL_METHODS = ("__call__", "__enter__", "__aenter__", "__await__", "__iter__", "__or__")
-LOG_CALLS = r"\b(debug|info|warning|error|critical|warn|exception|emit|_emit|_Warning)\)?$"
-
-save = partial(surface.save, LAST_RELEASE)
+WHOLE_PACKAGES = ("tq.messages", "tq.integrations.rustq")
+"""The manual names their exports without a path."""
+WHOLE_PARTS = ("messages", "entry_points", "routes", "grpc")
+"""The protocol page, the OpenAPI document and the `.proto` files show all of these. Stored logs hold commands."""
 
 
-def public_paths(reference: dict[str, Any]) -> Iterator[str]:
-    """`reference` holds the globals of the script that writes the release's API page."""
-    for name in PUBLIC_MODULES.split():
-        module = import_module(name)
-        defined = [
-            getattr(target, "name", None) or getattr(target, "id", "_")
-            for node in ast.parse(inspect.getsource(module)).body
-            for target in getattr(node, "targets", [getattr(node, "target", node)])
+def read_manual(release: Path) -> dict[Path, str]:
+    """The pages for users, without those on earlier releases and on tq's own development."""
+    pages = [release / "README.md", *release.glob("docs/**/*.md")]
+    return {page: page.read_text() for page in pages if page.parent.name not in ("upgrades", "project")}
+
+
+def shown_in(text: str, description: Description) -> Description:
+    """Keep the names and facts whose last word is in the text."""
+    words = {*re.findall(r"[\w-]+", text), *re.findall(r"\w+", text), *surface.SPECIAL_METHODS}
+
+    def is_shown(name: str) -> bool:
+        last = re.split(r"[.:/]", name)[-1]
+        return last in words or f"{last}_total" in words
+
+    return {name: set(filter(is_shown, facts)) for name, facts in description.items() if is_shown(name)}
+
+
+def import_paths(page: str) -> list[str]:
+    """The dotted names on a page that may lead to an object of tq."""
+    paths = re.findall(r"\btq(?:\.\w+)+", page)
+    for module, names in re.findall(r"from (tq[\w.]*) import ([\w, ]+)", page):
+        for name in (each.split()[0] for each in names.split(",")):
+            paths += [f"{module}.{each}" for each in (name, *re.findall(r"\bonce\.\w+", page))]
+    for package in set(paths) & set(WHOLE_PACKAGES):
+        paths += [f"{package}.{name}" for name in pkgutil.resolve_name(package).__all__]
+    return paths
+
+
+def documented_python(manual: dict[Path, str]) -> Description:
+    reference, described = surface.api_page(), {}
+    for text in manual.values():
+        paths = set(import_paths(text)) - set(reference["ENTRIES"])
+        described = merged(described, shown_in(text, surface.of_python(paths)))
+    classes = {
+        name: each for name in reference["ENTRIES"] if inspect.isclass(each := reference["resolve"](name))
+    }
+    present = surface.of_python(reference["ENTRIES"])
+    for name in reference["ENTRIES"]:
+        # An entry leaves out what it shares with another: a base class, or the blocking client.
+        bases = [
+            other for other, base in classes.items() if base in getattr(classes.get(name), "__mro__", ())
         ]
-        names = getattr(module, "__all__", [each for each in defined if each[0] != "_"])
-        yield from (f"{name}:{each}" for each in names)
-    yield from PUBLIC_OBJECTS.split()
-    for entry in reference["ENTRIES"]:
-        module, _, name = entry.rpartition(".")
-        yield f"{module or reference['resolve'](name).__module__}:{name}"
+        twins = ["tq.Client"] if name in reference["SUMMARIES"] and "Client" in name else []
+        text = " ".join(
+            block for each in (name, *bases, *twins) for block in (each, *reference["entry"](each))
+        )
+        own = {path: facts for path, facts in present.items() if path.partition(":")[0] == name}
+        described = merged(described, shown_in(text, own))
+    return described
 
 
-def record_python() -> None:
-    """Describe each object once, under its first path, and list its other paths as aliases.
+def merged(first: Description, second: Description) -> Description:
+    return {name: first.get(name, set()) | second.get(name, set()) for name in {*first, *second}}
 
-    The members that the API page leaves out are recorded apart, so that no later release adds to them.
-    """
-    described, aliases, first_paths = {}, {}, {}
-    reference = runpy.run_path("scripts/reference.py")
-    undocumented = members.undocumented(reference)
-    by_class = {reference["resolve"](name): found for name, found in undocumented.items()}
-    for path in public_paths(reference):
-        value = pkgutil.resolve_name(path)
-        if isinstance(value, TypeVar | ParamSpec):
-            continue
-        if (inspect.isclass(value) or inspect.isfunction(value)) and value.__module__.startswith("tq."):
-            first = first_paths.setdefault(value, path)
-            if others := {path, f"{value.__module__}:{value.__name__}"} - {first}:
-                aliases.setdefault(first, set()).update(others)
-            if first != path:
-                continue
-        internal = set(reference["INTERNAL"].get(path.partition(":")[2], "").split())
-        internal |= by_class.get(value, set()) if inspect.isclass(value) else set()
-        described[path] = {
-            fact
-            for fact in surface.of_object(value)
-            if fact[0] == "!" or (fact[1:] if fact[0] == "." else "__init__") not in internal
-        }
-        for name, member in surface.own_members(value) if inspect.isclass(value) else ():
-            is_method = inspect.isfunction(member) or isinstance(member, classmethod | staticmethod)
-            if is_method and name not in internal and (name[0] != "_" or name in PUBLIC_SPECIAL_METHODS):
-                described[f"{path}.{name}"] = surface.of_object(getattr(value, name))
-    save("python", described)
-    save("aliases", aliases)
-    save("internal", undocumented)
+
+def record_surface() -> None:
+    manual = read_manual(Path.cwd())
+    text = " ".join(manual.values())
+    parts = {name: describe() for name, describe in surface.PARTS.items()}
+    parts = {name: each if name in WHOLE_PARTS else shown_in(text, each) for name, each in parts.items()}
+    parts["python"] = documented_python(manual)
+    node_pages = " ".join(each for page, each in manual.items() if page.name.startswith("typescript"))
+    exports = surface.of_typescript(build_typescript(Path.cwd(), LAST_RELEASE))
+    parts["typescript"] = {name: shown_in(node_pages, {"App": each})["App"] for name, each in exports.items()}
+    names = {f"{part}:{name}": facts for part, each in parts.items() for name, facts in each.items()}
+    recordings.save(LAST_RELEASE, "surface", names)
 
 
 def record_data() -> None:
+    recordings.save(LAST_RELEASE, "rows", {kind: set() for kind in rows.declared_kinds()})
     asyncio.run(write_directories())
     # RocksDB's info logs are left out because they contain absolute paths.
     options = ["--exclude=LOG*", "--exclude=LOCK", "--sparse", "--sort=name", "--numeric-owner", "--mtime=@0"]
-    archive = surface.directory_of(LAST_RELEASE) / "directories.tar.xz"
+    archive = recordings.directory_of(LAST_RELEASE) / "directories.tar.xz"
     subprocess.run(["tar", *options, "-cJf", archive, *DIRECTORIES], check=True)
 
 
-def record() -> None:
-    surface.directory_of(LAST_RELEASE).mkdir(exist_ok=True)
-    record_python()
-    save("tuples", surface.of_tuples())
-    save("settings", surface.of_settings())
-    save("command_lines", surface.of_command_lines())
-    save("grpc", surface.of_grpc())
-    save("metrics", surface.of_metrics())
-    save("log_events", surface.of_log_events(LOG_CALLS))
-    save("openapi", surface.of_openapi(asyncio.run(read_openapi(Path("empty")))))
-    save("rows", {kind: set() for kind in rows.declared_kinds()})
-    record_data()
-
-
 def main() -> int:
+    recordings.directory_of(LAST_RELEASE).mkdir(exist_ok=True)
     with TemporaryDirectory() as directory:
-        release = extract_release(Path(directory), LAST_RELEASE, ("tq", "lab", "scripts"))
+        release = extract_release(
+            Path(directory), LAST_RELEASE, ("tq", "lab", "scripts", "docs", "README.md")
+        )
         (release.path / "tests").symlink_to(ROOT / "tests")
         anonymous = [
             "unshare",
@@ -133,11 +121,8 @@ def main() -> int:
             'hostname localhost && exec "$@"',
             "sh",
         ]
-        program = "from tests.integration.compatibility.record import record; record()"
-        if code := subprocess.call([*anonymous, *release.python, "-B", "-c", program], cwd=directory):
-            return code
-        save("typescript", typescript.describe(typescript.build_release(release.path, LAST_RELEASE)))
-        return 0
+        program = f"from {__spec__.name} import *; record_surface(); record_data()"
+        return subprocess.call([*anonymous, *release.python, "-B", "-c", program], cwd=directory)
 
 
 if __name__ == "__main__":

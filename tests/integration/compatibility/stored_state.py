@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from msgpack import packb
 
-from tests.integration.compatibility import frameworks, surface
+from tests.integration.compatibility import frameworks, recordings
 from tests.integration.compatibility.application import Shop
 from tests.integration.compatibility.auction import OBJECTS, Auction
 from tests.integration.compatibility.broker import (
@@ -333,7 +333,7 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
             if name == "two":
                 shutil.copytree(stopped / "journal", crashed / "journal")
                 await client.backup(str(Path.cwd() / "backup"))
-                surface.save(LAST_RELEASE, "contents", await read_contents(at))
+                recordings.save(LAST_RELEASE, "contents", await read_contents(at))
         if name == "one":
             shutil.copytree(stopped, crashed, ignore=shutil.ignore_patterns("journal"))
 

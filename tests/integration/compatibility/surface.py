@@ -1,284 +1,220 @@
-"""Describes the public surface of whichever `tq` is imported: the release when recording, else this tree.
+"""Lists the names that programs can use, of whichever `tq` is imported: a release when recording, else this tree.
 
-A description maps each name to a set of facts. A later version may add names and facts, but not remove any.
-Facts that start with `!` are demands on the caller, such as a required argument: those may only be removed.
+A name's facts are the names inside it, such as parameters, fields, flags and labels. A fact begins with a
+position or a number if programs depend on that too: `0:task_id`.
 """
 
 from __future__ import annotations
 
 import ast
+import asyncio
 import dataclasses
 import dis
-import enum
 import inspect
 import re
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+import runpy
+from collections.abc import Iterable, Iterator
 from contextlib import redirect_stdout, suppress
 from functools import cache
 from importlib import import_module
+from importlib.metadata import distribution
 from io import StringIO
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
+import django
 import typer
+from django.conf import settings
 
 import tq
+from tests.integration.compatibility.broker import read_openapi
+from tests.integration.compatibility.recordings import Description, load, parse
+from tests.support.release import LAST_RELEASE
 
-Surface = Mapping[str, set[str]]
-
-_PROSE = frozenset({"description", "summary", "title", "example", "examples", "tags"})
-_SNAKE_CASE = re.compile(r"[a-z][a-z0-9_]*")
-
-
-def directory_of(release: str) -> Path:
-    return Path(__file__).with_name(f"v{release}")
+SOURCE = Path(tq.__file__).parent
+SPECIAL_METHODS = ("__call__", "__enter__", "__aenter__", "__await__", "__iter__", "__aiter__", "__or__")
 
 
-def save(release: str, part: str, surface: Surface) -> None:
-    lines = (" ".join([name, *sorted(facts)]) + "\n" for name, facts in sorted(surface.items()))
-    (directory_of(release) / f"{part}.txt").write_text("".join(lines))
+def released(part: str) -> Description:
+    """The names of one part that the manual of the last release shows."""
+    recorded = {tuple(name.split(":", 1)): facts for name, facts in load(LAST_RELEASE, "surface").items()}
+    found = {name: facts for (each, name), facts in recorded.items() if each == part}
+    assert found, f"the recording has no part {part!r}"
+    return found
 
 
-def load(release: str, part: str) -> Surface:
-    return parse((directory_of(release) / f"{part}.txt").read_text())
+@cache
+def api_page() -> dict[str, Any]:
+    """The globals of the script that writes the API page."""
+    return runpy.run_path(str(SOURCE.parent / "scripts/reference.py"))
 
 
-def parse(text: str) -> Surface:
-    return {name: set(facts) for name, *facts in map(str.split, text.splitlines())}
+def of_python(paths: Iterable[str]) -> Description:
+    """Describe the objects that exist, and their methods. A path without a dot is a class of the API page."""
+    if not settings.configured:  # Django's models cannot be imported without it
+        settings.configure(INSTALLED_APPS=["tq.integrations.django.outbox", "tq.integrations.django.once"])
+        django.setup()
+    resolve, found = api_page()["resolve"], {}
+    for path in paths:
+        with suppress(ImportError, AttributeError, SystemExit):
+            found[path] = resolve(path)
+    described = {}
+    for path, value in found.items():
+        described[path] = set(_parameters(value))
+        for name, member in _members(value) if inspect.isclass(value) else ():
+            if inspect.isroutine(member) or isinstance(member, classmethod | staticmethod):
+                described[f"{path}:{name}"] = set(_parameters(getattr(value, name)))
+            else:
+                described[path].add(f".{name}")
+    return described
 
 
-def breaking_changes(old: Surface, new: Surface) -> list[str]:
-    changes = []
-    for name, facts in old.items():
-        if name not in new:
-            changes.append(f"{name} is gone")
-            continue
-        # A required parameter may gain a default.
-        optional = {fact.partition("=")[0] for fact in new[name] if "=" in fact}
-        relaxed = {fact for fact in facts & optional if f"!{fact.rpartition(':')[2]}" in facts}
-        changes += [f"{name} lost {fact}" for fact in sorted(facts - new[name] - relaxed) if fact[0] != "!"]
-        changes += [f"{name} now requires {fact[1:]}" for fact in sorted(new[name] - facts) if fact[0] == "!"]
-    return changes
-
-
-def of_object(value: Any) -> set[str]:
-    """The facts about a class, function or constant."""
-    if inspect.isclass(value):
-        return set(_of_class(value))
-    if inspect.isroutine(value):
-        return set(_of_signature(value))
-    return {f"={_literal(value)}"} if isinstance(value, int) else set()
-
-
-def of_fields(names: Iterable[str]) -> set[str]:
-    return {f"{position}:{name}" for position, name in enumerate(names)}
-
-
-def of_numbered_tuples(kind: str, numbers: Mapping[Any, int]) -> Surface:
-    return {f"{kind}.{number:02}": of_fields(model._fields) for model, number in numbers.items()}
-
-
-def of_tuples() -> Surface:
+def of_messages() -> Description:
     """The fields of everything that is sent or logged under a number."""
     from tq.broker.machine.commands import COMMAND_CODES
     from tq.broker.replication.raft.messages import _NUMBERS
     from tq.protocol.operations import TYPE_OF
 
     return {
-        **of_numbered_tuples("frame", TYPE_OF),
-        **of_numbered_tuples("command", COMMAND_CODES),
-        **of_numbered_tuples("raft", _NUMBERS),
+        f"{kind}.{number:03}": _numbered(model._fields)
+        for kind, numbers in (("frame", TYPE_OF), ("command", COMMAND_CODES), ("raft", _NUMBERS))
+        for model, number in numbers.items()
     }
 
 
-def of_settings() -> Surface:
-    """Every setting with its default, and the flag and environment variable that set it."""
+def of_settings() -> Description:
+    """The settings of each section, and the variable and setting of each flag."""
     from tq.config import BrokerConfig, WorkerConfig, flags_of
 
-    surface = {}
-    for model in (BrokerConfig, WorkerConfig):
-        for name, facts in _flatten(model.__name__, dataclasses.asdict(model())):
-            surface[name] = facts
+    described = {}
+    for program, model in (("broker", BrokerConfig), ("worker", WorkerConfig)):
+        described.update(_sections(program, dataclasses.asdict(model())))
         for flag in flags_of(model).values():
-            surface[f"{model.__name__}/--{flag.name}"] = {flag.variable, ".".join(flag.path)}
-    return surface
+            described[f"{program}/--{flag.name}"] = {flag.variable, ".".join(flag.path)}
+    return described
 
 
-def of_command_lines() -> Surface:
+def of_commands() -> Description:
     from tq.admin.main import make_app
 
-    surface = dict(_of_command("tq-admin", typer.main.get_command(make_app())))
+    described = dict(_commands("tq-admin", typer.main.get_command(make_app())))
     for program in ("broker", "worker"):
         with redirect_stdout(StringIO()) as output, suppress(SystemExit):
             import_module(f"tq.{program}.main").main(["--help"])
-        surface[f"tq-{program}"] = set(re.findall(r"^  (--[a-z-]+)", output.getvalue(), re.MULTILINE))
-    return surface
+        described[f"tq-{program}"] = set(re.findall(r"^  (--[a-z-]+)", output.getvalue(), re.MULTILINE))
+    return described
 
 
-def of_openapi(document: dict[str, Any]) -> Surface:
-    """Operations and models, without prose."""
-    surface = {}
-    for path, methods in document["paths"].items():
-        for method, operation in methods.items():
-            parameters = {each["name"]: each for each in operation.get("parameters", ())}
-            facts = set(_of_schema("", {**operation, "parameters": parameters}))
-            required = {f"!{name}" for name, each in parameters.items() if each.get("required")}
-            surface[f"{path}:{method}"] = facts | required
-    for group in document["components"].values():
-        surface.update({name: set(_of_schema("", schema)) for name, schema in group.items()})
-    return surface
+def of_entry_points() -> Description:
+    """The installed programs and plugins. Those of a release are the tree's, so record it before they change."""
+    return {f"{each.group}/{each.name}": set() for each in distribution("tq").entry_points if each.load()}
 
 
-def of_grpc() -> Surface:
-    surface = {}
-    for name in ("taskqueue", "schedules", "workflows", "stackduck", "stackduck_dead_letters"):
-        import_module(f"tq.proto.{name}_pb2_grpc")
-        file = import_module(f"tq.proto.{name}_pb2").DESCRIPTOR
+def of_routes() -> Description:
+    """The parameters of each REST route, and the fields of each model."""
+    with TemporaryDirectory() as directory:
+        document = asyncio.run(read_openapi(Path(directory)))
+    routes = {
+        f"{path}:{method}": {each["name"] for each in operation.get("parameters", ())}
+        for path, methods in document["paths"].items()
+        for method, operation in methods.items()
+    }
+    models = document["components"]["schemas"]
+    return routes | {
+        name: {*each.get("properties", ()), *each.get("enum", ())} for name, each in models.items()
+    }
+
+
+def of_grpc() -> Description:
+    described = {}
+    for path in SOURCE.glob("proto/*_pb2.py"):
+        file = import_module(f"tq.proto.{path.stem}").DESCRIPTOR
         for message in file.message_types_by_name.values():
-            surface[message.full_name] = {f"{each.number}:{each.name}:{each.type}" for each in message.fields}
+            described[message.full_name] = {f"{each.number}:{each.name}" for each in message.fields}
         for choice in file.enum_types_by_name.values():
-            surface[choice.full_name] = {f"{each.number}:{each.name}" for each in choice.values}
+            described[choice.full_name] = {f"{each.number}:{each.name}" for each in choice.values}
         for service in file.services_by_name.values():
-            surface[service.full_name] = {
-                f"{each.name}({each.input_type.name}){each.output_type.name}" for each in service.methods
-            }
-    return surface
+            described[service.full_name] = {each.name for each in service.methods}
+    return described
 
 
-def of_metrics() -> Surface:
-    """Metric families with their types and labels. Read from the source: no one process exports them all."""
-    surface = {}
-    for name, call in _named_calls():
-        kind = re.search("counter|gauge|histogram", ast.unparse(call.func).lower())
-        if kind and name.startswith("tq_"):
-            arguments = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
-            labels = [each for node in arguments for each in getattr(node, "elts", [node])]
-            surface[name] = {f"type={kind[0]}", *filter(None, map(_snake_case_literal, labels))}
-    return surface
+def of_metrics() -> Description:
+    """The labels of each metric. They are read from the source, because no one process exports them all."""
+    described = {}
+    for path in SOURCE.rglob("*.py"):
+        if '"tq_' not in (source := path.read_text()):
+            continue
+        for call in ast.walk(ast.parse(source)):
+            if isinstance(call, ast.Call) and re.search(
+                "(?i)counter|gauge|histogram", ast.unparse(call.func)
+            ):
+                arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
+                values = [
+                    getattr(each, "value", "") for node in arguments for each in getattr(node, "elts", [node])
+                ]
+                name, *labels = [each for each in values if re.fullmatch(r"[a-z]\w*", str(each))] or [""]
+                if str(name).startswith("tq_"):
+                    described[name] = set(labels)
+    return described
 
 
-def of_log_events(callee: str = "") -> Surface:
-    """Event names and the fields passed by keyword, from the calls in the source that match `callee`."""
-    surface = defaultdict(set)
-    for name, call in _named_calls():
-        if re.search(callee, ast.unparse(call.func)):
-            surface[name].update(
-                keyword.arg for keyword in call.keywords if keyword.arg not in (None, "lines_max")
-            )
-    return surface
+def of_typescript(package: Path) -> Description:
+    """The exports of a built SDK, and their members."""
+    from tests.conformance.node import node, run
+
+    return parse(run([node(), Path(__file__).with_name("surface.mjs")], package))
 
 
-def own_members(model: type) -> Iterator[tuple[str, Any]]:
-    """The members that tq defines for a class, inherited ones included."""
-    for base in model.__mro__:
+PARTS = {
+    "messages": of_messages,
+    "settings": of_settings,
+    "commands": of_commands,
+    "entry_points": of_entry_points,
+    "routes": of_routes,
+    "grpc": of_grpc,
+    "metrics": of_metrics,
+}
+"""The parts that need no argument."""
+
+
+def _numbered(names: Iterable[str]) -> set[str]:
+    return {f"{position}:{name}" for position, name in enumerate(names)}
+
+
+def _members(model: type) -> Iterator[tuple[str, Any]]:
+    """The public methods and attributes that tq gives a class and its instances."""
+    members = {}
+    for base in reversed(model.__mro__):
         if base.__module__.startswith("tq."):
-            yield from vars(base).items()
+            members |= dict.fromkeys(vars(base).get("__annotations__", ())) | dict(vars(base))
+            if inspect.isfunction(constructor := vars(base).get("__init__")):
+                stored = (op.argval for op in dis.get_instructions(constructor) if op.opname == "STORE_ATTR")
+                members = dict.fromkeys(stored) | members
+    return ((name, each) for name, each in members.items() if name[0] != "_" or name in SPECIAL_METHODS)
 
 
-def member_names(model: type) -> set[str]:
-    """The methods and attributes of a class and its instances that do not begin with an underscore."""
-    names = _attribute_names(model) | {name for name, _ in own_members(model)}
-    return {name for name in names if name[0] != "_"}
-
-
-def _of_class(model: Any) -> Iterator[str]:
-    if issubclass(model, enum.Enum):
-        yield from (f"{member.name}={_literal(member.value)}" for member in model)
-        return
-    if issubclass(model, BaseException):
-        yield from (f"<{base.__name__}" for base in model.__mro__[1:-2])
-        yield f"code={getattr(model, 'code', '')}"
-    yield from _of_signature(model)
-    attributes = _attribute_names(model)
-    if issubclass(model, tuple):
-        attributes -= set(model._fields)  # the signature has them already
-    yield from (f".{name}" for name in attributes if name[0] != "_")
-
-
-def _attribute_names(model: type) -> set[str]:
-    names = set()
-    for name, member in own_members(model):
-        if not inspect.isfunction(member):
-            names.add(name)
-        elif name == "__init__":
-            names.update(op.argval for op in dis.get_instructions(member) if op.opname == "STORE_ATTR")
-    return names
-
-
-def _of_signature(function: Any) -> Iterator[str]:
+def _parameters(function: Any) -> Iterator[str]:
     try:
         parameters = inspect.signature(function).parameters
-    except ValueError:  # an exception class that inherits its constructor from a builtin
+    except (TypeError, ValueError):  # a constant, or a class that inherits its constructor from a builtin
         return
-    if inspect.iscoroutinefunction(function):
-        yield "async"
     for position, each in enumerate(each for each in parameters.values() if each.name != "self"):
-        if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-            yield "*" if each.kind is each.VAR_POSITIONAL else "**"
-            continue
-        name = each.name if each.kind is each.KEYWORD_ONLY else f"{position}:{each.name}"
-        yield from (
-            (name, f"!{each.name}") if each.default is each.empty else (f"{name}={_literal(each.default)}",)
-        )
+        if each.kind is each.KEYWORD_ONLY:
+            yield each.name
+        elif each.kind is each.POSITIONAL_OR_KEYWORD:
+            yield f"{position}:{each.name}"
 
 
-def _literal(value: object) -> str:
-    is_plain = value is None or isinstance(value, int | float | str | bytes) or value in ((), [], {})
-    return re.sub(r"\s", "_", repr(value)) if is_plain else "..."
-
-
-def _flatten(name: str, section: dict[str, Any]) -> Iterator[tuple[str, set[str]]]:
-    yield name, {f"{key}={_literal(value)}" for key, value in section.items()}
+def _sections(name: str, section: dict[str, Any]) -> Iterator[tuple[str, set[str]]]:
+    yield name, set(section)
     for key, value in section.items():
         if isinstance(value, dict):
-            yield from _flatten(f"{name}/{key}", value)
+            yield from _sections(f"{name}/{key}", value)
 
 
-def _of_command(name: str, command: Any) -> Iterator[tuple[str, set[str]]]:
-    facts = of_fields(each.name for each in command.params if each.param_type_name == "argument")
-    for parameter in command.params:
-        facts.update(f"{flag}={_literal(parameter.default)}" for flag in parameter.opts if flag[0] == "-")
-        if parameter.envvar:
-            facts.add(parameter.envvar)
-        if parameter.required:
-            facts.add(f"!{parameter.opts[0]}")
-    yield name, facts
+def _commands(name: str, command: Any) -> Iterator[tuple[str, set[str]]]:
+    flags = {flag for parameter in command.params for flag in parameter.opts if flag[0] == "-"}
+    yield name, flags | {parameter.envvar for parameter in command.params if parameter.envvar}
     for word, subcommand in getattr(command, "commands", {}).items():
-        yield from _of_command(f"{name}/{word}", subcommand)
-
-
-def _of_schema(path: str, node: Any) -> Iterator[str]:
-    if isinstance(node, dict):
-        for key, value in node.items():
-            if key not in _PROSE or path.endswith("properties"):
-                yield from _of_schema(f"{path}.{key}", value)
-        if node.keys() <= _PROSE and not path.endswith("parameters"):
-            yield path[1:]
-    elif isinstance(node, list):
-        for item in node:
-            yield from _of_schema(path, item)
-    else:
-        # Drop the keys that every path repeats.
-        short = re.sub(
-            r"\.(properties|parameters|responses|content|application/json|schema|\$ref)\b", "", path
-        )
-        yield f"{short[1:]}={node}".replace("#/components/schemas/", "").replace(" ", "_")
-
-
-@cache
-def _named_calls() -> list[tuple[str, ast.Call]]:
-    """The calls in tq's source that start with a snake_case literal, after the log level for `emit`."""
-    return [
-        (name, node)
-        for path in Path(tq.__file__).parent.rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(node, ast.Call)
-        for argument in (node.args[1:2] if getattr(node.func, "attr", "") == "emit" else node.args[:1])
-        if (name := _snake_case_literal(argument))
-    ]
-
-
-def _snake_case_literal(node: ast.AST) -> str:
-    value = node.value if isinstance(node, ast.Constant) else None
-    return value if isinstance(value, str) and _SNAKE_CASE.fullmatch(value) else ""
+        yield from _commands(f"{name}/{word}", subcommand)

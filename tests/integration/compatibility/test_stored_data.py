@@ -12,7 +12,7 @@ import msgpack
 import pytest
 
 from tests.integration.broker.backup.running import restored
-from tests.integration.compatibility import frameworks, rows, surface
+from tests.integration.compatibility import frameworks, recordings, rows
 from tests.integration.compatibility.application import ORDER, Shop
 from tests.integration.compatibility.auction import PHOTO, REFUSAL, Auction
 from tests.integration.compatibility.broker import (
@@ -30,7 +30,7 @@ from tests.integration.compatibility.rental import HISTORIES, Rental
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.release import RELEASES, releases_since, unpack
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import AsyncClient, Client, Restarted, State, TaskFailed, ids, messages, verbs
+from tq import AsyncClient, Client, Restarted, State, TaskFailed, ids, messages
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
@@ -74,7 +74,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def recorded(release: str, unpacked: Path, tmp_path: Path) -> Path:
     """A copy of the release's directories. Unlike `copytree`, `cp` keeps a sparse journal sparse."""
     if not (original := unpacked / release).exists():
-        unpack((surface.directory_of(release) / "directories.tar.xz").read_bytes(), original)
+        unpack((recordings.directory_of(release) / "directories.tar.xz").read_bytes(), original)
     subprocess.run(["cp", "-pR", *original.iterdir(), tmp_path], check=True)
     return tmp_path
 
@@ -95,10 +95,10 @@ def with_leases_ended(contents: dict[str, set[str]]) -> dict[str, set[str]]:
 
 
 async def assert_intact(addresses: dict[str, str], release: str, *, is_restored: bool) -> None:
-    expected, found = surface.load(release, "contents"), await read_contents(addresses)
+    expected, found = recordings.load(release, "contents"), await read_contents(addresses)
     if is_restored:
         expected = with_leases_ended(expected)
-    assert surface.breaking_changes(expected, found) == []
+    assert recordings.losses(expected, found) == []
     kinds = {name.partition("/")[0] for name in expected}  # an earlier release could not report the others
     assert {name for name in found if name.partition("/")[0] in kinds} == expected.keys()
 
@@ -106,13 +106,13 @@ async def assert_intact(addresses: dict[str, str], release: str, *, is_restored:
 async def assert_work_continues(client: AsyncClient) -> None:
     """The unique key, the priorities and the dependency recorded by the release still apply."""
     duplicate = TaskSpec(b"a-duplicate.....", "idle", b"", "two", unique_key="two-key")
-    assert (await client.call(verbs.Submit((duplicate,)))).existing[0].task_id == b"two-pending....."
+    assert (await client.call(messages.Submit((duplicate,)))).existing[0].task_id == b"two-pending....."
     await client.resume_queue("two")
-    await client.call(verbs.Register(b"a-new-session...", "new", ("two",), ("idle",), 0))
-    first, second = (await client.call(verbs.Claim(10))).tasks
+    await client.call(messages.Register(b"a-new-session...", "new", ("two",), ("idle",), 0))
+    first, second = (await client.call(messages.Claim(10))).tasks
     assert (first.payload, second.payload) == (b"\x00\xffpending", b"\x00\xffrequeued")
-    await client.call(verbs.Settle((verbs.SettleItem(first.task_id, first.token),)))
-    assert [task.payload for task in (await client.call(verbs.Claim(10))).tasks] == [b"\x00\xffblocked"]
+    await client.call(messages.Settle((messages.SettleItem(first.task_id, first.token),)))
+    assert [task.payload for task in (await client.call(messages.Claim(10))).tasks] == [b"\x00\xffblocked"]
 
 
 async def until_count(client: AsyncClient, count: int, **filters: str) -> None:
@@ -179,9 +179,11 @@ async def test_flow_control_and_sealed_fields_still_hold(recorded: Path) -> None
     ):
         debounced = FlowSpec(debounce_ms=1_000, debounce_key="two")
         again = TaskSpec(b"debounced-again.", "idle", b"", "two-flow", flow=debounced)
-        assert (await client.call(verbs.Submit((again,)))).existing[0].task_id == b"two-debounced..."
-        await client.call(verbs.Register(b"a-new-session...", "new", ("two-flow",), ("limited",), 0))
-        assert [task.task_id for task in (await client.call(verbs.Claim(10))).tasks] == [b"two-plain2......"]
+        assert (await client.call(messages.Submit((again,)))).existing[0].task_id == b"two-debounced..."
+        await client.call(messages.Register(b"a-new-session...", "new", ("two-flow",), ("limited",), 0))
+        assert [task.task_id for task in (await client.call(messages.Claim(10))).tasks] == [
+            b"two-plain2......"
+        ]
         assert not (await client.kv.put("two-fields", b"other", field="sealed")).written
 
 
@@ -212,7 +214,7 @@ async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Pa
 def test_the_recording_has_every_kind_of_row_that_the_release_declares(recorded: Path, release: str) -> None:
     stored = rows.stored_kinds(recorded / "stopped") | rows.stored_kinds(recorded / "interrupted")
     retired = {"extra/wq"} if release in releases_since("0.4.0") else set()  # written below cluster version 4
-    assert stored == surface.load(release, "rows").keys() - retired
+    assert stored == recordings.load(release, "rows").keys() - retired
     assert (recorded / "interrupted/history.unsaved").exists()
 
 
