@@ -104,15 +104,16 @@ INTERNAL = {
     "Session": """before_register held_leases load on_abort on_cancel on_deliver on_disconnected on_drain
         on_lost on_recall on_received on_registered on_session_open on_settled send_heartbeat""",
 }
-"""Members that only other parts of tq call. A test keeps this from growing: give a new one an underscore."""
+"""Members that only other parts of tq call. Give a new one an underscore."""
 INTRODUCTION = """\
 # Python API
 
 <!-- Generated from the docstrings by scripts/reference.py. -->
 
 **The public API is what this manual names**: the classes, functions and members on this page, and the import
-paths that other pages show. They keep working in every later release. Everything else is internal and may
-change: other modules, names that begin with an underscore, and the members that this page leaves out.
+paths that other pages show. [tq's promises](../operations/upgrading.md#what-tq-promises) cover these.
+Everything else is internal: other modules, names that begin with an underscore, and the members that this
+page leaves out.
 
 A name that begins with `tq.` is imported from there: `from tq import App`. The other classes are those of
 objects that tq returns, or describe keyword arguments. A `Duration` is a number of seconds, a `timedelta` or

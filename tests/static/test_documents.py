@@ -13,7 +13,6 @@ from tests.static.sources import ROOT, name_of, sources, text_of
 from tests.support.areas import LONG_PARTS
 from tq import errors, limits, task
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
-from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
@@ -78,7 +77,7 @@ def test_the_readme_links_to_the_first_pages_and_to_the_groups_for_new_users() -
 
     assert contents_of(readme, re.findall(r"(?m)^\| (\w+) \| (\[.*)", table)) == [first]
     assert re.findall(r"(?m)^\| \[(.+?)\]\(docs/index\.md#", table) == [
-        title for title, _ in others if title not in ("Compatibility", "Upgrades")
+        title for title, _ in others if title != "Compatibility"
     ]
 
 
@@ -111,12 +110,6 @@ def test_troubleshooting_covers_exactly_the_alerts() -> None:
     assert sorted(re.findall(r"(?m)^\| `(Tq\w+)` \| [^|]+ \| [^|]+ \|$", page)) == sorted(alerts)
 
 
-def test_the_upgrade_reference_lists_every_cluster_version() -> None:
-    listed = re.findall(r"(?m)^\| (\d+) \|", text_of(ROOT / "docs/upgrades/upgrade-reference.md"))
-
-    assert list(map(int, listed)) == list(range(1, SUPPORTED_VERSION + 1))
-
-
 def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> None:
     """A new user always has the latest. The protocol's versions are those of its fields."""
     pages = sources("README.md", "CHANGELOG.md", "docs/*.md")
@@ -127,12 +120,11 @@ def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> N
     ]
     named = {path.stem for path in pages if re.search(r"(?i)cluster\s+version", text_of(path))}
 
-    assert set(numbered) <= {"protocol.md", "upgrade-reference.md", "upgrading.md"}
+    assert set(numbered) <= {"protocol.md", "upgrading.md"}
     assert named <= {
         "CHANGELOG",
         "architecture",
         "upgrading",
-        "upgrade-reference",
         *PAGES_WITH_A_VERSION_FIELD,
     }
 
@@ -142,13 +134,6 @@ def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> N
 )
 def test_a_guide_leaves_the_rare_cases_to_its_reference_page(guide: str) -> None:
     assert len(text_of(ROOT / "docs" / f"{guide}.md").split()) <= GUIDE_WORDS_MAX
-
-
-def test_each_release_opens_with_highlights_and_leaves_its_actions_to_the_upgrade_page() -> None:
-    _unreleased, *releases, first = text_of(ROOT / "CHANGELOG.md").split("\n## ")[1:]
-
-    assert {re.findall(r"(?m)^### (.+)", text)[0] for text in (*releases, first)} == {"Highlights"}
-    assert all("[Action needed](docs/upgrades/" in text for text in releases)
 
 
 def test_every_page_that_the_code_names_exists() -> None:
@@ -216,8 +201,10 @@ def test_every_target_of_the_makefile_does_something() -> None:
     ] == []
 
 
-def test_the_changelog_has_an_unreleased_section() -> None:
-    assert "## [Unreleased]" in text_of(ROOT / "CHANGELOG.md")
+def test_the_changelog_begins_with_the_upgrade_steps_of_this_version() -> None:
+    headings = re.findall(r"(?m)^##+ (.+)", text_of(ROOT / "CHANGELOG.md"))
+
+    assert (headings[0].split()[0], headings[1]) == (tq.__version__, "Upgrade steps")
 
 
 def test_documented_limits_match_the_code() -> None:

@@ -13,6 +13,7 @@ import pkgutil
 import re
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -25,7 +26,7 @@ from tests.support.release import LAST_RELEASE, build_typescript, extract_releas
 WHOLE_PACKAGES = ("tq.messages", "tq.integrations.rustq")
 """The manual names their exports without a path."""
 WHOLE_PARTS = ("messages", "entry_points", "routes", "grpc")
-"""The protocol page, the OpenAPI document and the `.proto` files show all of these. Stored logs hold commands."""
+"""The protocol page, the OpenAPI document and the `.proto` files show all of these, or logs store them."""
 
 
 def read_manual(release: Path) -> dict[Path, str]:
@@ -34,12 +35,14 @@ def read_manual(release: Path) -> dict[Path, str]:
     return {page: page.read_text() for page in pages if page.parent.name not in ("upgrades", "project")}
 
 
-def shown_in(text: str, description: Description) -> Description:
-    """Keep the names and facts whose last word is in the text."""
+def shown_in(text: str, description: Description, but: Sequence[str] = ()) -> Description:
+    """Keep the names and facts whose last word is in the text. but: members to leave out."""
     words = {*re.findall(r"[\w-]+", text), *re.findall(r"\w+", text), *surface.SPECIAL_METHODS}
 
     def is_shown(name: str) -> bool:
         last = re.split(r"[.:/]", name)[-1]
+        if last in but and not re.fullmatch(r"(\d+:)?\w+", name):  # a parameter may have the same name
+            return False
         return last in words or f"{last}_total" in words
 
     return {name: set(filter(is_shown, facts)) for name, facts in description.items() if is_shown(name)}
@@ -75,7 +78,12 @@ def documented_python(manual: dict[Path, str]) -> Description:
             block for each in (name, *bases, *twins) for block in (each, *reference["entry"](each))
         )
         own = {path: facts for path, facts in present.items() if path.partition(":")[0] == name}
-        described = merged(described, shown_in(text, own))
+        if "." not in name:  # only tq calls its constructor
+            own[name] = {fact for fact in own[name] if fact[0] == "."}
+        hidden = [
+            each for base in bases for each in reference["INTERNAL"].get(base.split(".")[-1], "").split()
+        ]
+        described = merged(described, shown_in(text, own, but=hidden))
     return described
 
 

@@ -1,4 +1,4 @@
-"""Lists the names that programs can use, of whichever `tq` is imported: a release when recording, else this tree.
+"""Lists the names that programs can use in whichever `tq` is imported, a release or this tree.
 
 A name's facts are the names inside it, such as parameters, fields, flags and labels. A fact begins with a
 position or a number if programs depend on that too: `0:task_id`.
@@ -107,7 +107,7 @@ def of_commands() -> Description:
 
 
 def of_entry_points() -> Description:
-    """The installed programs and plugins. Those of a release are the tree's, so record it before they change."""
+    """The installed programs and plugins. A recording takes them from the tree's installation."""
     return {f"{each.group}/{each.name}": set() for each in distribution("tq").entry_points if each.load()}
 
 
