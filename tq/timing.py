@@ -1,3 +1,3 @@
-"""Alias of `tq.schedules.timing`, kept for programs written against 0.2.0."""
+"""The path under which the manual shows `tq.schedules.timing`."""
 
 from tq.schedules.timing import *  # noqa: F403

@@ -112,8 +112,6 @@ LOADED = {
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
-ONLY_INSTALLED = ("structlog",)
-"""Kept for applications that rely on tq to install them."""
 
 
 def foreign_imports() -> list[tuple[str, str]]:
@@ -155,7 +153,5 @@ def test_every_permitted_library_is_a_declared_dependency() -> None:
     declared = [*project["dependencies"], *extras]
     names = {re.split(r"[^a-z0-9_-]", requirement)[0] for requirement in declared}
 
-    assert names == {
-        DISTRIBUTIONS.get(library, library) for library in (*IMPORTERS, *LOADED, *ONLY_INSTALLED)
-    }
+    assert names == {DISTRIBUTIONS.get(library, library) for library in (*IMPORTERS, *LOADED)}
     assert all(library in (ROOT / file).read_text() for library, file in LOADED.items())

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import ast
 import re
 from pathlib import Path
 
-from tests.static.sources import ROOT, sources, text_of, tree_of
+from tests.static.sources import ROOT, sources, text_of
 
 PACKAGE = ROOT / "tq"
 LEVELS = 2
@@ -14,10 +13,6 @@ LEVELS = 2
 
 def section(heading: str) -> str:
     return text_of(ROOT / "docs/project/architecture.md").partition(f"# {heading}\n")[2].partition("\n#")[0]
-
-
-def is_alias(module: Path) -> bool:
-    return (ast.get_docstring(tree_of(module)) or "").startswith(("Alias of `", "The path of `"))
 
 
 def mapped_paths() -> list[Path]:
@@ -34,18 +29,8 @@ def mapped_paths() -> list[Path]:
 
 
 def test_the_map_lists_every_package_and_top_level_module() -> None:
-    code = [path for path in sources("tq/*.py") if not is_alias(path)]
+    code = sources("tq/*.py")
     packages = {path.parent for path in code if 0 < len(path.parent.relative_to(PACKAGE).parts) <= LEVELS}
     modules = {path for path in code if path.parent == PACKAGE and path.stem != "__init__"}
 
     assert sorted(mapped_paths()) == sorted(packages | modules)
-
-
-def test_the_map_marks_exactly_the_aliases() -> None:
-    marked = [
-        PACKAGE / directory / f"{name}.py"
-        for directory, names in re.findall(r"(?m)^\| `(.+?)` \| (.+?) \|", section("Aliases"))
-        for name in re.findall(r"`(\w+)`", names)
-    ]
-
-    assert sorted(marked) == [path for path in sources("tq/*.py") if is_alias(path)]

@@ -287,7 +287,7 @@ def test_closed_stream_is_not_written_again() -> None:
 
 _WRITER = """
 import sys
-from tq import logs
+from tq.telemetry import logs
 logs.configure("info", "json")
 log = logs.get_logger("x")
 for _ in range(20_000):

@@ -1,4 +1,4 @@
-"""Client and broker compatibility with release 0.1.0, in both directions."""
+"""Clients and brokers of the last release and of the tree understand each other."""
 
 from __future__ import annotations
 
@@ -12,20 +12,19 @@ from typing import Any, get_args, get_type_hints
 import pytest
 
 from lab.processes import broker_address
-from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
-from tests.support.release import Release, extract_release
-from tq import Cause, Client, State, Unsupported
+from tests.support.release import LAST_RELEASE, Release, extract_release
+from tq import Cause, Client, State
 from tq.bounds import Since, marker_of
-from tq.limits import PROTOCOL_VERSION
+from tq.limits import PROTOCOL_FLOOR, PROTOCOL_VERSION
 from tq.protocol.operations import OPERATIONS
 from tq.protocol.schemas import PUSHES, REPLIES
 from tq.testing.memory_broker import MemoryBroker
 
 DESCRIBE = """
-from tq import task, verbs
-names = vars(task) | vars(verbs)
+from tq import messages, task
+names = vars(task) | vars(messages)
 fields = {name: kind._fields for name, kind in names.items() if hasattr(kind, "_fields")}
 print(json.dumps(fields | {kind.__name__: dict(kind.__members__) for kind in (task.State, task.Cause)}))
 """
@@ -62,7 +61,7 @@ def message_classes(hint: Any) -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return extract_release(tmp_path_factory.mktemp("release"), "0.1.0")
+    return extract_release(tmp_path_factory.mktemp("release"), LAST_RELEASE)
 
 
 @pytest.fixture(scope="module")
@@ -75,18 +74,6 @@ def released(release: Release) -> dict[str, Any]:
 def old_broker(release: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with start_broker(tmp_path_factory.mktemp("broker"), command=release.command("tq.broker")) as broker:
         yield broker_address(broker)
-
-
-@pytest.mark.parametrize("flavour", FLAVOURS)
-def test_new_request_is_rejected_by_name_and_old_ones_work(old_broker: str, flavour: str) -> None:
-    with ClientDriver(flavour, old_broker) as client:
-        task_id = client.submit_task("mail", delay="1d")
-
-        with pytest.raises(Unsupported, match="UpdateTask.*upgrade the broker"):
-            client.run_now(task_id)
-
-        assert client.get_task(task_id).status == "scheduled"
-        assert len(client.cluster().members) == 1
 
 
 def test_new_task_option_is_rejected_by_name_instead_of_dropped(old_broker: str, tmp_path: Path) -> None:
@@ -128,10 +115,12 @@ def test_fields_are_only_appended_and_have_defaults(released: dict[str, Any]) ->
 
 def test_every_new_request_and_request_field_declares_its_version(released: dict[str, Any]) -> None:
     for request, operation in OPERATIONS.items():
-        assert (operation.since == 1) == (request.__name__ in released), request
+        assert (operation.since <= PROTOCOL_FLOOR) == (request.__name__ in released), request
         assert operation.since <= PROTOCOL_VERSION, request
         for kind in message_classes(request):
             for name, hint in get_type_hints(kind, include_extras=True).items():
                 if name not in released.get(kind.__name__, kind._fields):
                     since = marker_of(hint, Since)
-                    assert since and 1 < since.version <= PROTOCOL_VERSION, f"{kind.__name__}.{name}"
+                    assert since and PROTOCOL_FLOOR < since.version <= PROTOCOL_VERSION, (
+                        f"{kind.__name__}.{name}"
+                    )
