@@ -1,3 +1,5 @@
-"""The release version."""
+"""The versions of this release."""
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"
+CLUSTER_VERSION = 8
+"""The newest rules of the state machine. It is also the newest format of a data directory or a backup."""

@@ -37,8 +37,9 @@ from tq.broker.engine.workflows.stopping import StoppingDeadlines
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
+from tq.broker.machine.old_data import INBOX_VERSION
 from tq.broker.machine.records import EndedRecord
-from tq.broker.machine.versions import INBOX_VERSION, SUPPORTED_VERSION
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store

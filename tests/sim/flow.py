@@ -6,7 +6,7 @@ from fractions import Fraction
 
 from tq.broker.machine.commands import CancelTask, RecordStep, ReopenKeys, SettleTasks, Tick, UpdatePrefetch
 from tq.broker.machine.flow.selection import has_work
-from tq.broker.machine.versions import PROBE_STEPS_VERSION
+from tq.broker.machine.old_data import PROBE_STEPS_VERSION
 from tq.errors import TqError
 from tq.messages import SETTLED_LEASE_LOST, Step
 from tq.messages.workflows import DONE, FAILED

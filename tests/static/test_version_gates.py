@@ -11,10 +11,16 @@ from pathlib import Path
 import pytest
 
 from tests.static.sources import ROOT, name_of, nodes_of, sources, text_of, tree_of
-from tq.broker.machine import versions
+from tests.support.release import LAST_RELEASE, extract_release
+from tq.broker.machine import old_data, versions
 
-VERSIONS_MODULE = ROOT / "tq/broker/machine/versions.py"
-RULES = {name for name in vars(versions) if name.endswith("_VERSION")} - {"BASE_VERSION", "SUPPORTED_VERSION"}
+RULE_MODULES = [ROOT / "tq/broker/machine" / name for name in ("versions.py", "old_data.py")]
+NOT_A_RULE = ("BASE_VERSION", "FLOOR_VERSION", "SUPPORTED_VERSION", "CLUSTER_VERSION")
+RULES = {
+    name: value
+    for name, value in (vars(versions) | vars(old_data)).items()
+    if name.endswith("_VERSION") and name not in NOT_A_RULE
+}
 COMMAND_VERSION = re.compile(r"COMMANDS\[\w+\]\.version")
 
 VERSION_IN_BROKER = re.compile(r"(.*[._])?version(\(\))?|.*(state|versions)\.current")
@@ -92,7 +98,7 @@ def test_the_cluster_version_is_compared_only_with_a_named_rule():
         name = name_of(path)
         is_broker = name.startswith("tq/broker/") and not name.startswith(OTHER_KINDS_OF_VERSION)
         tree = tree_of(path)
-        if path == VERSIONS_MODULE:
+        if path in RULE_MODULES:
             tree = ast.Module([node for node in tree.body if not isinstance(node, ast.Assign)], [])
         if gates := set(unnamed_gates(tree, VERSION_IN_BROKER if is_broker else VERSION_ELSEWHERE)):
             found[name] = gates
@@ -134,12 +140,25 @@ def test_an_unnamed_gate_is_found_outside_the_broker():
 def test_each_rule_has_a_supported_version_and_states_the_old_rule():
     described = {
         ast.unparse(node.targets[0])
-        for node, following in pairwise(tree_of(VERSIONS_MODULE).body)
+        for module in RULE_MODULES
+        for node, following in pairwise(tree_of(module).body)
         if isinstance(node, ast.Assign) and isinstance(following, ast.Expr)
     }
-    assert RULES - described == set(), "state the old rule in a docstring below the constant"
-    for rule in RULES:
-        assert versions.BASE_VERSION < getattr(versions, rule) <= versions.SUPPORTED_VERSION, rule
+    assert RULES.keys() - described == set(), "state the old rule in a docstring below the constant"
+    for rule, version in RULES.items():
+        assert versions.BASE_VERSION < version <= versions.SUPPORTED_VERSION, rule
+        assert hasattr(old_data, rule) == (version <= versions.FLOOR_VERSION), rule
+
+
+def test_each_released_rule_keeps_its_version(tmp_path):
+    """Stored logs replay under them, and few would show a rule that has moved to another version."""
+    paths = ["tq/broker/machine"]
+    machine = extract_release(tmp_path, LAST_RELEASE, paths).path / paths[0]
+    text = "".join(each.read_text() for module in RULE_MODULES for each in machine.glob(module.name))
+    released = {name: int(version) for name, version in re.findall(r"(?m)^(\w+) = (\d+)$", text)}
+
+    assert len(released) > 50
+    assert {name for name in released if RULES.get(name) != released[name]} <= set(NOT_A_RULE)
 
 
 def test_each_rule_is_used():
@@ -149,4 +168,4 @@ def test_each_rule_is_used():
         for node in nodes_of(tree_of(path))
         if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)
     }
-    assert RULES - used == set()
+    assert RULES.keys() - used == set()

@@ -10,7 +10,8 @@ import pytest
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
-from tq.broker.storage.data_dir import FORMAT_MAX, read_marker
+from tq.broker.storage.data_dir import read_marker
+from tq.version import CLUSTER_VERSION
 
 
 def test_a_hash_is_made_of_the_key_which_is_never_shown() -> None:
@@ -43,7 +44,7 @@ def test_a_backup_becomes_a_broker_with_the_same_tasks(tmp_path: Path) -> None:
     assert offline.document("verify", str(copy))["status"] == "good"
     assert offline.document("restore", str(copy), "--data-dir", str(data))["data_dir"] == str(data)
     assert offline.run("restore", str(copy), "--data-dir", str(data)).exit_code == 1
-    assert read_marker(data).format == FORMAT_MAX, "an older release must refuse the restored directory"
+    assert read_marker(data).format == CLUSTER_VERSION, "an older release must refuse the restored directory"
 
     with start_broker(data.parent, *TCP_ONLY) as broker:
         second = Admin(broker_address(broker))

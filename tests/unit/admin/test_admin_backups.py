@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tq.admin.backups import BLOCK_BYTES, FORMAT_MAX, MANIFEST, NotABackup, copy, read_backup, verify_files
+from tq.admin.backups import BLOCK_BYTES, MANIFEST, NotABackup, copy, read_backup, verify_files
+from tq.version import CLUSTER_VERSION
 
 CONTENT = {"store/CURRENT": b"MANIFEST-1\n", "store/000001.sst": bytes(BLOCK_BYTES + 7), "store/empty": b""}
 
@@ -77,7 +78,7 @@ def test_a_corrupt_manifest_is_refused(text: str, backup: Path) -> None:
 
 
 def test_a_newer_format_is_refused(backup: Path) -> None:
-    write_manifest(backup, [], format=FORMAT_MAX + 1)
+    write_manifest(backup, [], format=CLUSTER_VERSION + 1)
     with pytest.raises(NotABackup, match="newer"):
         read_backup(backup)
 

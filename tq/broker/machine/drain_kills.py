@@ -6,9 +6,9 @@ After that the usual rules apply, so a task that kills every worker during its d
 
 from __future__ import annotations
 
+from tq.broker.machine.old_data import DRAIN_KILLS_VERSION
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DRAIN_KILLS_VERSION
 from tq.task import DRAIN_KILLS_MAX
 
 

@@ -6,6 +6,11 @@ from itertools import islice
 from operator import attrgetter
 
 from tq.broker.machine import exhaustion, parking
+from tq.broker.machine.old_data import (
+    ATTEMPT_DUE_TIME_VERSION,
+    ATTEMPT_LOGS_VERSION,
+    DEFERRED_DEPENDENTS_VERSION,
+)
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import (
     DEPENDENTS_MAX,
@@ -15,11 +20,6 @@ from tq.broker.machine.state import (
     MinuteCounts,
 )
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE
-from tq.broker.machine.versions import (
-    ATTEMPT_DUE_TIME_VERSION,
-    ATTEMPT_LOGS_VERSION,
-    DEFERRED_DEPENDENTS_VERSION,
-)
 from tq.broker.machine.workflows.endings import on_task_ended
 from tq.broker.machine.workflows.ordered_keys import retain_ordered_key
 from tq.broker.tables import Table

@@ -11,11 +11,11 @@ from tq.broker.machine.handlers.prefetch import (
     mark_suspect,
     requeue_unstarted,
 )
+from tq.broker.machine.old_data import RUN_ALONE_VERSION
 from tq.broker.machine.ready_queue import Consumers
 from tq.broker.machine.records import ALONE, BESIDE, RESERVED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import RUN_ALONE_VERSION
 from tq.task import CRASH_LIMIT, SCHEDULED, lease_ms
 
 RESERVED_MS = 30_000

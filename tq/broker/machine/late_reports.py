@@ -6,10 +6,10 @@ The machine cannot read attempt rows, so the session keeps a copy of each until 
 from __future__ import annotations
 
 from tq.broker.machine.commands import AmendAttempt
+from tq.broker.machine.old_data import LATE_REPORTS_VERSION
 from tq.broker.machine.records import Lease
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import LATE_REPORTS_VERSION
 from tq.broker.tables import Table
 from tq.messages import Done
 from tq.task import ATTEMPTS_SHOWN_MAX

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from tq.broker.machine.old_data import STORED_PROGRESS_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import STORED_PROGRESS_VERSION
 from tq.broker.machine.workflows.rows import WorkflowRows, pack_small, unpack
 from tq.messages import SettleItem
 from tq.task import RETRYING

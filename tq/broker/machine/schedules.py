@@ -23,9 +23,9 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import exists, submit_tasks
+from tq.broker.machine.old_data import KEPT_RUN_TIME_SCHEDULE_VERSION, RUN_DUE_TIME_VERSION
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import KEPT_RUN_TIME_SCHEDULE_VERSION, RUN_DUE_TIME_VERSION
 from tq.broker.machine.workflows.scheduled import add_run, has_started, is_run
 from tq.broker.tables import Table
 from tq.errors import BadRequest, ScheduleNotFound, TqError

@@ -19,13 +19,14 @@ from tq.broker.machine.effects import Effect, RevokeLease, RowValue
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.kv_rows import KvRows
+from tq.broker.machine.old_data import LEASE_LIMIT_ROW_VERSION, META_ROW_VERSION
 from tq.broker.machine.parked_tasks import ListedTasks, ParkedTasks
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, ProcessKey, Session
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, Timers
-from tq.broker.machine.versions import BASE_VERSION, LEASE_LIMIT_ROW_VERSION, META_ROW_VERSION
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Owner
 from tq.broker.machine.workflows.table import WorkflowTable
 from tq.broker.tables import Table

@@ -11,9 +11,9 @@ from __future__ import annotations
 from struct import Struct
 from typing import NamedTuple
 
+from tq.broker.machine.old_data import TIMELINE_VERSION
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import TIMELINE_VERSION
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.broker.tables import KV_TABLE
 from tq.limits import TIMELINE_ERROR_CHARS_MAX, TIMELINE_RECORDS_MAX

@@ -25,6 +25,7 @@ from tq.broker.rocksdb.integrity import open_verified
 from tq.broker.storage import data_dir
 from tq.errors import StoreDamaged, Unsupported
 from tq.telemetry.logs import iso_time
+from tq.version import CLUSTER_VERSION
 
 
 class Rebuilt(NamedTuple):
@@ -114,7 +115,7 @@ def _bytes_to_read(manifest: Manifest, listing: Listing, base: Base, until_ms: i
 def _download(
     generation: Generation, manifest: Manifest, target: Path, on_bytes: Callable[[int], None]
 ) -> None:
-    if manifest["format"] > data_dir.FORMAT_MAX:
+    if manifest["format"] > CLUSTER_VERSION:
         raise Unsupported("the backup was written by a newer tq; use the tq-admin of that version")
     target.mkdir(parents=True)
     for file in manifest["files"]:

@@ -13,12 +13,11 @@ from pathlib import Path
 import pytest
 
 from tests.system.broker.storage.data_dirs import first_start, open_dir
-from tq.admin import backups
-from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.broker.storage.data_dir import FORMAT_MAX, read_marker
+from tq.broker.storage.data_dir import read_marker
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
 from tq.errors import BrokerUnavailable, StoreDamaged, Unsupported
+from tq.version import CLUSTER_VERSION
 
 
 def test_directory_is_made_with_its_parents_and_keeps_its_identity(tmp_path: Path) -> None:
@@ -111,7 +110,7 @@ def test_changed_marker_is_corruption(tmp_path: Path) -> None:
 def test_directory_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     first_start(tmp_path)
     marker = tmp_path / "node.json"
-    fields = json.loads(marker.read_text())["node"] | {"format": FORMAT_MAX + 1}
+    fields = json.loads(marker.read_text())["node"] | {"format": CLUSTER_VERSION + 1}
     crc = zlib.crc32(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())
     marker.write_text(json.dumps({"node": fields, "crc32": crc}))
 
@@ -140,10 +139,6 @@ def test_the_format_starts_at_1_and_only_rises(tmp_path: Path) -> None:
         directory.close()
         formats.append(read_marker(tmp_path).format)
     assert formats == [1, 2, 2]
-
-
-def test_directories_and_backups_are_readable_up_to_the_supported_cluster_version() -> None:
-    assert FORMAT_MAX == backups.FORMAT_MAX == SUPPORTED_VERSION
 
 
 def test_a_raised_format_survives_later_changes_of_the_marker(tmp_path: Path) -> None:

@@ -25,15 +25,15 @@ from tq.broker.engine.queries.pagination import IndexPage, PageSearch
 from tq.broker.engine.queries.parked import page_of_parked
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, ReplayTask, RetryTask
 from tq.broker.machine.exhaustion import exhaustion_of
-from tq.broker.machine.parking import PARKED_WEIGHT
-from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import (
+from tq.broker.machine.old_data import (
     EXHAUSTION_VERSION,
     RESTART_VERSION,
     RUN_SUSPENDED_VERSION,
     UNCOMPENSATED_CANCEL_VERSION,
     UNSTARTED_VERSION,
 )
+from tq.broker.machine.parking import PARKED_WEIGHT
+from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.exhausted_retries import RESTART_CHILDREN_MAX
 from tq.broker.storage.store import Store
 from tq.errors import BadRequest, Outcome, TqError

@@ -41,10 +41,10 @@ from tq.broker.machine.commands import (
     UpdatePrefetch,
 )
 from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
+from tq.broker.machine.old_data import ANY_TYPE_VERSION, EXHAUSTION_VERSION, FLOW_CONTROL_VERSION
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import ANY_TYPE_VERSION, EXHAUSTION_VERSION, FLOW_CONTROL_VERSION
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable, LeaseLost, TqError

@@ -24,8 +24,8 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.old_data import SCHEDULED_WORKFLOW_VERSION
 from tq.broker.machine.schedules import Schedule, declared_in_code, not_found, run_size
-from tq.broker.machine.versions import SCHEDULED_WORKFLOW_VERSION
 from tq.broker.metrics.samples import ScheduleSamples
 from tq.errors import BadRequest, TqError
 from tq.messages import (

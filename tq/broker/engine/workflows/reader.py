@@ -10,8 +10,8 @@ from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.answers import read_answer
 from tq.broker.engine.workflows.listing import listed_steps
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.old_data import CODE_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member
-from tq.broker.machine.versions import CODE_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.inboxes import names_bytes
 from tq.broker.machine.workflows.owners import find_leased

@@ -6,9 +6,9 @@ from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import RecallTasks
 from tq.broker.machine.flow.control import flow_of
 from tq.broker.machine.flow.keys import BREAKER, CONCURRENCY, FAIRNESS, NO_CLOSURE, RATE, TYPE, Closure, Key
+from tq.broker.machine.old_data import PROBE_STEPS_VERSION
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import PROBE_STEPS_VERSION
 from tq.messages import Reopened
 from tq.task import PAUSE_ALL, BreakerSpec
 

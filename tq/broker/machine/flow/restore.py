@@ -14,8 +14,8 @@ from tq.broker.machine.flow.keys import (
     effective_size,
     key_from_record,
 )
+from tq.broker.machine.old_data import FLOW_CONTROL_VERSION
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import FLOW_CONTROL_VERSION
 
 FLOW_PREFIXES = (KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX)
 

@@ -6,9 +6,9 @@ from heapq import heapify, heappop, heapreplace
 
 from tq.broker.machine.candidates import FAIR, Source
 from tq.broker.machine.flow.tree import not_before
+from tq.broker.machine.old_data import LAZY_ROTATION_VERSION
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import LAZY_ROTATION_VERSION
 
 
 def has_work(group: ConsumerGroup) -> bool:

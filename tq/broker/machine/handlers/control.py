@@ -19,14 +19,14 @@ from tq.broker.machine.effects import RecallTasks
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.late_reports import await_report
-from tq.broker.machine.records import LiveTask, extras_from_record
-from tq.broker.machine.state import CommandHandlers, MachineState, Pause
-from tq.broker.machine.versions import (
+from tq.broker.machine.old_data import (
     META_ROW_VERSION,
     PAUSE_RECALL_VERSION,
     RUN_SUSPENDED_VERSION,
     STOPPING_LEASE_VERSION,
 )
+from tq.broker.machine.records import LiveTask, extras_from_record
+from tq.broker.machine.state import CommandHandlers, MachineState, Pause
 from tq.broker.machine.workflows.exhausted_retries import retry_exhausted
 from tq.broker.machine.workflows.owners import begin_stopping, skip_compensations
 from tq.broker.machine.workflows.resume import resume

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 from tq.broker.machine.commands import UpdatePrefetch
 from tq.broker.machine.flow.costs import refund_rates
+from tq.broker.machine.old_data import RATE_REFUND_VERSION, WAITING_LEASES_VERSION
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, LiveTask, TaskExtras
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
-from tq.broker.machine.versions import RATE_REFUND_VERSION, WAITING_LEASES_VERSION
 from tq.errors import LeaseLost
 from tq.messages import Done
 from tq.task import CRASH_LIMIT

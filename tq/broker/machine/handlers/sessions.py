@@ -23,10 +23,7 @@ from tq.broker.machine.handlers.prefetch import (
     requeue_unstarted,
 )
 from tq.broker.machine.handlers.settle import resolve_attempt
-from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
-from tq.broker.machine.sessions import NO_SESSION, Session
-from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import (
+from tq.broker.machine.old_data import (
     BATCH_SESSIONS_VERSION,
     CODE_VERSION,
     DRAIN_KILLS_VERSION,
@@ -35,6 +32,9 @@ from tq.broker.machine.versions import (
     RESUMED_STOPPING_VERSION,
     SESSION_RELEASE_VERSION,
 )
+from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
+from tq.broker.machine.sessions import NO_SESSION, Session
+from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.ids import to_text

@@ -11,6 +11,7 @@ from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
 from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
 from tq.broker.machine.handlers.settle import error_summary
+from tq.broker.machine.old_data import KNOWN_QUEUE_TYPES_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import (
     QUEUE_TYPE_NUMBER_MAX,
@@ -20,7 +21,6 @@ from tq.broker.machine.state import (
     UniqueKeyOwner,
 )
 from tq.broker.machine.timers import DUE, EXPIRY
-from tq.broker.machine.versions import KNOWN_QUEUE_TYPES_VERSION
 from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.ids import to_text

@@ -8,10 +8,10 @@ from tq.broker.machine.finalize import expired_reason, finish_task, resolve_defe
 from tq.broker.machine.handlers.prefetch import mark_suspect, requeue_unstarted
 from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.late_reports import await_report
+from tq.broker.machine.old_data import CALL_TIMEOUTS_VERSION
 from tq.broker.machine.records import PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import DUE
-from tq.broker.machine.versions import CALL_TIMEOUTS_VERSION
 from tq.broker.machine.workflows.calls import time_out_calls
 from tq.broker.machine.workflows.scheduled import expire_run, is_run
 from tq.broker.tables import Table

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tq.broker.machine.exhaustion import is_intended_failure
+from tq.broker.machine.old_data import FAILED_CALLS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import FAILED_CALLS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows.members import cancel_member
 from tq.broker.machine.workflows.resume import revive_member
 from tq.broker.machine.workflows.rows import Durable, StepRecord

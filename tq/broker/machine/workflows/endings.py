@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
-from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import (
+from tq.broker.machine.old_data import (
     FINISHING_CHILDREN_VERSION,
     LEFT_WORK_VERSION,
     ROOT_CAUSE_VERSION,
     WIND_DOWN_VERSION,
 )
+from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
+from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.left_work import (
     name_left_work,
     on_child_completed,

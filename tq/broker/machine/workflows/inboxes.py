@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from tq.broker.machine.old_data import INBOX_VERSION, SIGNAL_QUEUES_VERSION
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import INBOX_VERSION, SIGNAL_QUEUES_VERSION
 from tq.broker.machine.workflows import rows, signal_queues
 from tq.broker.machine.workflows.rows import Durable, Inbox, StepRecord
 from tq.broker.machine.workflows.steps import (

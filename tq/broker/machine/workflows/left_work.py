@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from tq.broker.machine.old_data import LEFT_WORK_VERSION
 from tq.broker.machine.records import EndedRecord, Member
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import LEFT_WORK_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import (
     CANCELLING,

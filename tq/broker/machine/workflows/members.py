@@ -5,9 +5,9 @@ from __future__ import annotations
 from tq.broker.machine.commands import CancelTask
 from tq.broker.machine.finalize import finish_task, on_dependency_completed
 from tq.broker.machine.handlers.control import cancel_task
+from tq.broker.machine.old_data import RESTART_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import RESTART_VERSION
 from tq.broker.machine.workflows.owners import skip_compensations
 from tq.broker.machine.workflows.rows import IDLE, Child, Owner
 from tq.ids import to_text

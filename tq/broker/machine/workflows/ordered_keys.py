@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tq.broker.machine.flow.keys import CONCURRENCY, declared_keys
+from tq.broker.machine.old_data import HELD_ORDERED_KEYS_VERSION
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import HELD_ORDERED_KEYS_VERSION
 from tq.broker.machine.workflows.rows import ANCESTORS_MAX, Durable, Owner
 from tq.ids import to_text
 from tq.messages import WorkflowNode

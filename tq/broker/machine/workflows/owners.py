@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.old_data import INBOX_VERSION, SIGNAL_QUEUES_VERSION
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import INBOX_VERSION, SIGNAL_QUEUES_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import COLLECTING, DRAINING, Durable, Owner
 from tq.errors import LeaseLost

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tq.broker.machine.archive import check_revival, revive
+from tq.broker.machine.old_data import INBOX_VERSION, RESUMED_CALLERS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_discarded_step
-from tq.broker.machine.versions import INBOX_VERSION, RESUMED_CALLERS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.inboxes import reopen_wait
 from tq.broker.machine.workflows.ordered_keys import release_ordered_key

@@ -10,8 +10,8 @@ it, so returning many in their order is not quadratic.
 
 from __future__ import annotations
 
+from tq.broker.machine.old_data import SIGNAL_QUEUES_VERSION
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import SIGNAL_QUEUES_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import Durable, Inbox, StepRecord
 

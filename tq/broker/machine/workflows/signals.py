@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tq.broker.machine.commands import AddSignal
+from tq.broker.machine.old_data import INBOX_VERSION, PLAIN_SIGNALS_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import INBOX_VERSION, PLAIN_SIGNALS_VERSION
 from tq.broker.machine.workflows import inboxes, rows
 from tq.broker.machine.workflows.owners import durable_of
 from tq.broker.machine.workflows.rows import Durable, StepRecord

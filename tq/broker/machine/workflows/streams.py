@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import AppendValues
 from tq.broker.machine.effects import StreamExtended
+from tq.broker.machine.old_data import EMPTY_RESTART_VERSION
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import EMPTY_RESTART_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import Segment, Stream

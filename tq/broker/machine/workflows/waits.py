@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from tq.broker.machine.effects import WaitDecided
+from tq.broker.machine.old_data import ALL_WAITS_VERSION
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_suspension
-from tq.broker.machine.versions import ALL_WAITS_VERSION
 from tq.broker.machine.workflows.left_work import on_run_ended
 from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.limits import WAITS_MAX

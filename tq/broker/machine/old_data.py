@@ -1,0 +1,140 @@
+"""The rules that changed up to `FLOOR_VERSION`. Only stored logs and backups replay under the old ones.
+
+A rule's constant is the first version in which it holds. The line below it is the old rule.
+"""
+
+# ---------------------------------------------------------------- version 2 (tq 0.2.0)
+
+META_ROW_VERSION = 2
+"""The META row held only the index, clock and sequence: no version, `imported_seq` or `last_queue_type`."""
+DEFERRED_DEPENDENTS_VERSION = 2
+"""One entry resolved all the dependents of a task, however many."""
+ISOLATED_LAST_ATTEMPT_VERSION = 2
+"""A task that one more lost worker would dead-letter was not isolated."""
+FLOW_CONTROL_VERSION = 2
+"""There were no queue weights and no keys, so a restarted node had no users of keys to recount."""
+ANY_TYPE_VERSION = 2
+"""A worker had to list its task types."""
+TOPICS_VERSION = 2
+"""Requests to publish and subscribe were rejected."""
+
+# ---------------------------------------------------------------- version 3 (tq 0.3.0)
+
+LEASE_LIMIT_ROW_VERSION = 3
+"""The META row did not hold the limit that `LimitLeases` sets."""
+BOUNDED_LEASING_VERSION = 3
+"""One entry filled every free slot, beyond `ENTRY_LEASES_MAX`, and left none for ticks."""
+LAZY_ROTATION_VERSION = 3
+"""The queues that share a weighted round robin were listed for each lease, not once per entry."""
+SLICED_RESIZE_VERSION = 3
+"""An override reached all the keys of a limit in one entry, without a `resize/` row."""
+KEPT_FLOW_SPEC_VERSION = 3
+"""A completed task lost its `FlowSpec`, so a clone had none."""
+RATE_REFUND_VERSION = 3
+"""A prefetched task that was returned unstarted still counted against its rates."""
+WAITING_LEASES_VERSION = 3
+"""`UpdatePrefetch.waiting` was ignored, so those leases were not marked as prefetched."""
+PAUSE_RECALL_VERSION = 3
+"""Pausing a queue did not recall its prefetched tasks."""
+BATCH_SESSIONS_VERSION = 3
+"""`OpenSession.runs_batches` was ignored."""
+SESSION_RELEASE_VERSION = 3
+"""`OpenSession.release` was ignored, so sessions and attempts had no release."""
+RUN_ALONE_VERSION = 3
+"""The last attempt after crashes did not wait to have its worker process to itself."""
+ATTEMPT_LOGS_VERSION = 3
+"""An attempt's row held no logs."""
+ATTEMPT_DUE_TIME_VERSION = 3
+"""An attempt's row did not say when the wait after it ends."""
+LATE_REPORTS_VERSION = 3
+"""A session did not keep its revoked attempts for a later report."""
+TIMELINE_VERSION = 3
+"""No rows recorded the events that a task's attempts and steps do not show."""
+KEPT_RUN_TIME_SCHEDULE_VERSION = 3
+"""A declared schedule replaced one of the same name that was set at run time."""
+RUN_DUE_TIME_VERSION = 3
+"""A schedule's task did not carry the time at which it was due."""
+SCHEDULED_WORKFLOW_VERSION = 3
+"""A schedule could submit a task, but not a chain or group."""
+RESTART_VERSION = 3
+"""A retry could not restart a task, so a member never waited for its steps to be discarded."""
+DISCARDED_MEMBERS_VERSION = 3
+"""Deleting a member's last row did not clear `is_deleting_member` in its durable parent."""
+STEP_RESETS_ERRORS_VERSION = 3
+"""A new step reset the counts of crashes and lost leases, but not of errors and timeouts."""
+UNREAD_SIGNALS_VERSION = 3
+"""The reason of a completed task did not mention its unread signals."""
+CALL_TIMEOUTS_VERSION = 3
+"""A suspended task that became due did not time out its calls."""
+FAILED_CALLS_VERSION = 3
+"""A failed call was not remembered for a retry, and its error did not say why a revival was refused."""
+ROOT_CAUSE_VERSION = 3
+"""A failed chain or group did not record the task that caused the failure."""
+RESUMED_CALLERS_VERSION = 3
+"""Retrying a member revived the chains and groups above it, but never a durable caller."""
+HELD_ORDERED_KEYS_VERSION = 3
+"""Descendants queued behind their caller's ordered key, and the caller freed it as soon as it ended."""
+STOPPING_LEASE_VERSION = 3
+"""A forced cancellation did not hold back compensations until the revoked lease was settled."""
+WIND_DOWN_VERSION = 3
+"""Neither a parent nor a deletion waited for an ended owner's members to stop and be compensated."""
+
+# ---------------------------------------------------------------- version 4 (tq 0.4.0)
+
+RESTART_COUNT_VERSION = 4
+"""A task did not count its restarts."""
+STORED_PROGRESS_VERSION = 4
+"""`SettleItem.progress` was ignored, so a report lasted only while its attempt ran."""
+INBOX_VERSION = 4
+"""A signal was bound to an occurrence of its name when it arrived, not when the task asked for it."""
+LEFT_WORK_VERSION = 4
+"""The reason of a task that did not complete named no finished work that lacks a compensation."""
+STEP_NOTES_VERSION = 4
+"""The size check of a step left out its `emitted`, which still counted after a later outcome replaced it."""
+EMPTY_RESTART_VERSION = 4
+"""`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
+PROBE_STEPS_VERSION = 4
+"""A breaker recovered only when its probe completed, whatever steps that had saved."""
+OWN_QUEUE_TYPES_VERSION = 4
+"""Other namespaces could use up all pairs of queue and task type."""
+
+# ---------------------------------------------------------------- version 5 (tq 0.5.0)
+
+FAILED_STEPS_VERSION = 5
+"""`SettleItem.failed_steps` was ignored, so only a step that went deeper than before was progress."""
+LATE_COMPENSATION_VERSION = 5
+"""A compensation that was not progress was still taken for that of the task's last step."""
+CODE_VERSION = 5
+"""`OpenSession.code` was ignored, so a task did not know which code had saved its steps."""
+PARKING_VERSION = 5
+"""`SettleItem.park_reason` was ignored, so code that could not replay a task failed it."""
+RUN_SUSPENDED_VERSION = 5
+"""`ChangeTask.run_now` refused a task that waited for a signal or a child without a deadline."""
+SIGNAL_QUEUES_VERSION = 5
+"""An inbox listed all its unread signals, and a signal did not record when the task took it."""
+ALL_WAITS_VERSION = 5
+"""Only the first `WAITS_MAX` waits could wake a task, and one stayed listed after it had its outcome."""
+FINISHING_CHILDREN_VERSION = 5
+"""A task that ended cancelled its running children at once, also those whose call had a compensation."""
+DRAIN_KILLS_VERSION = 5
+"""A worker could not say that it drains, and losing one that did counted as a crash of its tasks."""
+ABANDONED_VERSION = 5
+"""`SettleTasks.abandoned` was ignored, so a settle freed the keys of a handler that still ran."""
+UNSTARTED_VERSION = 5
+"""A cancel could not be limited to tasks that have not started."""
+KNOWN_QUEUE_TYPES_VERSION = 5
+"""Once all namespaces together exceeded the limit on queue types, even tasks of a known one were refused."""
+
+# ---------------------------------------------------------------- version 6 (tq 0.6.0)
+
+EXHAUSTION_VERSION = 6
+"""`OpenSession.parking_types` and `SettleItem.is_unintended` were ignored, so no task awaited a retry."""
+UNCOMPENSATED_CANCEL_VERSION = 6
+"""A cancel could not leave out the compensations."""
+
+# ---------------------------------------------------------------- version 7 (tq 0.7.0)
+
+PLAIN_SIGNALS_VERSION = 7
+"""A task that failed before its first step was never parked, even if it had accepted a plain signal."""
+RESUMED_STOPPING_VERSION = 7
+"""A cancelled attempt could save nothing once its worker had reconnected, unless it held a limit's key."""
