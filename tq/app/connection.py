@@ -162,7 +162,7 @@ class AppConnection:
 
         def __setattr__(self, name, value):
             if name in CONNECTION_ARGUMENTS and not hasattr(type(self), name):
-                warn_once(f"assigning app.{name} has no effect; call app.configure({name}=...) instead")
+                raise AttributeError(f"app.{name} cannot be assigned; call app.configure({name}=...) instead")
             super().__setattr__(name, value)
 
     @property

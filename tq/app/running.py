@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import NamedTuple, Protocol, cast
+from typing import Protocol, cast
 
 from tq.client.allowance import ATTEMPT
 from tq.clock import Clock
@@ -26,17 +26,6 @@ class Warmth(Protocol):
 
     def interrupt(self) -> None:
         """Make the broker end the hold, if there is one, because another branch has begun an operation."""
-
-
-class PlainSend(NamedTuple):
-    """The first send or signal that a run has made outside steps, without an id or a key."""
-
-    action: str
-    """Such as "sends mail"."""
-    remedy: str
-    """The call of `ctx` that does it once."""
-    reached_steps: int
-    """How many steps the run had come to by then."""
 
 
 class RunningTask(Protocol):
@@ -70,10 +59,10 @@ class RunningTask(Protocol):
     def _warmth(self) -> Warmth | None: ...
 
     @property
-    def _plain_send(self) -> PlainSend | None: ...
+    def restarts(self) -> int: ...
 
     @property
-    def restarts(self) -> int: ...
+    def _has_read_token(self) -> bool: ...
 
     @property
     def idempotency_key(self) -> str: ...

@@ -85,6 +85,8 @@ class AppUnderTest:
         self._running: set[int] = set()
         self._served: dict[str, Callable[..., object]] = {}
         self._deploys = 0
+        self._deployed_ms: dict[int, int] = {}
+        """When each App first ran, as if its worker had started then."""
         self._parked: set[str] = set()
         """Those that wait for other code."""
         self._compensated_failures = CompensatedFailures()
@@ -124,7 +126,12 @@ class AppUnderTest:
     def _client_with(self, encryption: Encryption | None) -> Client:
         if encryption not in self._clients:
             client = DrainingClient(
-                self.address, self.drain, self._namespace.name, self._progress, self._turns
+                self.address,
+                self.drain,
+                self._namespace.name,
+                self._progress,
+                self._turns,
+                self._check_not_parked,
             )
             self._clients[encryption] = give_keys(client, encryption)
         return self._clients[encryption]
@@ -174,7 +181,12 @@ class AppUnderTest:
         clients = self._async_clients.setdefault(asyncio.get_running_loop(), {})
         if app.encryption not in clients:
             client = AsyncDrainingClient(
-                self.address, self.adrain, self._namespace.name, self._progress, self._turns
+                self.address,
+                self.adrain,
+                self._namespace.name,
+                self._progress,
+                self._turns,
+                self._check_not_parked,
             )
             clients[app.encryption] = give_keys(client, app.encryption)
         return clients[app.encryption]
@@ -457,6 +469,7 @@ class AppUnderTest:
             hooks.callback(self._running.remove, id(app))
             app.resources.keep(self)
             await hooks.enter_async_context(app.running())
+            app._running_since_ms = self._deployed_ms.setdefault(id(app), self.clock.now_ms())
         for app in list(self._apps.values()):
             # A sync task that waits for a result drains on a loop of its own.
             if asyncio.get_running_loop() not in app.resources.loops:

@@ -386,3 +386,119 @@ test("a repeated send that comes to another input is parked", async (t) => {
   await reaches(await upgrade(sending([1, 2]), sending([3, 2])), "scheduled");
   assert.match(log.join(), /parked.*saved for another task or input/);
 });
+
+for (const [what, send] of [
+  ["sends undo", ({ undo }) => undo.send({ what: "mail" })],
+  ["sends undo", ({ undo }) => undo.s({ what: "mail" }).send()],
+  ["sends undo", ({ undo }) => undo.send({ what: "mail" }, { uniqueKey: randomUUID() })],
+  ["sends a group", ({ undo }) => tq.group(undo.s({ what: "mail" })).send()],
+]) {
+  test(`by default, a replay that ${what} again is parked: ${send}`, async (t) => {
+    const { deploy, upgrade, effects, logged } = deployment(t);
+    const plain = async (tools) => (await send(tools), tools.ctx.waitForSignal("go"));
+    const handle = await upgrade(plain, plain);
+    await logged(new RegExp(`task_parked: .*${what} before the saved signal 'go'.*ctx.send`));
+    await deploy("v3", async ({ ctx, undo }) => {
+      if (await ctx.patched("once")) await ctx.send("mail", undo.s({ what: "mail" }));
+      await ctx.waitForSignal("go");
+    });
+    await handle.result();
+    await until(() => effects.length);
+    assert.deepEqual(effects, ["undo mail"]);
+  });
+}
+
+test("a plain signal in a step that waits is parked, and a caller is told", async (t) => {
+  const { upgrade } = deployment(t);
+  let receiver;
+  const code = async ({ ctx, child }) => {
+    receiver ??= await child.send({}, { delay: "1h" });
+    await ctx.step("outer", async () => (await receiver.signal("hi"), ctx.waitForSignal("go")));
+  };
+  const handle = await upgrade(code, code);
+  const warned = [];
+  const note = ({ message }) => warned.push(message);
+  process.on("warning", note);
+  t.after(() => process.off("warning", note));
+  const stop = new AbortController();
+  const waiting = handle.result({ signal: stop.signal }).catch(() => {});
+  await until(() => warned.some((text) => /still waiting .* run is parked: this code signals 'hi'/.test(text)));
+  stop.abort();
+  await waiting;
+  await assert.rejects(handle.result({ timeout: "1ms" }), { name: "TimeoutError", message: /signals 'hi'/ });
+});
+
+test("middleware may send in every run", async (t) => {
+  const [app, queue] = [new tq.App(), randomUUID()];
+  const audit = app.task("audit", { queue }, () => null);
+  const pause = app.task("pause", { queue }, (_, ctx) => ctx.waitForSignal("go"));
+  app.use(async (call, ctx) => {
+    if (ctx.taskType === "audit") return call();
+    await audit.send();
+    return call().finally(() => audit.send());
+  });
+  app.work({ queues: [queue], signals: false });
+  t.after(() => app.drain());
+  const handle = await pause.send();
+  await reaches(handle, "blocked");
+  await handle.signal("go", 1);
+  assert.equal(await handle.result(), 1);
+});
+
+test("a send whose input has changed is parked under a name of its own too", async (t) => {
+  const { upgrade, logged } = deployment(t);
+  const code = async ({ ctx, child }) => {
+    await ctx.send("create", child.s({ id: randomUUID() }));
+    await ctx.waitForSignal("go");
+  };
+  await upgrade(code, code);
+  await logged(/task_parked: .*step 'create' was saved for another task or input.*replay: "lenient"/);
+});
+
+test("a send in a catch block may pass the error's text", async (t) => {
+  let tries = 0;
+  const task = await deployment(t).deploy(
+    "v1",
+    ({ ctx, child }) =>
+      ctx
+        .step("sync", () => assert.ok(++tries > 2, `failure ${tries}`))
+        .catch(async (error) => {
+          await ctx.send("alert", child.s({ text: error.message }));
+          throw error;
+        }),
+    { maxRetries: 3 },
+  );
+  await (await task.send()).result();
+});
+
+test("an unread signal outlasts a deploy whose schema refuses it", async (t) => {
+  const { deploy, log } = deployment(t);
+  const version =
+    (schema) =>
+    async ({ ctx, step }) => {
+      await ctx.waitForSignal("go");
+      await step("between");
+      return (await ctx.receive("next", { ok: schema })).value;
+    };
+  const [old, demanding] = [z.object({ by: z.string() }), z.object({ by: z.string(), why: z.string() })];
+  const handle = await (await deploy("v1", version(old))).send();
+  await reaches(handle, "blocked");
+  await handle.signal("ok", { by: "ann" });
+  await setTimeout(5);
+  await deploy("v2", version(demanding));
+  await handle.signal("go");
+  await until(() => log.filter((line) => /task_parked: .*arrived before a deploy/.test(line)).length > 1);
+  await deploy("v3", version(old));
+  assert.deepEqual(await handle.result(), { by: "ann" });
+});
+
+test("a bad signal that follows the deploy parks nothing", async (t) => {
+  const { deploy, logged } = deployment(t);
+  const code = ({ ctx }) => ctx.receive("next", { ok: z.number() });
+  const handle = await (await deploy("v1", code)).send();
+  await reaches(handle, "blocked");
+  await deploy("v2", code);
+  await setTimeout(50);
+  await handle.signal("ok", "junk");
+  await logged(/signal_not_decoded/);
+});

@@ -80,30 +80,20 @@ for (const [problem, misuse] of [
   });
 }
 
-test("only the plain sends that a replay repeats are warned of, once", async (t) => {
-  const warned = [];
-  const note = ({ message }) =>
-    warned.push(...(/^(.*) outside a step.*ctx\.send/.exec(message)?.slice(1) ?? []));
-  process.on("warning", note);
-  t.after(() => process.off("warning", note));
-  const { order, mail, other } = serve(t, {
-    mail() {},
+test("a send with an id, a key or a TTL, in a step or after the last wait parks nothing", async (t) => {
+  const { order, other } = serve(t, {
     other() {},
     async order(_, ctx) {
       const receiver = await other.named(ctx.taskId).send({}, { delay: "1h" });
       await ctx.step("inside", async () => (await other.send()).id);
       await receiver.signal("keyed", null, { key: "k" });
-      await mail.send();
-      await tq.group(other.s({})).send();
-      await receiver.signal("plain");
+      await other.send({}, { uniqueKey: ctx.taskId, uniqueTtl: "1h" });
       await ctx.waitForSignal("first");
       await ctx.waitForSignal("second");
       await other.send();
     },
   });
   await replayed(order, "first", "second");
-  await until(() => warned.length >= 3);
-  assert.deepEqual(warned, ["order sends mail", "order sends a group", "order signals 'plain'"]);
 });
 
 test("a program's own send survives a spread of the context, and can be put on it", async (t) => {

@@ -145,16 +145,22 @@ test("a scheduled task reads its due time, and any other has none", async (t) =>
   assert.equal(await resultOf(report, {}, { metadata: { "tq.scheduled_at": "1" } }), "none");
 });
 
-test("middleware that calls the handler again is warned of once a step has begun", async (t) => {
-  const [queue, events] = [randomUUID(), []];
-  const app = new tq.App({ logger: { info() {}, warn: ({ event }) => events.push(event), error() {} } });
-  app.use((call) => call().then(call));
-  const plain = app.task("plain", { queue }, () => 1);
-  const durable = app.task("durable", { queue }, (_, ctx) => ctx.step("charge", () => 1));
+test("middleware that calls the handler again repeats no finished step", async (t) => {
+  const [queue, effects] = [randomUUID(), []];
+  const app = new tq.App({ logger: { info() {}, warn() {}, error() {} } });
+  app.use((call) => call().catch(call));
+  const work = (name, failing) => {
+    effects.push(name);
+    if (name === failing && effects.indexOf(name) === effects.length - 1) throw new Error("once");
+  };
+  const retry = { strategy: "fixed", base: "1ms" };
+  const order = app.task("order", { queue, retry }, async ({ failing }, ctx) => {
+    for (const name of ["charge", "ship"]) await ctx.step(name, () => work(name, failing));
+  });
   app.work({ queues: [queue], signals: false });
   t.after(() => app.drain());
-  await resultOf(plain);
-  assert.deepEqual(events, []);
-  await resultOf(durable);
-  assert.deepEqual(events, ["handler_called_again"]);
+  await resultOf(order, { failing: "ship" });
+  assert.deepEqual(effects.splice(0), ["charge", "ship", "ship"]);
+  await resultOf(order, { failing: "charge" }, { maxRetries: 0 });
+  assert.deepEqual(effects, ["charge", "charge", "ship"]);
 });

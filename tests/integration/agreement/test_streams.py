@@ -224,10 +224,10 @@ def test_starting_over_restarts_the_stream(world, task, streamed):
     assert isinstance(next(handle.stream(after=1)), Restarted)
 
 
-def test_a_wait_that_the_next_run_does_not_reach_costs_no_value(world, task, streamed):
+def test_a_wait_that_the_next_run_does_not_reach_costs_no_value(world, streamed):
     is_ready = []
 
-    @task
+    @world.app.task(replay="lenient")
     def polling():
         emit("waiting")
         while not is_ready:

@@ -47,7 +47,7 @@ class Deploys:
     """Serves one version after another of the task `order`, whose code is a function of the context."""
 
     def __init__(self, tq_app):
-        self.options = {"replay": "strict"}
+        self.options = {}
         self.children = App("nowhere.invalid:1")
         self.task = self.handle = None
         self._tq_app = tq_app

@@ -193,7 +193,7 @@ def test_a_second_answer_is_ignored_with_one_warning(tq_app, app, warnings):
     assert len(warnings("answer_ignored")) == 2
 
 
-def test_a_task_asks_another_inside_a_step(tq_app, app, caplog):
+def test_a_task_asks_another_inside_a_step(tq_app, app):
     session = serving(app, lambda message: echo(message) if message.value else message.reject("empty"))
 
     @app.task
@@ -210,7 +210,6 @@ def test_a_task_asks_another_inside_a_step(tq_app, app, caplog):
         return reason, reply
 
     assert tq_app.finish(asker.send()) == ["empty", "tea"]
-    assert "asks another task without a key" in caplog.text
 
 
 def selecting(ctx):

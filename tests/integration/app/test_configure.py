@@ -4,7 +4,6 @@ import pytest
 
 from tq import App, BadRequest
 from tq.app.connection import AppConnection
-from tq.app.hints import warn_once
 from tq.worker.startup import StartupSettings
 
 ELSEWHERE = "nowhere.invalid:1"
@@ -76,10 +75,9 @@ def test_a_worker_without_an_address_refuses_a_late_one(serve):
 
 
 @pytest.mark.parametrize("name", ["broker_addr", "api_key", "tls", "send_timeout"])
-def test_assigning_an_argument_warns_and_names_configure(app, caplog, name):
-    warn_once.cache_clear()
+def test_assigning_an_argument_is_refused_and_names_configure(app, name):
     before = app.dialing()
-    setattr(app, name, "value")
+    with pytest.raises(AttributeError, match=rf"app.configure\({name}=...\)"):
+        setattr(app, name, "value")
 
-    assert f"app.configure({name}=...)" in caplog.text
-    assert app.dialing() == before and getattr(app, name) == "value"
+    assert app.dialing() == before

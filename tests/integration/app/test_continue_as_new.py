@@ -122,7 +122,7 @@ def test_a_shorter_round_does_not_drop_a_received_signal(deploys):
     def version(turns):
         return lambda ctx: [*(ctx.wait_for_signal("go") for _ in range(turns)), ctx.continue_as_new()]
 
-    deploys.options = {}
+    deploys.options = {"replay": "lenient"}
     deploys.start(version(3))
     deploys.wake()
     deploys.serve(version(1))

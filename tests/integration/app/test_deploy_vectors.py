@@ -26,6 +26,7 @@ from tq.messages import Signal
 VECTORS = json.loads((ROOT / "tests/conformance/vectors/deploys.json").read_text())
 EVENTS = ("replay_mismatch", "step_not_reached", "step_function_changed", "step_arguments_changed")
 EVENTS += ("step_value_changed", "task_arguments_changed", "task_options_changed", "answer_ignored")
+EVENTS += ("agent_prompt_changed", "send_repeated", "patch_answers_differ")
 ERRORS = {
     "error": lambda: ValueError("a bug"),
     "fatal": Fatal,
@@ -143,7 +144,10 @@ def test_the_vectors_reach_each_row_of_the_table(tq_app, monkeypatch):
         tq_app.drain()
 
     # Only a call's result, or one of 0.4.0, is uncertain, and only an agent gives answers.
-    assert set(Kind) - kinds == {Kind.UNCERTAIN_VALUE, Kind.OTHER_AGENT_OUTPUT}
+    others = {Kind.UNCERTAIN_VALUE, Kind.OTHER_AGENT_OUTPUT, Kind.OTHER_PROMPT}
+    # `test_sends` and `test_default_replay` have these.
+    others |= {Kind.REPEATED_SEND, Kind.SEND_AT_WAIT, Kind.MIXED_PATCH, Kind.UNREADABLE_SIGNAL}
+    assert set(Kind) - kinds == others
 
 
 @pytest.mark.parametrize("kind", Kind)

@@ -121,8 +121,8 @@ def test_a_parked_task_is_compensated_when_it_is_cancelled(tq_app, deploys, orde
     assert effects == ["charge", "refund"]
 
 
-def test_an_error_in_unchanged_code_uses_retries_by_default(tq_app, deploys, order, effects):
-    deploys.options = {}
+def test_an_error_in_unchanged_code_uses_retries_under_lenient(tq_app, deploys, order, effects):
+    deploys.options = {"replay": "lenient"}
     handle = deploys.start(lambda ctx: typo(ctx) if effects else order(ctx))
     deploys.wake()
 
@@ -218,7 +218,7 @@ def test_an_error_that_no_class_of_the_application_declares_still_parks(
 
 
 def test_parking_does_not_repeat_a_failed_call_without_retries(tq_app, deploys, order, effects):
-    deploys.options = {"max_retries": 0}
+    deploys.options = {"max_retries": 0, "replay": "lenient"}
     handle = deploys.start(order)
     deploys.serve(lambda ctx: ctx.step("added", effects.failing, "added"))
     deploys.wake()
@@ -241,13 +241,13 @@ def test_a_saved_failure_that_new_code_does_not_catch_is_kept(deploys, effects):
     assert (handle.status(), effects) == ("completed", ["primary"])
 
 
-def test_the_default_warns_before_a_step_in_the_past(deploys, order, warnings):
+def test_lenient_warns_before_a_step_in_the_past(deploys, order, warnings):
     def new(ctx):
         seen = ctx.step("receipt", warnings)
         order(ctx)
         return seen
 
-    deploys.options = {}
+    deploys.options = {"replay": "lenient"}
     handle = deploys.start(order)
     deploys.serve(new)
     deploys.wake()
@@ -366,8 +366,9 @@ def test_a_list_that_shrinks_outside_steps_is_noticed_without_a_deploy(tq_app, d
     assert effects == [1]
 
 
-def test_a_step_with_a_name_of_its_own_may_get_other_arguments(tq_app, deploys, effects):
+def test_a_declared_step_and_one_with_objects_may_get_other_arguments(tq_app, deploys, effects):
     def code(ctx):
+        ctx.renamed("log", to="log")
         ctx.step("log", effects, len(effects))
         for _ in range(2):
             ctx.step("use", lambda client: None, object())

@@ -1,4 +1,4 @@
-"""Programs that tq cannot repair without repeating another program's effect get a warning and an idiom."""
+"""Programs that tq cannot repair without repeating another program's effect are told what to write."""
 
 import inspect
 from contextlib import suppress
@@ -31,15 +31,16 @@ def test_one_patch_that_answers_differently_on_two_lines_is_reported(deploys, wa
         ctx.wait_for_signal("go")
         return ctx.patched("late")
 
+    deploys.options = {"replay": "lenient"}
     deploys.serve(new)
     deploys.wake()
 
     (warning,) = warnings("patch_answers_differ")
     assert waiting_order.result() is True
-    assert "ctx.patched('late') was false at {} and true at {}".format(*lines) in warning
+    assert "ctx.patched('late') was false at {} and is true at {}".format(*lines) in warning
 
 
-def test_two_independent_steps_behind_one_patch_still_get_their_own_answers(deploys, waiting_order, effects):
+def test_two_independent_steps_behind_one_patch_get_own_answers_if_lenient(deploys, waiting_order, effects):
     async def new(ctx):
         if await ctx.apatched("audit"):
             await ctx.astep("audit order", effects, "audit order")
@@ -48,6 +49,7 @@ def test_two_independent_steps_behind_one_patch_still_get_their_own_answers(depl
         if await ctx.apatched("audit"):
             await ctx.astep("audit parcel", effects, "audit parcel")
 
+    deploys.options = {"replay": "lenient"}
     deploys.serve(new)
     deploys.wake()
 
@@ -89,9 +91,9 @@ def syncing(effects, *names):
     return code
 
 
-@pytest.mark.parametrize(("replay", "first"), [("lenient", "status"), ("lenient", ""), ("strict", "")])
-def test_a_step_that_gets_a_handlers_result_is_reported(tq_app, deploys, effects, warnings, replay, first):
-    deploys.options = {"replay": replay}
+@pytest.mark.parametrize("first", ["status", ""])
+def test_a_step_that_gets_a_handlers_result_is_reported(tq_app, deploys, effects, warnings, first):
+    deploys.options = {"replay": "lenient"}
 
     tq_app.finish(deploys.start(syncing(effects, first, "status", "status")))
 
@@ -99,9 +101,10 @@ def test_a_step_that_gets_a_handlers_result_is_reported(tq_app, deploys, effects
     assert ("done" not in effects, warning.endswith("give each step its own name")) == (True, True)
 
 
-def test_the_reason_for_parking_such_a_step_says_to_name_it(tq_app, deploys, effects):
+@pytest.mark.parametrize("first", ["status", ""])
+def test_the_reason_for_parking_such_a_step_says_to_name_it(tq_app, deploys, effects, first):
     with pytest.raises(TaskFailed, match=r"the code is unchanged, at .*give each step its own name"):
-        tq_app.finish(deploys.start(syncing(effects, "status", "status", "status")))
+        tq_app.finish(deploys.start(syncing(effects, first, "status", "status")))
 
 
 def test_steps_with_their_own_names_all_run(tq_app, deploys, effects, warnings):
@@ -156,10 +159,11 @@ def test_strict_stops_a_loop_whose_handler_would_skip_the_second_alert(tq_app, d
         tq_app.finish(deploys.start(code))
 
 
-def test_a_timestamp_in_a_step_of_its_own_name_logs_nothing_after_a_deploy(deploys, warnings):
+def test_a_timestamp_in_a_step_of_its_own_name_logs_nothing_if_lenient(deploys, warnings):
     def version(now):
         return lambda ctx: [ctx.step("stamp", float, now), ctx.wait_for_signal("go")]
 
+    deploys.options = {"replay": "lenient"}
     handle = deploys.start(version(1))
     deploys.serve(version(2))
     deploys.wake()
@@ -183,7 +187,7 @@ def test_unchanged_code_with_other_arguments_is_told_the_likely_cause(deploys, w
 
     text = deploys.cause or warnings("step_arguments_changed")[0]
     assert all(each in text for each in ("the code is unchanged", "the time or the order of a set"))
-    assert replay == "lenient" or all(each in text for each in (line, "--from-step", "cancel"))
+    assert replay == "lenient" or all(each in text for each in (line, "ctx.renamed('sizes', to='sizes')"))
 
 
 def test_a_set_that_is_only_searched_logs_nothing(deploys, warnings):

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import pytest
@@ -44,22 +45,24 @@ def lost_saves(monkeypatch):
 
 @pytest.fixture(params=["blocking", "async"])
 def start(request, tq_app):
-    """Starts a strict task that makes one call of `ctx`, with new arguments each run, and waits twice."""
+    """Starts a task that makes one call of `ctx`, with new arguments each run, and waits twice."""
 
     def start(app, method, arguments):
         def blocking():
+            current().renamed("once", to="once")
             handle = getattr(current(), method)("once", *arguments())
             current().sleep("first", 1)
             current().sleep("second", 1)
             return handle and handle.id
 
         async def not_blocking():
+            current().renamed("once", to="once")
             handle = await getattr(current(), f"a{method}")("once", *arguments())
             await asyncio.gather(current().asleep("first", 1), current().asleep("second", 2))
             return handle and handle.id
 
         function = blocking if request.param == "blocking" else not_blocking
-        return app.task(name="order", replay="strict")(function).send()
+        return app.task(name="order")(function).send()
 
     return start
 
@@ -345,10 +348,10 @@ def test_a_replay_whose_loop_would_signal_other_tasks_is_parked(tq_app, deploys,
     assert "was saved for other arguments" in deploys.cause
 
 
-def test_a_retried_loop_that_would_skip_its_last_item_is_warned(tq_app, app, mail, warnings):
+def test_a_retried_loop_that_would_skip_its_last_item_is_warned_if_lenient(tq_app, app, mail, warnings):
     pending = ["ada", "bob"]
 
-    @app.task
+    @app.task(replay="lenient")
     def remind():
         while pending:
             current().send("mail", mail.s(pending.pop()))
@@ -403,7 +406,15 @@ def advice():
         ("app.submit_many([mail.prepare(1)])", "sends mail"),
         ("group(mail.s(1)).send()", "sends a group"),
         ("session.s('ada').signal('say', 1)", "signals 'say'"),
-        ("session.send('ada').signal('say', 1)", "signals 'say'"),
+        ("session.options(unique_ttl='1d').send('ada').signal('say', 1)", "signals 'say'"),
+        ("mail.options(unique_key='k').send(1)", "sends mail"),
+        ("mail.options(unique_key='k').s(1).send()", "sends mail"),
+        ("mail.options(unique_key='k').send_many([(1,)])", "sends mail"),
+        ("app.submit_many([mail.options(unique_key='k').prepare(1)])", "sends mail"),
+        ("mail.options(unique_key='k', unique_ttl='1d').send(1)", None),
+        ("mail.options(unique_key='k', unique_ttl='1d').s(1).send()", None),
+        ("mail.options(unique_key='k', unique_ttl='1d').send_many([(1,)])", None),
+        ("app.submit_many([mail.options(unique_key='k', unique_ttl='1d').prepare(1)])", None),
         ("mail.named(7).send(1)", None),
         ("mail.named(7).s(1).send()", None),
         ("app.submit_many([mail.named(7).prepare(1)])", None),
@@ -412,8 +423,8 @@ def advice():
         ("current().send('send', mail.s(1))", None),
     ],
 )
-def test_a_plain_send_that_a_replay_repeats_is_warned_of_once(
-    tq_app, app, mail, session, effects, advice, send, action, is_first
+def test_a_plain_send_that_a_replay_would_repeat_parks_the_task(
+    tq_app, app, mail, session, effects, send, action, is_first
 ):
     @app.task(name="order")
     def order():
@@ -423,14 +434,14 @@ def test_a_plain_send_that_a_replay_repeats_is_warned_of_once(
         current().sleep("first", 1)
         current().sleep("second", 1)
 
-    tq_app.finish(order.send())
+    parking = pytest.raises(TaskFailed, match=f"parked: this code {action} before .* sleep 'first'.*ctx.send")
+    with parking if action else nullcontext():
+        tq_app.finish(order.send())
 
-    assert effects == [1] * (3 if action else 1)
-    assert [text.partition(" outside")[0] for text in advice()] == ([f"order {action}"] if action else [])
-    assert all("use ctx.send" in text for text in advice())
+    assert effects == [1]
 
 
-def test_a_plain_send_that_is_not_repeated_gets_no_warning(tq_app, app, mail, advice):
+def test_a_plain_send_that_is_not_repeated_is_made(tq_app, app, mail, advice):
     @app.task
     def after_the_last_wait():
         current().sleep("pause", 1)
@@ -458,6 +469,8 @@ def test_a_plain_send_in_a_retried_step_is_a_new_task(tq_app, app, mail, effects
             if pending.pop() == 2:
                 raise ConnectionError
 
-    tq_app.finish(app.task(name="order")(lambda: current().step("rows", send_for_each_row)).send())
+    tq_app.finish(
+        app.task(name="order", replay="lenient")(lambda: current().step("rows", send_for_each_row)).send()
+    )
 
     assert (effects, advice()) == (["equal"] * 3, [])

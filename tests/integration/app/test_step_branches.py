@@ -129,7 +129,7 @@ async def after(failure, name, function):
 
 @pytest.mark.parametrize("times_out", [False, True])
 def test_a_failed_call_is_retried_although_a_sibling_went_on(tq_app, app, effects, flaky, times_out):
-    @app.task
+    @app.task(replay="lenient")
     async def child():
         if effects("child") and effects.count("child") == 1:
             await current().await_signal("never")

@@ -15,9 +15,9 @@ from tq import App, current
 def deploy(tq_app):
     """Runs `old` up to a wait, and returns the handle with `new` in its place and the wait over."""
 
-    def run(old, new, *, old_types=(), new_types=()):
+    def run(old, new, *, old_types=(), new_types=(), replay="strict"):
         def release(code, types):
-            app = App("nowhere.invalid:1")
+            app = App("nowhere.invalid:1", replay=replay)
             for cls in types:
                 app.register_type(cls)
 
@@ -53,7 +53,7 @@ def as_tuple(name):
 
 
 @pytest.mark.parametrize("define", [as_dataclass, as_model, as_tuple])
-def test_a_renamed_field_is_reported(deploy, warnings, define):
+def test_a_renamed_field_parks_the_task(deploy, define):
     old, new = define("cents"), define("amount")
 
     handle, _ = deploy(
@@ -63,9 +63,8 @@ def test_a_renamed_field_is_reported(deploy, warnings, define):
         new_types=[new],
     )
 
-    assert handle.status() == "completed"
-    (warning,) = warnings()
-    assert all(each in warning for each in ("order", "step 'price'", "Money", "'cents'"))
+    reason = handle.info().state_reason
+    assert all(each in reason for each in ("parked:", "step 'price'", "Money", "'cents'", "'amount'"))
 
 
 @dataclass
@@ -83,7 +82,11 @@ def test_an_attribute_that_a_hook_sets_is_not_reported(deploy, warnings):
 
 
 def test_a_renamed_step_is_reported(deploy, effects, warnings):
-    deploy(lambda ctx: ctx.step("charge", effects, 1), lambda ctx: ctx.step("charge card", effects, 2))
+    deploy(
+        lambda ctx: ctx.step("charge", effects, 1),
+        lambda ctx: ctx.step("charge card", effects, 2),
+        replay="lenient",
+    )
 
     before, after = warnings()
     assert "starts step 'charge card', which is new, before it reaches the saved step 'charge'" in before
@@ -116,6 +119,7 @@ def test_a_step_that_another_function_saved_is_reported(deploy, warnings):
     deploy(
         lambda ctx: ctx.step("mail", send_receipt),
         lambda ctx: [ctx.step("mail", send_welcome), ctx.step("mail", send_receipt)],
+        replay="lenient",
     )
 
     (warning,) = warnings()

@@ -341,7 +341,7 @@ def test_an_older_cluster_runs_the_step_again_with_a_warning(tq_app, app, effect
             raise Unsupported
         return call(request, **options)
 
-    @app.task
+    @app.task(replay="lenient")
     def pay():
         with suppress(ConnectionError):
             current().step("card", effects.failing, "card")

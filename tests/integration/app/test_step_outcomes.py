@@ -118,7 +118,7 @@ def test_a_retry_that_a_fallback_asks_for_keeps_the_first_failure(tq_app, app, e
 def test_steps_that_no_later_run_replays_are_not_progress(tq_app, app, warnings, kind):
     child = app.task(name="child")(lambda: None)
 
-    @app.task(max_retries=2)
+    @app.task(max_retries=2, replay="lenient")
     def notify():
         ctx = current()
         ctx.step("load", int)
@@ -133,7 +133,7 @@ def test_steps_that_no_later_run_replays_are_not_progress(tq_app, app, warnings,
 
 
 def test_steps_that_each_fail_once_are_progress_beside_such_a_step(tq_app, app, effects):
-    @app.task(max_retries=1)
+    @app.task(max_retries=1, replay="lenient")
     def five():
         ctx = current()
         ctx.step(f"notify {ctx.attempt}", int)
@@ -155,7 +155,7 @@ def test_a_step_that_failed_in_the_last_run_is_progress_once_saved(
         effects.failing(item, error)
         pending.remove(item)
 
-    @app.task(max_retries=max_retries)
+    @app.task(max_retries=max_retries, replay="lenient")
     async def work_off():
         ctx = current()
         for item in list(pending):
@@ -184,7 +184,7 @@ def test_a_step_that_keeps_failing_is_no_progress_beside_one_named_after_the_att
         effects("send")
         raise ConnectionError
 
-    @app.task(max_retries=2)
+    @app.task(max_retries=2, replay="lenient")
     def notify():
         ctx = current()
         ctx.step(f"notify {ctx.attempt}", int)
@@ -198,7 +198,7 @@ def test_a_step_that_keeps_failing_is_no_progress_beside_one_named_after_the_att
 def test_a_task_that_has_recovered_a_step_is_not_told_that_it_is_out_of_retries(tq_app, app, effects):
     pending, told = list("abc"), []
 
-    @app.task(max_retries=1)
+    @app.task(max_retries=1, replay="lenient")
     def work_off():
         for item in list(pending):
             current().step(f"work {item}", effects.failing, item)

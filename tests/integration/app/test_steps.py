@@ -12,7 +12,6 @@ from functools import cache, partial
 import pytest
 
 from tests.integration.app import parcels
-from tests.support.logged import logged
 from tq import AsyncClient, Client, Snooze, current, group, limits
 from tq.app.steps import POSTPONE_MS, REQUEST_TRIES_MAX
 from tq.errors import (
@@ -348,22 +347,25 @@ def test_middleware_sees_a_suspension_as_a_snooze(tq_app, app, effects):
     assert [type(each) for each in effects] == [Snooze, type(None)] * 2
 
 
-@pytest.mark.parametrize("has_step", [False, True])
-def test_middleware_that_calls_the_handler_again_is_warned_of_once_a_step_has_begun(tq_app, app, has_step):
+@pytest.mark.parametrize("failing", ["charge", "ship"])
+def test_middleware_that_calls_the_handler_again_repeats_no_finished_step(tq_app, app, effects, failing):
     @app.middleware
-    def twice(call, ctx):
-        call()
-        return call()
+    def try_twice(call, ctx):
+        try:
+            return call()
+        except ConnectionError:
+            return call()
 
     @app.task
     def order():
-        if has_step:
-            current().step("charge", lambda: None)
+        for name in ("charge", "ship"):
+            current().step(name, effects.failing if name == failing else effects, name)
 
-    with logged("warning") as log:
-        tq_app.finish(order.send())
+    handle = order.send()
+    tq_app.finish(handle)
 
-    assert len(log.lines("handler_called_again")) == has_step
+    assert sorted(effects) == sorted(["charge", "ship", failing])
+    assert ("calls the handler again" in handle.info().attempts[0].error) == (failing == "ship")
 
 
 def test_a_failed_child_dead_letters_its_parent_and_a_retry_resumes_both(tq_app, app, effects):

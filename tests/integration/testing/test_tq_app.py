@@ -177,7 +177,7 @@ def test_broker_in_memory_serves_any_client(tq_broker: MemoryBroker) -> None:
         assert client.get_task(task_id).status == "pending"
 
 
-@app.task
+@app.task(replay="lenient")
 def onboard() -> None:
     greet.send("welcome")
     greet.options(delay="1h", expires="1m").send("too late")

@@ -91,10 +91,10 @@ def test_mismatches_are_listed_by_cause(version, handles, effects):
     assert handles[-1].id in rest[2]
 
 
-def test_a_sample_is_named_as_one(version, handles, monkeypatch):
-    monkeypatch.setattr(histories, "SAMPLE_MAX", 2)
+def test_every_page_of_tasks_is_checked(version, handles, monkeypatch):
+    monkeypatch.setattr(histories, "PAGE_TASKS", 1)
 
-    assert check(version()[0]).lines()[0] == "order: 2 fit (a sample: 2 of 5 unfinished tasks were examined)"
+    assert check(version()[0]).lines()[0] == "order: 4 fit"
 
 
 def test_saved_histories_stay_encrypted_and_need_no_broker(version, handles, tmp_path):
@@ -158,15 +158,58 @@ def loader(tq_app, batch, name="load", **options):
     return app, load
 
 
-def test_a_step_with_other_arguments_and_its_own_name_gets_one_note_and_fits(tq_app):
+def test_other_arguments_fail_the_check_unless_the_task_is_lenient(tq_app):
     _, load = loader(tq_app, 4)
     load.send(), load.send()
     tq_app.drain()
 
     same, changed = (check(loader(tq_app, batch)[0]) for batch in (4, 6))
+    lenient = check(loader(tq_app, 6, replay="lenient")[0])
 
-    assert [line[:22] for line in changed.lines()[:3]] == ["load: 2 fit", "  note: step 'batch 0'", ""]
-    assert (changed.mismatches, len(same.lines())) == (0, 3)
+    assert (same.mismatches, changed.mismatches, lenient.mismatches) == (0, 2, 0)
+    assert changed.lines()[1].endswith("ctx.renamed('batch 0', to='batch 0') before it")
+
+
+@pytest.mark.parametrize("replay", ["strict", "lenient"])
+def test_a_plain_send_is_found_and_not_made(tq_app, replay):
+    app = App(tq_app.address, replay=replay)
+    mail = app.task(name="mail")(lambda: None)
+    app.task(name="greet")(lambda: [mail.send(), current().wait_for_signal("go")]).send()
+    tq_app.drain()
+
+    report = check(app)
+
+    assert (report.mismatches, len(tq_app.tasks(mail))) == (replay == "strict", 1)
+    assert "sends mail before the saved signal 'go'" in report.lines()[1]
+
+
+def test_the_end_of_a_check_is_no_wait_for_a_finally_block(tq_app):
+    app = App(tq_app.address)
+    mail = app.task(name="mail")(lambda: None)
+
+    @app.task(name="work")
+    def work():
+        try:
+            current().step("first", int)
+            current().step("second", int, "no number")
+        finally:
+            mail.send()
+
+    work.send()
+    tq_app.drain()
+
+    assert (check(app).mismatches, len(tq_app.tasks(mail))) == (0, 1)
+
+
+def test_the_tasks_of_a_fallback_are_checked(tq_app):
+    app, names = App(tq_app.address), ["charge"]
+    app.fallback(lambda payload: [current().step(names[-1], int), current().wait_for_signal("go")])
+    tq_app.serve(app)
+    tq_app.client.submit_task("shop.order", b"")
+    tq_app.drain()
+    names.append("bill")
+
+    assert check(app).lines()[0] == "shop.order: 1 of 1 would be parked"
 
 
 def test_a_type_with_saved_steps_that_the_code_lacks_gets_a_warning_and_is_not_saved(tq_app, tmp_path):

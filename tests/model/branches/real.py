@@ -67,7 +67,8 @@ def for_upgrade(program):
 
 
 def _signature(program):
-    name = "strict" if program.is_strict else "lenient"
+    # A Node task has no other way to declare that a deploy may skip unreadable signals.
+    name = "strict" if program.is_strict and program.kind != MALFORMED else "lenient"
 
     @App().external(name=name, max_retries=MAX_RETRIES, retry=Retry("fixed", base=RETRY_S))
     def root(program): ...

@@ -75,6 +75,7 @@ class Interpreter:
 
         async def book(number):
             fault = program.fault if number == program.culprit else ""
+            self._ctx.renamed(f"book {number}", to=f"book {number}")  # its argument is a shared count
             async with lock:
                 seat = await self._step(f"book {number}", len(taken), fault)
                 if fault == "typo" and self._outside.release == FIRST:
@@ -104,6 +105,8 @@ class Interpreter:
         await self._join(*((charge, answer) if self._program.does_function_answer else (answer, charge)))
 
     async def malformed(self):
+        for name in ("go", "next"):  # a deploy must not keep the signals that no release can read
+            self._ctx.renamed(name, to=name)
         return await self._step("use", await self._wait())
 
     async def _wait(self):

@@ -39,6 +39,7 @@ class StepApp(ClientProvider, Protocol):
     """The part of an App that steps use."""
 
     _send_hooks: SendHooks
+    _running_since_ms: float
 
     @property
     def value_types(self) -> ValueTypes: ...

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from tq.app.hints import warn_once
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import BestEffort, Exchange, request
 from tq.app.steps.keys import LISTED_MAX, Key, listed
@@ -54,16 +53,6 @@ class Mistakes:
             return key in required and (key.kind, replay.saved[key].state) != (SIGNAL, TIMED_OUT)
 
         return list(filter(may_be_repeated, replay.unreached()))
-
-    def warn_of_repeated_send(self) -> None:
-        """Warn if a plain send preceded a saved step, because the run that saved that step made it too."""
-        if (send := self._context._plain_send) is None:
-            return
-        if not self._replay.saved.keys().isdisjoint(list(self._replay.reached)[send.reached_steps :]):
-            warn_once(
-                f"{self._context.delivery.task_type} {send.action} outside a step, so every replay does that"
-                f" again; to do it once, use {send.remedy}"
-            )
 
     def warn_of_changing_names(self) -> None:
         """Call when a run fails. Explain why the steps that it saved are not progress."""

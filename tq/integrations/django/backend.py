@@ -9,6 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from tq import App, BadRequest, DecryptionFailed, Priority, Task, TaskNotFound, ids
+from tq.app.plain_sends import note_plain_send
 from tq.app.submitter import Prepared
 from tq.app.values.stored import from_stored, to_stored
 from tq.integrations.django import results
@@ -76,6 +77,7 @@ class Backend(BaseTaskBackend, AppBackend):
             metadata=results.metadata_of(result),
         )
         call: Prepared[bytes] = Prepared(submitted, is_raw=True)
+        note_plain_send(task.module_path)
         call._run_hooks(app._send_hooks)
         if self._options["ON_COMMIT"]:
             submit_on_commit(app, call, self.alias)

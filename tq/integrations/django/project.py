@@ -11,7 +11,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from tq import App, BadRequest, Encryption, Offload
-from tq.app.hints import warn_once
 from tq.integrations.broker_url import parse_broker_url
 from tq.integrations.django.app_backend import AppBackend
 from tq.parameters import Parameters
@@ -116,8 +115,8 @@ def _deploy_settings() -> dict[str, Any]:
         name = f"TQ_{option.upper()}"
         if (value := getattr(settings, name, None)) in choices:
             found[option] = value
-        elif value is not None:  # a project may have used the name before tq did
-            warn_once(f"{name} is {value!r:.80}, which tq ignores; use {' or '.join(map(repr, choices))}")
+        elif value is not None:
+            raise ImproperlyConfigured(f"{name} is {value!r:.80}; use {' or '.join(map(repr, choices))}")
     return found
 
 

@@ -265,9 +265,10 @@ class _StepBackend(JournalCallableOperationBackend[None]):
             if isinstance(operation_id, ModelRequestId) and run.is_at_own_level:
                 await run.answer.before_request()
                 operation.prompt_digest, run.prompt_digest = run.prompt_digest, None
-            result, used = await tq.current().astep(run.model_step(name), operation.run)
-            if operation.prompt_digest is not None:
-                run.on_first_response(operation.prompt_digest, used)
+            with tq.current()._durable().side_checks.comparing_result():
+                result, used = await tq.current().astep(run.model_step(name), operation.run)
+                if operation.prompt_digest is not None:
+                    run.on_first_response(operation.prompt_digest, used)
         else:
             # The other steps list tools, validate arguments, count tokens or pass events on.
             is_work = is_tool or isinstance(operation_id, (CapabilityOperationId, *_MODEL_OPERATIONS))

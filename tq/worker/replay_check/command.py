@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from tq.app.app import App
+from tq.app.definition import FALLBACK_NAME
 from tq.app.values.object_store import start_thread
 from tq.client.aio import AsyncClient
 from tq.errors import BadRequest, PermissionDenied
@@ -45,20 +47,31 @@ async def check_replay(app: App, options: CheckOptions) -> Report:
 
 
 async def _check_broker(app: App, checker: _Checker, save: Path | None) -> None:
-    if not (task_types := [name for name, each in app.registry().items() if not each.is_fallback]):
+    if not (registry := app.registry()):
         raise BadRequest("the app has no tasks; is the module that defines them imported?")
+
+    async def check(found: AsyncIterator[History]) -> None:
+        async for history in found:
+            if save is not None:
+                histories.save(history, save)
+            await checker.start(history)
+
     # The App's own client would decrypt the errors of steps, which must be saved as they are stored.
     async with AsyncClient(**app.dialing()) as client:
-        for task_type in task_types:
-            sample = histories.Sample(client, task_type)
-            async for history in sample.histories():
-                if save is not None:
-                    histories.save(history, save)
-                await checker.start(history)
-            checker.report.note_sample(task_type, sample.examined, sample.total)
-        with suppress(PermissionDenied):  # the key may be limited to some queues
-            async for task_type, queue in histories.find_unknown_types(client, app.registry()):
-                checker.report.note_unknown_type(task_type, queue)
+        for task_type in (name for name, each in registry.items() if not each.is_fallback):
+            await check(histories.read_all(client, task_type))
+        try:
+            others = [each async for each in histories.find_unlisted_types(client, registry)]
+        except PermissionDenied:  # the key may be limited to some queues
+            if FALLBACK_NAME in registry:
+                raise
+            others = []
+        for task_type, queue in others:
+            async with aclosing(histories.read_all(client, task_type, queue)) as found:
+                if FALLBACK_NAME in registry:  # it runs the tasks of Django, among others
+                    await check(found)
+                elif await anext(found, None):
+                    checker.report.note_unknown_type(task_type, queue)
 
 
 class _Checker:
@@ -98,9 +111,9 @@ class _Checker:
         late = f"the replay did not end within {REPLAY_SECONDS_MAX:g} s; does it wait outside a step?"
         self.report.add(history.delivery, replay.result() if done else late)
         if remarks and done and not replay.result():
-            other_arguments, stopped_at = remarks[0]
-            if other_arguments:
-                self.report.note_other_arguments(history.delivery, other_arguments[0])
+            warning, stopped_at = remarks[0]
+            if warning:
+                self.report.note_warning(history.delivery, warning)
             if stopped_at:
                 self.report.note_early_stop(history.delivery, stopped_at)
         replay.cancel()

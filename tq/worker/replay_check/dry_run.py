@@ -1,4 +1,4 @@
-"""Replays one task's history under the strict rules. It has no broker, calls no step and saves nothing.
+"""Replays one task's history as after a deploy. It has no broker, calls no step, and saves nothing.
 
 The code between steps runs, as in any replay, and so does the function of an unfinished step that has saved
 steps inside it. The run ends as soon as it has caught up.
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from tq import ids
 from tq.app.context import NullReporter, TaskContext
 from tq.app.steps import StepApp
+from tq.app.steps.deploys.advice import WARNING_EVENTS
 from tq.app.steps.exchanges import Exchange
 from tq.app.steps.keys import Key
 from tq.app.steps.runner import Steps
@@ -41,11 +42,11 @@ class History(NamedTuple):
 class Remarks(NamedTuple):
     """What a check has noticed that does not park a task.
 
-    other_arguments: the names of the steps that were saved for other arguments.
+    warning: the first that a worker would log about a task with `replay="lenient"`.
     stopped_at: the step that the check would have had to call before it could replay the others, if any.
     """
 
-    other_arguments: Sequence[str] = ()
+    warning: str = ""
     stopped_at: str = ""
 
 
@@ -72,10 +73,11 @@ def check_history_sync(
     return _mismatch(result)
 
 
-def _report_remarks(context: TaskContext, callback: OnRemarks | None) -> None:
+def _report_remarks(context: _DryContext, callback: OnRemarks | None) -> None:
     if callback is not None and context.steps is not None:
         checker = context.steps.checker
-        callback(Remarks(checker.steps_with_other_arguments(), str(checker.stopped_early_at() or "")))
+        warning = "" if checker.is_strict else context.logger.first_warning
+        callback(Remarks(warning, str(checker.stopped_early_at() or "")))
 
 
 def _mismatch(result: AttemptResult) -> str:
@@ -85,17 +87,18 @@ def _mismatch(result: AttemptResult) -> str:
 
 
 class _DryContext(TaskContext):
-    __slots__ = ("_history",)
+    __slots__ = ("_history", "_logger")
 
     def __init__(self, history: History) -> None:
         clock = SystemClock()
         delivery = history.delivery._replace(saved_steps=len(history.steps))
         super().__init__(delivery, NullReporter(), clock, clock.monotonic_ms())
         self._history = history
+        self._logger = _SilentLogger("task", {})
 
     @property
-    def logger(self) -> TaskLogger:
-        return _SilentLogger("task", {})
+    def logger(self) -> _SilentLogger:
+        return self._logger
 
     def _new_steps(self, app: StepApp, types: ValueTypes) -> Steps:
         offline: Any = _OfflineApp(app, self._history)
@@ -105,8 +108,11 @@ class _DryContext(TaskContext):
 class _SilentLogger(TaskLogger):
     """The warnings of a replay would repeat for each task, and say less than the report."""
 
+    first_warning = ""
+
     def warning(self, *args: Any, **fields: Any) -> None:
-        return
+        if not self.first_warning and args and args[0] in WARNING_EVENTS:
+            self.first_warning = args[1]
 
 
 class _OfflineApp:
@@ -132,7 +138,7 @@ class _Client:
         match request:
             case LoadSteps():
                 steps = tuple(self._history.steps)
-                return StepPage(steps, len(steps), self._history.depth, has_code_changed=True)
+                return StepPage(steps, len(steps), self._history.depth, has_code_changed=True, has_begun=True)
             case AwaitStep(step=ref, kind=kind):
                 return self._saved.get(key := Key(kind, ref.name, ref.occurrence)) or Step(*key, WAITING)
             case SaveStep(step=ref, value=value):

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import aclosing
-from itertools import chain, islice, zip_longest
+from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -33,8 +32,7 @@ from tq.worker.replay_check.dry_run import History
 
 Row = TypeVar("Row", Delivery, Step)
 
-SAMPLE_MAX = 1_000
-"""The tasks of one type that are checked."""
+PAGE_TASKS = 500
 READS_MAX = 16
 """Histories that are read at once."""
 FILE_BYTES_MAX = 256 * 1024 * 1024
@@ -43,67 +41,47 @@ SUFFIX = ".history"
 _UNFINISHED = (BLOCKED, SCHEDULED, RETRYING, IN_PROGRESS, PENDING)
 
 
-class Sample:
-    """The unfinished tasks of one type. It takes the oldest and the newest of each status in turn.
+async def read_all(client: AsyncClient, task_type: str, queue: str = "") -> AsyncGenerator[History]:
+    """Yield the history of each unfinished task of a type that has saved steps."""
+    seen: set[bytes] = set()
+    for state in _UNFINISHED:
+        request = ListTasks(state, task_type, queue, limit=PAGE_TASKS, with_result=False)
+        while True:
+            page = cast("TaskPage", await client.call(request))
+            task_ids = (task.task_id for task in page.tasks if task.task_id not in seen)
+            while part := list(islice(task_ids, READS_MAX)):
+                for history in filter(None, await asyncio.gather(*(_read(client, each) for each in part))):
+                    seen.add(history.delivery.task_id)  # it may move to a state that is listed later
+                    yield history
+            if not page.next_cursor:
+                break
+            request = request._replace(cursor=page.next_cursor)
 
-    total: how many there are. examined: those that have been looked at, with or without saved steps.
-    """
 
-    def __init__(self, client: AsyncClient, task_type: str, queue: str = "") -> None:
-        self.total = self.examined = 0
-        self._client = client
-        self._task_type = task_type
-        self._queue = queue
-
-    async def histories(self) -> AsyncGenerator[History]:
-        candidates, found = iter(await self._list()), 0
-        while task_ids := list(islice(candidates, min(READS_MAX, SAMPLE_MAX - found))):
-            self.examined += len(task_ids)
-            for history in filter(None, await asyncio.gather(*map(self._read, task_ids))):
-                found += 1
-                yield history
-
-    async def _list(self) -> list[bytes]:
-        lists = []
-        for state in _UNFINISHED:
-            request = ListTasks(state, self._task_type, self._queue, limit=SAMPLE_MAX // 2, with_result=False)
-            newest = cast("TaskPage", await self._client.call(request))
-            self.total += newest.total
-            lists.append(newest.tasks)
-            if newest.next_cursor:
-                lists.append(
-                    cast("TaskPage", await self._client.call(request._replace(oldest_first=True))).tasks
-                )
-        return list(dict.fromkeys(task.task_id for task in chain(*zip_longest(*lists)) if task is not None))
-
-    async def _read(self, task_id: bytes) -> History | None:
-        """Return None for a task that has no saved step, or has ended."""
-        steps: list[Step] = []
-        try:
-            while True:
-                page = cast(
-                    "StepPage", await self._client.call(ListSteps(task_id, len(steps), for_replay=True))
-                )
-                steps += page.steps
-                if len(steps) >= page.total or not page.steps:
-                    break
-            if not any(step.is_awaited for step in steps):
-                return None
-            task = cast("TaskView", await self._client.call(GetTask(task_id, with_payload=True)))
-        except TaskNotFound:
+async def _read(client: AsyncClient, task_id: bytes) -> History | None:
+    """Return None for a task that has no saved step, or has ended."""
+    steps: list[Step] = []
+    try:
+        while True:
+            page = cast("StepPage", await client.call(ListSteps(task_id, len(steps), for_replay=True)))
+            steps += page.steps
+            if len(steps) >= page.total or not page.steps:
+                break
+        if not any(step.is_awaited for step in steps):
             return None
-        return None if task.has_ended else History(_delivery(task, page.restarts), steps, page.depth)
+        task = cast("TaskView", await client.call(GetTask(task_id, with_payload=True)))
+    except TaskNotFound:
+        return None
+    return None if task.has_ended else History(_delivery(task, page.restarts), steps, page.depth)
 
 
-async def find_unknown_types(client: AsyncClient, registry: Registry) -> AsyncIterator[tuple[str, str]]:
-    """Yield each task type that the App lacks, with the App's queue in which it has saved steps."""
+async def find_unlisted_types(client: AsyncClient, registry: Registry) -> AsyncIterator[tuple[str, str]]:
+    """Yield each task type in the App's queues that the App does not have by name, with its queue."""
     async for view in _queues(client):
         queue = view.stats.queue
         for each in view.task_types if queue in registry.queues else ():
-            if registry.find(each.task_type) is None:
-                async with aclosing(Sample(client, each.task_type, queue).histories()) as histories:
-                    if await anext(histories, None):
-                        yield each.task_type, queue
+            if each.task_type not in registry:
+                yield each.task_type, queue
 
 
 async def _queues(client: AsyncClient) -> AsyncIterator[QueueView]:

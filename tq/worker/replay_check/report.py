@@ -28,8 +28,7 @@ class Report:
     def __init__(self) -> None:
         self._checked: Counter[str] = Counter()
         self._causes: dict[str, dict[str, _Cause]] = {}
-        self._notes: dict[str, str] = {}
-        self._other_arguments: dict[str, str] = {}
+        self._first_warning: dict[str, str] = {}
         self._stopped_early: Counter[str] = Counter()
         self._first_early_stop: dict[str, str] = {}
         self._warnings: list[str] = []
@@ -47,17 +46,11 @@ class Report:
             if len(cause.examples) < EXAMPLES_MAX:
                 cause.examples.append(ids.to_text(task.task_id))
 
-    def note_sample(self, task_type: str, examined: int, total: int) -> None:
-        if examined < total:
-            self._notes[task_type] = f" (a sample: {examined:,} of {total:,} unfinished tasks were examined)"
-
-    def note_other_arguments(self, task: Delivery, step: str) -> None:
-        """Only the first such step of each task type is named."""
-        self._other_arguments.setdefault(
+    def note_warning(self, task: Delivery, warning: str) -> None:
+        """Only the first of each task type is shown."""
+        self._first_warning.setdefault(
             task.task_type,
-            f"  note: step {summary(step)!r} of {ids.to_text(task.task_id)} was saved for other arguments,"
-            " and keeps its saved result. That is right for a timestamp. If the step should now do other"
-            " work, name it after that work.",
+            f'  note: with replay="lenient", {ids.to_text(task.task_id)} goes on: {_printable(warning)}',
         )
 
     def note_early_stop(self, task: Delivery, step: str) -> None:
@@ -78,16 +71,19 @@ class Report:
 
     def lines(self) -> list[str]:
         lines = []
-        for task_type in sorted({*self._checked, *self._notes}):
+        for task_type in sorted(self._checked):
             causes = sorted(self._causes.get(task_type, {}).values(), key=lambda cause: -cause.count)
             outcome = self._outcome(task_type, failed=sum(cause.count for cause in causes))
-            lines.append(f"{summary(task_type)}: {outcome}{self._notes.get(task_type, '')}")
+            lines.append(f"{summary(task_type)}: {outcome}")
             for cause in causes[:CAUSES_MAX]:
-                lines += [f"  {cause.count:>5,}  {summary(cause.text)}", f"{'':9}{', '.join(cause.examples)}"]
+                lines += [
+                    f"  {cause.count:>5,}  {_printable(cause.text)}",
+                    f"{'':9}{', '.join(cause.examples)}",
+                ]
             if len(causes) > CAUSES_MAX:
                 lines.append(f"{'':9}and {len(causes) - CAUSES_MAX:,} more causes")
-            if task_type in self._other_arguments:
-                lines.append(self._other_arguments[task_type])
+            if task_type in self._first_warning:
+                lines.append(self._first_warning[task_type])
             if task_type in self._first_early_stop:
                 lines.append(self._first_early_stop[task_type])
         lines += self._warnings
@@ -101,10 +97,7 @@ class Report:
     def _conclusion(self) -> str:
         checked = self._checked.total()
         if self.mismatches:
-            return (
-                f"This code does not fit {self.mismatches:,} of {checked:,} tasks. Fix it, or declare each"
-                " change with ctx.patched or ctx.renamed."
-            )
+            return f"This code does not fit {self.mismatches:,} of {checked:,} tasks."
         if not checked:
             return "No unfinished task of this App has saved steps."
         if stopped := self._stopped_early.total():
@@ -112,3 +105,8 @@ class Report:
         return (
             f"This code fits {'the 1 task' if checked == 1 else f'all {checked:,} tasks'} that it replayed."
         )
+
+
+def _printable(text: str) -> str:
+    """A reason may quote a task's error. It is not shortened, because it ends with the remedy."""
+    return "".join(letter if letter.isprintable() else " " for letter in text)

@@ -9,7 +9,7 @@ import { AnswerState, LINEARIZABLE, MESSAGE_KEY_CHARS_MAX, STEP_BYTES_MAX } from
 import type { Answer, ReadAnswer } from "../generated/messages.js";
 import { ID_BYTES, idFromText, newId } from "../ids.js";
 import type { Objects } from "../offload/offloader.js";
-import { checkSignalName, show, warnOnce } from "../text.js";
+import { checkSignalName, show } from "../text.js";
 import { pack } from "../values/pack.js";
 import { checkInput, checkSchema, type Schema } from "../values/schemas.js";
 import { unpack } from "../values/unpack.js";
@@ -104,7 +104,7 @@ export class Question<Reply> extends OutgoingSignal {
     super(sender, name, value, options);
     checkSchema(options.schema, "ask", "schema");
     this.#schema = options.schema;
-    this.#key = options.key ?? newKey();
+    this.#key = options.key ?? randomUUID();
   }
 
   override async sendTo(id: string): Promise<void> {
@@ -173,17 +173,6 @@ export class Question<Reply> extends OutgoingSignal {
 export function messageId(taskId: Uint8Array, key: string | undefined): Uint8Array {
   if (key === undefined) return newId();
   return createHash("sha256").update(taskId).update(checkKey(key)).digest().subarray(0, ID_BYTES);
-}
-
-function newKey(): string {
-  const asker = currentAttempt.getStore()?.delivery.taskType;
-  if (asker !== undefined) {
-    warnOnce(
-      `${asker} asks another task without a key, so a retry or a replay sends the message again; ask inside a` +
-        " step, with { key: ctx.idempotencyKey }",
-    );
-  }
-  return randomUUID();
 }
 
 function checkKey(key: unknown): string {

@@ -16,7 +16,7 @@ import { pause, within } from "../waiting.js";
 import { type AskOptions, messageId, Question, type MessageOptions } from "./asking.js";
 import type { Abortable } from "./options.js";
 import { type ReadOptions, readPublished } from "./reading.js";
-import { warnOfPlainSignal } from "./plain-sends.js";
+import { checkPlainAsk, checkPlainSignal } from "./plain-sends.js";
 import type { Sender } from "./sender.js";
 
 /** `failed` means that the task is waiting for a retry. */
@@ -66,7 +66,13 @@ export class Handle<Result = unknown> {
     checkOptions(options, ["timeout", "signal"], "result");
     const timeoutMs = timeoutMsOf(options);
     const { ended, stop } = this.#sender.watches.watch(this.id);
-    const task = await within(ended, timeoutMs, () => this.#late(options), options.signal).finally(stop);
+    const task = await within(ended, timeoutMs, () => this.#late(options), options.signal)
+      .finally(stop)
+      .catch(async (error: unknown) => {
+        const parking =
+          error instanceof TimeoutError && (await this.#sender.watches.describeParking(this.id));
+        throw parking ? new TimeoutError(`${error.message}, because ${parking}`) : error;
+      });
     if (task.state !== State.COMPLETED) throw failureOf(task);
     return decodeResult(
       task.result && (await this.#restore(task.result, options)),
@@ -110,7 +116,8 @@ export class Handle<Result = unknown> {
   /** Send a value to the task's `waitForSignal` or `receive`. It is kept until the task asks for it. */
   async signal(name: string, value: unknown = null, options: MessageOptions = {}): Promise<void> {
     checkOptions(options, ["key", "signal"], "signal");
-    warnOfPlainSignal(name, options.key);
+    const halt = checkPlainSignal(name, options.key);
+    if (halt) return halt;
     const signalId = messageId(this.#taskId, options.key);
     const { offloader } = this.#sender;
     const objects: Objects = new Map();
@@ -138,6 +145,8 @@ export class Handle<Result = unknown> {
     options: AskOptions<Reply> = {},
   ): Promise<Reply> {
     const question = new Question(this.#sender, name, value, options);
+    const halt = checkPlainAsk(options.key);
+    if (halt) return halt;
     await question.store();
     await question.sendTo(this.id);
     return question.replyFrom(this.id);

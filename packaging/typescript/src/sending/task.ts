@@ -20,7 +20,7 @@ import {
   taskSpec,
   warnOfEarlyExpiry,
 } from "./options.js";
-import { warnOfPlainCall } from "./plain-sends.js";
+import { checkPlainCall } from "./plain-sends.js";
 import type { Sender } from "./sender.js";
 import { Workflow } from "./workflows.js";
 
@@ -137,7 +137,8 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
         "the calls of sendMany cannot share a taskId or uniqueKey; use a `unique` template",
       );
     }
-    if (specs.length) warnOfPlainCall(this.name, merged);
+    const halt = specs.length ? checkPlainCall(this.name, merged) : undefined;
+    if (halt) return halt;
     if (specs[0]) warnOfEarlyExpiry(specs[0], merged.expires);
     if (this.#schema) for (const { payload } of specs) await this.#check(payload as Uint8Array);
     const ids = await this.#sender.submit(specs, this.#declaration.isRaw, options.signal);

@@ -1,18 +1,25 @@
 /** Waits for tasks to end. Any number of them share one subscription, which is renewed on each connection. */
 
 import { BrokerUnavailable, TaskNotFound, TqError } from "../errors.js";
-import { BATCH_ITEMS_MAX } from "../generated/constants.js";
+import { BATCH_ITEMS_MAX, PARKED_PREFIX } from "../generated/constants.js";
 import type { TaskView } from "../generated/messages.js";
 import { idFromText, idToText } from "../ids.js";
+import { escapeControls, warnOnce } from "../text.js";
 import type { Client } from "../transport/client.js";
 import { type Deferred, deferred, pause } from "../waiting.js";
 
 const RETRY_MS = 500;
+/** This often, one of the tasks is looked at in turn, to tell its caller if it is parked. */
+const PARKED_CHECK_MS = 3_000;
+const CHECK_REPLY_MS = 1_000;
+/** This part of a reason changes with every try. */
+const NEXT_TRY = /; next try: .*/s;
 
 export class Watches {
   readonly #waiters = new Map<string, Set<Deferred<TaskView>>>();
   readonly #unsent = new Set<string>();
   #isSending = false;
+  #checkTimer: NodeJS.Timeout | undefined;
 
   constructor(
     readonly client: Client,
@@ -27,6 +34,7 @@ export class Watches {
     const waiters = this.#waiters.get(id) ?? new Set();
     this.#waiters.set(id, waiters.add(waiter));
     this.#subscribe([id]);
+    this.#checkTimer ??= setTimeout(() => void this.#checkNext(), PARKED_CHECK_MS).unref();
     const stop = (): void => {
       waiters.delete(waiter);
       if (!waiters.size && this.#waiters.get(id) === waiters) this.#waiters.delete(id);
@@ -40,6 +48,31 @@ export class Watches {
 
   close(): void {
     for (const id of this.#waiters.keys()) this.#reject(id, new BrokerUnavailable("the App has been closed"));
+  }
+
+  /** Say why the task, or one below it, is parked. The text is empty if none is, or the broker does not tell. */
+  async describeParking(id: string): Promise<string> {
+    const reading = this.client.call(
+      "GetWorkflow",
+      { taskId: idFromText(id) },
+      { timeoutMs: CHECK_REPLY_MS },
+    );
+    const tree = await reading.catch(() => undefined);
+    const parked = tree?.nodes.find(({ stateReason }) => stateReason.startsWith(PARKED_PREFIX));
+    return parked ? `${parked.taskType} is ${escapeControls(parked.stateReason.replace(NEXT_TRY, ""))}` : "";
+  }
+
+  /** The wait goes on, because a deploy or a retry resumes a parked task. */
+  async #checkNext(): Promise<void> {
+    const [next] = this.#waiters;
+    if (next) {
+      const [id, waiters] = next;
+      this.#waiters.delete(id);
+      this.#waiters.set(id, waiters);
+      const parking = await this.describeParking(id);
+      if (parking) warnOnce(`still waiting for task ${id}, because ${parking}`);
+    }
+    this.#checkTimer = this.#waiters.size ? this.#checkTimer?.refresh() : undefined;
   }
 
   #subscribe(ids: Iterable<string>): void {

@@ -45,6 +45,7 @@ export class Worker implements AttemptOwner {
   readonly client: Client;
   readonly exhaustion: Exhaustion;
   readonly hasRelease: boolean;
+  readonly startedMs = Date.now();
   readonly #probes: Probes | undefined;
   readonly #startedMs = Date.now();
   readonly #identity: Omit<Rows["Register"], "capacity">;

@@ -1,6 +1,7 @@
 """A deploy does not change an answer that the task has used, and a run does not silently get another's."""
 
 import asyncio
+from contextlib import nullcontext
 from itertools import count
 
 import pytest
@@ -192,25 +193,28 @@ def test_a_loop_whose_items_change_is_told_to_pass_run_ids(tq_app, has_ids, last
 
     agent = Agent(scripted(before=fail_once), name="clerk", capabilities=[TqDurability()])
 
-    @tq.App().task
+    app = tq.App(tq_app.address)
+
+    @app.task
     async def close_tickets():
         for ticket in list(tickets):
             await agent.run(str(ticket), run_id=str(ticket) if has_ids else None)
             tickets.remove(ticket)
 
-    with logged("warning") as log:
-        tq_app.finish(close_tickets.send())
-    assert ["run_id" in line["message"] for line in log.lines("agent_prompt_changed")] == [True] * (
-        not has_ids
-    )
+    handle = close_tickets.send()
+    tq_app.drain()
+    assert ("as run_id" in mismatches(app)) != has_ids
+    with nullcontext() if has_ids else pytest.raises(tq.TaskFailed, match=r"parked: .* as run_id"):
+        tq_app.finish(handle)
+    assert tickets == ([] if has_ids else list(range(2, last + 1)))
 
 
-@pytest.mark.parametrize("turns", [1, 3])
-def test_prompts_that_hold_the_time_replay_their_answers_under_strict(tq_app, turns):
+@pytest.mark.parametrize(("turns", "replay"), [(1, "strict"), (3, "lenient")])
+def test_prompts_that_hold_the_time_replay_their_answers_in_one_run_or_if_lenient(tq_app, turns, replay):
     requests, clock = [], count()
     agent = Agent(scripted(requests=requests), name="chat", capabilities=[TqDurability()])
 
-    @tq.App(replay="strict").task
+    @tq.App(replay=replay).task
     async def chat():
         for _ in range(turns):
             await agent.run(f"it is {next(clock)} o'clock")

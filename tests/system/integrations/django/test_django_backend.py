@@ -312,23 +312,23 @@ def test_settings_give_the_shared_app_its_options_for_deploys(store, monkeypatch
 
     monkeypatch.setattr(project, "_shared", None)
     monkeypatch.setattr(project, "_apps_by_url", {})
-    with override_settings(TQ_REPLAY="strict", TQ_ON_EXHAUSTED="park"):
+    with override_settings(TQ_REPLAY="lenient", TQ_ON_EXHAUSTED="park"):
         app = project.shared_app()
 
-    assert [(each.is_strict, each.parks) for each in app.definitions] == [(True, True)]
+    assert [(each.is_strict, each.parks) for each in app.definitions] == [(False, True)]
 
 
 @pytest.mark.parametrize(("name", "value"), [("TQ_REPLAY", True), ("TQ_ON_EXHAUSTED", "shop.alerts.page")])
-def test_a_projects_own_setting_of_such_a_name_gets_a_warning(store, monkeypatch, caplog, name, value):
+def test_an_invalid_option_for_deploys_is_refused(store, monkeypatch, name, value):
     from tq.integrations.django import project
 
     monkeypatch.setattr(project, "_shared", None)
     monkeypatch.setattr(project, "_apps_by_url", {})
-    with override_settings(**{name: value}):
-        app = project.shared_app()
-
-    assert [(each.is_strict, each.parks) for each in app.definitions] == [(False, False)]
-    assert f"{name} is {value!r}, which tq ignores" in caplog.text
+    with (
+        override_settings(**{name: value}),
+        pytest.raises(ImproperlyConfigured, match=f"{name} is {value!r}"),
+    ):
+        project.shared_app()
 
 
 def test_a_subclass_may_name_abc_before_the_backend(store):

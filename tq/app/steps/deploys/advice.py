@@ -15,6 +15,7 @@ class _Warning(NamedTuple):
 
 _DECLARE = 'declare the change with ctx.patched or ctx.renamed; replay="strict" would park the task instead'
 _OWN_NAME = "if this is a new step, give it a name of its own"
+_ASK_ONCE = "if they belong together, ask once and keep the answer in a variable; otherwise use two names"
 _WARNINGS = {
     Kind.NEW_STEP: _Warning("replay_mismatch", _DECLARE),
     Kind.SKIPPED_BEFORE_RETRY: _Warning("replay_mismatch", _DECLARE),
@@ -24,6 +25,10 @@ _WARNINGS = {
     Kind.OTHER_ARGUMENTS: _Warning("step_arguments_changed", _DECLARE),
     Kind.OTHER_ARGUMENTS_OWN_NAME: _Warning("step_arguments_changed", "in a loop, name each item's step"),
     Kind.OTHER_ARGUMENTS_OF_HANDLER: _Warning("step_arguments_changed"),
+    Kind.OTHER_PROMPT: _Warning("agent_prompt_changed", "in a loop, pass each item's id as run_id"),
+    Kind.REPEATED_SEND: _Warning("send_repeated", "to do it once, use {subject}"),
+    Kind.SEND_AT_WAIT: _Warning("send_repeated", "to do it once, use {subject}"),
+    Kind.MIXED_PATCH: _Warning("patch_answers_differ", _ASK_ONCE),
     Kind.OTHER_VALUE: _Warning("step_value_changed", "keep the earlier class until its tasks have ended"),
     Kind.UNCERTAIN_VALUE: _Warning("step_value_changed"),
     Kind.OTHER_SIGNAL_SELECTED: _Warning("replay_mismatch", _DECLARE),
@@ -36,10 +41,42 @@ _WARNINGS = {
     ),
 }
 """One for each difference that the table can warn of."""
-_NOT_ABOUT_CODE = (Kind.UNREADABLE_ARGUMENTS, Kind.MISCONFIGURED)
+WARNING_EVENTS = frozenset(each.event for each in _WARNINGS.values())
+_PATCH = "declare the change with `if ctx.patched(NAME):` or ctx.renamed(OLD, to=NEW), or roll back"
+_SAME_STEP = "to keep the saved result, write ctx.renamed({subject!r}, to={subject!r}) before it"
+_ARGUMENTS = f"compute what varies, such as the time or the order of a set, inside a step; {_SAME_STEP}"
+_ROLL_BACK = "roll back, or deploy a fix"
+_REMEDIES = {
+    Kind.NEW_STEP: _PATCH,
+    Kind.SKIPPED_BEFORE_RETRY: _PATCH,
+    Kind.UNREACHED_IN_STEP: _PATCH,
+    Kind.UNREACHED_AT_END: _PATCH,
+    Kind.OTHER_FUNCTION: _SAME_STEP,
+    Kind.OTHER_ARGUMENTS: _ARGUMENTS,
+    Kind.OTHER_ARGUMENTS_OWN_NAME: _ARGUMENTS,
+    Kind.OTHER_ARGUMENTS_OF_HANDLER: _SAME_STEP,
+    Kind.OTHER_PROMPT: (
+        'in a loop, pass each item\'s id as run_id; to keep the saved answers, give the task replay="lenient"'
+    ),
+    Kind.REPEATED_SEND: 'to do it once, write `if ctx.patched("once"): {subject}`, or put a step there',
+    Kind.SEND_AT_WAIT: "to do it once, use {subject}, which does nothing while the task waits",
+    Kind.MIXED_PATCH: _ASK_ONCE,
+    Kind.UNREADABLE_SIGNAL: (
+        "roll back, or give a new field a default; to skip the signal, write"
+        " ctx.renamed({subject!r}, to={subject!r}) before the wait"
+    ),
+    Kind.MISCONFIGURED: "correct the setting",
+}
+"""What resolves each difference that parks a task, where that is not _ROLL_BACK."""
+_NOT_ABOUT_CODE = (Kind.UNREADABLE_ARGUMENTS, Kind.UNREADABLE_SIGNAL, Kind.MISCONFIGURED, Kind.MIXED_PATCH)
+_WITH_OWN_REMEDY = (
+    *(Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER),
+    *(Kind.OTHER_PROMPT, Kind.REPEATED_SEND, Kind.SEND_AT_WAIT),
+)
+"""Their remedies also hold if nothing was deployed."""
 _ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
 _VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
-_WAYS_OUT = "deploy a fix, run `tq-admin retry ID --from-step NAME`, or cancel the task"
+_WAYS_OUT = "read it in a step, run `tq-admin retry ID --from-step NAME`, or cancel the task"
 _WAYS_OUT_OF_ERROR = "the task goes on once the error stops; otherwise deploy a fix, or cancel the task"
 _TEXT_CHARS_MIN = 100
 _ELLIPSIS = "..."
@@ -51,14 +88,17 @@ def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
     cause = difference.cause
     if not cause and code is Code.SAME and difference.kind is Kind.OTHER_ARGUMENTS:
         cause = f"the code is unchanged, so {_VARYING}"
-    return event, _joined(difference.text, advice, cause)
+    return event, _joined(difference.text, advice.format(subject=difference.subject), cause)
 
 
 def reason_of(difference: Difference, code: Code, line: str) -> str:
-    """Say why the task is parked. A rollback cannot help if nothing was deployed, so then say what can."""
+    """Say why the task is parked, and what resolves that. A rollback cannot if nothing was deployed."""
+    remedy = _REMEDIES.get(difference.kind, _ROLL_BACK).format(subject=difference.subject)
     if code is not Code.SAME or difference.kind in _NOT_ABOUT_CODE:
-        return _fitted(difference.text, difference.cause)
+        return _fitted(difference.text, difference.cause, remedy)
     unchanged = f"the code is unchanged, at {line}" if line else "the code is unchanged"
+    if difference.kind in _WITH_OWN_REMEDY:
+        return _fitted(difference.text, unchanged, difference.cause, remedy)
     if difference.kind in _ERRORS:
         return _fitted(difference.text, unchanged, _WAYS_OUT_OF_ERROR)
     return _fitted(difference.text, unchanged, difference.cause or _VARYING, _WAYS_OUT)

@@ -13,7 +13,14 @@ from tq.app.steps.keys import Key
 from tq.app.steps.run.error_origins import ErrorOrigins
 from tq.app.steps.run.operations import AsyncOperation, Operation
 from tq.app.steps.run.replay import Replay, wait_checksum
-from tq.app.steps.saved.fingerprints import DECLARED, IN_BRANCH, IN_HANDLER, OPTIONAL, StepFingerprint
+from tq.app.steps.saved.fingerprints import (
+    AFTER_DEPLOY,
+    DECLARED,
+    IN_BRANCH,
+    IN_HANDLER,
+    OPTIONAL,
+    StepFingerprint,
+)
 from tq.app.steps.saved.task_facts import TaskCall, TaskFacts
 from tq.messages.workflows import SIGNAL
 
@@ -49,6 +56,9 @@ class Fingerprinter:
                 fingerprint.after_wait = wait_checksum(op.last_wait)
         if IS_OPTIONAL.get():
             fingerprint.flags |= OPTIONAL
+        is_deployed = replay.history.has_code_changed and replay.history.has_begun
+        if is_deployed and replay.has_backlog and not fingerprint.flags & OPTIONAL:
+            fingerprint.flags |= AFTER_DEPLOY
         if (handled := sys.exception()) is not None:
             self._note_handler(key, handled, fingerprint)
         if "/" in key.name:

@@ -88,7 +88,7 @@ class _RetryWindow(NamedTuple):
     until_ms: int = -1
 
     def covers(self, index: int, step: Step) -> bool:
-        return index < self.rows or _saved_ms(step) <= self.until_ms
+        return index < self.rows or saved_ms(step) <= self.until_ms
 
     def including(self, other: _RetryWindow) -> _RetryWindow:
         return _RetryWindow(max(self.rows, other.rows), max(self.until_ms, other.until_ms))
@@ -143,10 +143,10 @@ def find_last_retry_index(replay: Replay) -> int:
 
 def rows_saved_by(history: SavedHistory, until_ms: int) -> int:
     """Return the length of the history up to the last step that was saved by then."""
-    return max((at for at, step in enumerate(history.rows, 1) if _saved_ms(step) <= until_ms), default=0)
+    return max((at for at, step in enumerate(history.rows, 1) if saved_ms(step) <= until_ms), default=0)
 
 
-def _saved_ms(step: Step) -> int:
+def saved_ms(step: Step) -> int:
     return step.ended_ms if step.kind == STEP else step.created_ms
 
 

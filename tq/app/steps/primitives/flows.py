@@ -82,7 +82,7 @@ class Flows:
             return present
         aliases = max((len(definition.aliases) for definition, _ in calls_of(workflow)), default=0)
         earlier = (digests.of_workflow(workflow, keys, alias=each) for each in range(aliases))
-        return saved if saved in earlier else present
+        return present if all(digests.differ(saved, each) for each in earlier) else saved
 
     async def _node(
         self, op: Operation, workflow: Workflow[Any], bytes_max: int, *, has_input: bool = False

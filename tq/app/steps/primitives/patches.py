@@ -13,7 +13,7 @@ from tq.app.control import mark_final
 from tq.app.steps.deploys.checker import ReplayChecker
 from tq.app.steps.deploys.fingerprinting import Fingerprinter
 from tq.app.steps.exchanges import ask
-from tq.app.steps.keys import patch_checksum
+from tq.app.steps.keys import Key, patch_checksum
 from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved.fingerprints import OPTIONAL, PATCH_ANSWER, StepFingerprint
@@ -33,7 +33,7 @@ class Patches:
         self._replay = replay
         self._checker = checker
         self._false_at: dict[str, list[str]] = {}
-        """Where the code last got a false answer for each name."""
+        """Where the code first got a false answer for each name."""
 
     @staticmethod
     def answer_name(name: object) -> str:
@@ -45,29 +45,23 @@ class Patches:
         is_new = await self._answer(op)
         name = op.key.name
         if not is_new:
-            self._false_at[name] = calling_lines()
-        elif false_at := self._false_at.pop(name, None):
-            self._warn_if_mixed(name, false_at, calling_lines())
+            self._false_at.setdefault(name, calling_lines())
+        elif (false_at := self._false_at.pop(name, None)) and not self._is_confirmed(op.key):
+            # A loop's next turn comes to the first line again. Two lines may be halves of one change.
+            pairs = zip(false_at, calling_lines(), strict=False)
+            if lines := next((pair for pair in pairs if pair[0] != pair[1]), None):
+                self._checker.check_patch(name.rpartition(_PREFIX)[2], *lines)
         return is_new
 
-    def _warn_if_mixed(self, name: str, false_at: list[str], true_at: list[str]) -> None:
-        """A loop gets both answers at one line. Two lines may be halves of one change, which must agree."""
-        differing = [lines for lines in zip(false_at, true_at, strict=False) if lines[0] != lines[1]]
-        if differing:
-            call = f"ctx.patched({name.rpartition(_PREFIX)[2]!r})"
-            self._replay.warn(
-                "patch_answers_differ",
-                f"{call} was false at {differing[0][0]} and true at {differing[0][1]}, so this task runs the"
-                " old code in one place and the new code in the other; if they belong together, ask once"
-                " and keep the answer in a variable, and otherwise give each its own name",
-            )
+    def _is_confirmed(self, key: Key) -> bool:
+        """Whether an earlier run has saved a step after a true answer."""
+        return patch_checksum(self._replay.stored(key)) in self._replay.history.confirmed_patches
 
     async def _answer(self, op: Operation) -> bool:
         replay, op.is_settled = self._replay, True
         stored = replay.stored(op.key)
         saved, checksum = replay.saved.get(stored), patch_checksum(stored)
-        is_confirmed = checksum in replay.history.confirmed_patches
-        if saved is not None and (saved.value != _TRUE or is_confirmed or not saved.signature):
+        if saved is not None and (saved.value != _TRUE or self._is_confirmed(op.key) or not saved.signature):
             replay.reach(op.key)
             return bool(saved.value == _TRUE)
         is_new = not await self._has_task_passed(op)

@@ -86,7 +86,11 @@ class Sends:
             check_handle(self._app, receiver, "the receiver")
             _check_signal_name(signal)
         keys = self._steps.replay.values.encryption
-        address = receiver.id if isinstance(receiver, Handle) else digests.of_workflow(receiver, keys)
+        address: str | bytes
+        if isinstance(receiver, Handle):
+            address = receiver.id
+        else:
+            address = digests.without_samples(digests.of_workflow(receiver, keys))
         arguments = digests.of_arguments((address, signal, value), {}, keys)
         await self._step(op, partial(self._deliver, op, receiver, signal, value), ("send_signal",), arguments)
 

@@ -321,6 +321,9 @@ class Waits:
             if self._was_used(op, step):
                 raise unreadable(key, error)
             if not step.is_asked:  # a caller who waits is told, and can send it again
+                was_tried = Key(SLEEP, _pause_name(key), 1) in self._replay.saved
+                if not was_tried:  # a signal that the earlier code could not read either is no loss
+                    self.checker.check_unreadable_signal(key, step, error, self._app._running_since_ms)
                 await self._wait_for_newer_worker(op, step, error)
         reason = "its value is not msgpack" if is_junk else summary(error.text)
         try:

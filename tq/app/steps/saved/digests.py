@@ -18,7 +18,9 @@ from tq.payloads import SCALARS, TAGS
 
 DIGEST_BYTES, KEY_CHECK_BYTES = 6, 2
 VALUES_MAX = 100
-"""Values of one call that count. A longer list or dict is not plain."""
+"""Values of one call that count. Of a longer list or dict, only a sample does."""
+SAMPLES_MAX = SAMPLE_ITEMS = 10
+"""So many long values count, each with its length and, for a list, so many items at each end."""
 TEXT_CHARS_MAX = 1_000
 """Of a longer string, only this much and the length count."""
 CALLS_MAX = 100
@@ -27,13 +29,21 @@ PAYLOAD_BYTES_MAX = 64 * 1024
 """The arguments of a larger call are not plain."""
 
 _SHORT = frozenset({type(None), bool, int, float})
+_SIZED = frozenset({list, tuple, dict, range})
 
 
 def of_arguments(args: Sequence[object], kwargs: Mapping[str, object], keys: Encryption | None) -> bytes:
     """Return nothing for a call without arguments."""
     if not (args or kwargs):
         return b""
-    return _digest(_plain([*args, dict(kwargs)] if kwargs else list(args)), keys)
+    long: list[Any] = []
+    digest = _digest(_plain([*args, dict(kwargs)] if kwargs else list(args), long), keys)
+    return digest + _of_samples(long, keys) if long else digest
+
+
+def includes(args: Sequence[object], kwargs: Mapping[str, object], number: int) -> bool:
+    """Whether a number is among the plain values of a call."""
+    return any(type(part) is int and part == number for part in _plain([*args, dict(kwargs)], []))
 
 
 def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int = -1) -> bytes:
@@ -43,6 +53,7 @@ def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int 
     """
     calls = list(calls_of(workflow))
     parts: list[object] = [len(calls)]
+    long: list[Any] = []
     for definition, payload in (
         calls if len(calls) <= 2 * CALLS_MAX else calls[:CALLS_MAX] + calls[-CALLS_MAX:]
     ):
@@ -51,8 +62,8 @@ def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int 
                 definition.aliases[alias] if 0 <= alias < len(definition.aliases) else definition.name
             )
         if len(payload) <= PAYLOAD_BYTES_MAX:
-            parts += _plain([payload] if definition.is_raw else _without_classes(payload))
-    return _digest(parts, keys)
+            parts += _plain([payload] if definition.is_raw else _without_classes(payload), long)
+    return _digest(parts, keys) + _of_samples(long, keys)
 
 
 def of_compensation(workflow: Workflow[Any], keys: Encryption | None) -> bytes:
@@ -62,8 +73,16 @@ def of_compensation(workflow: Workflow[Any], keys: Encryption | None) -> bytes:
 
 def differ(saved: bytes, present: bytes) -> bool:
     """Whether both digests exist, were made with the same key or none, and are not equal."""
-    is_comparable = len(saved) == len(present) and saved[DIGEST_BYTES:] == present[DIGEST_BYTES:]
+    if len(saved) != len(present):
+        saved, present = without_samples(saved), without_samples(present)
+    size = len(without_samples(saved))
+    is_comparable = len(saved) == len(present) and saved[DIGEST_BYTES:size] == present[DIGEST_BYTES:size]
     return is_comparable and saved != present
+
+
+def without_samples(digest: bytes) -> bytes:
+    """Return the part that every saved digest has."""
+    return digest[:-DIGEST_BYTES] if len(digest) > DIGEST_BYTES + KEY_CHECK_BYTES else digest
 
 
 def _digest(parts: Iterable[object], keys: Encryption | None) -> bytes:
@@ -75,8 +94,20 @@ def _digest(parts: Iterable[object], keys: Encryption | None) -> bytes:
     )
 
 
-def _plain(values: list[Any]) -> list[object]:
-    """Flatten values, breadth first. The list is used as the queue."""
+def _of_samples(long: list[Any], keys: Encryption | None) -> bytes:
+    """Return the optional end of a digest, which covers the values that were too long for the rest."""
+    parts: list[object] = []
+    for value in long[:SAMPLES_MAX]:
+        if type(value) is range:
+            parts.append(value)
+        else:
+            ends = [] if type(value) is dict else [*value[:SAMPLE_ITEMS], *value[-SAMPLE_ITEMS:]]
+            parts += len(value), _plain(ends, [])
+    return _digest(parts, keys)[:DIGEST_BYTES] if parts else b""
+
+
+def _plain(values: list[Any], long: list[Any]) -> list[object]:
+    """Flatten values, breadth first. The list is used as the queue. Adds to `long` those it leaves out."""
     parts: list[object] = []
     for value in values:
         cls = type(value)
@@ -94,6 +125,8 @@ def _plain(values: list[Any]) -> list[object]:
             values += [value[name] for name in names]
         else:
             parts.append(SCALARS[cls].format(value) if cls in SCALARS and cls is not int else ...)
+            if cls in _SIZED:
+                long.append(value)
     return parts
 
 

@@ -25,6 +25,8 @@ DESCRIBED = 32
 """Its result was searched for facts, so a fact that is missing did not hold."""
 RECEIVES = 64
 """It is a wait of `ctx.receive`, so the code that opened it can answer."""
+AFTER_DEPLOY = 128
+"""Changed code saved it while the task had a backlog, so earlier signals were sent to other code."""
 
 
 @dataclass(slots=True)

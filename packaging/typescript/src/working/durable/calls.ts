@@ -22,7 +22,7 @@ import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
 import { AT_ONCE } from "./sequencer.js";
-import { checksum, type Fingerprint, identityOf, fingerprintOf } from "./fingerprints.js";
+import { checksum, type Fingerprint, identityOf } from "./fingerprints.js";
 
 const NO_TIMEOUT = -1;
 
@@ -176,11 +176,7 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
     const [children, isRaw] = [new Children(run.link), hasRawResult(rootOf(child, "its second argument"))];
     const { compensate } = options;
     const identity = identityOf(child, "the child");
-    if (op.saved && (fingerprintOf(op.saved).child ?? identity).join() !== identity.join())
-      run.checker.refuse(
-        "step_arguments_changed",
-        `${op.toString()} was saved for another task or input, so it would get the result of other work`,
-      );
+    run.checker.checkCall(op, identity);
     if (op.saved && compensate) run.compensations.addToCall(op, op.saved, child, compensate);
     const submit = async (): Promise<undefined> => {
       await run.prepareWait(op);

@@ -61,6 +61,11 @@ export class Failures {
     this.#unsaved.set(op, { error, value, losses: lossesOf(saved), position });
   }
 
+  /** Whether a step has failed in this run, and the code has begun nothing new since. */
+  get hasUnsaved(): boolean {
+    return this.#unsaved.size > 0;
+  }
+
   /** The outcome of a step covers the failures inside it. */
   forgetInside(op: Operation): void {
     for (const each of this.#unsaved.keys()) if (each.outer === op) this.#unsaved.delete(each);

@@ -21,6 +21,8 @@ export interface Fingerprint {
   replayed?: number;
   /** Checksums of the true answers of `ctx.patched` that came just before it, which it makes final. */
   follows?: string[];
+  /** Changed code saved it while the task had unread signals, which were sent to other code. */
+  isAfterDeploy?: boolean;
   /** It is a wait of `ctx.receive`, so the code that opened it can answer. */
   canAnswer?: boolean;
   /** The workflow of a call, or what a step has sent. */

@@ -170,6 +170,7 @@ async function waitForNewerWorker(run: Run, op: Operation, signal: Step, reason:
   const name = shorten(`${op.scope}decode again`, constants.NAME_CHARS_MAX);
   let tries = 0;
   while (replay.has({ kind: StepKind.STEP, name, occurrence: tries + 1 })) tries++;
+  if (!tries) run.checker.checkUnreadableSignal(op, signal, reason); // otherwise earlier code has failed too
   const delayMs = DECODE_DELAYS_MS[tries];
   if (delayMs === undefined) return;
   const counter = new Operation(StepKind.STEP, name, tries + 1, undefined, op.burst);

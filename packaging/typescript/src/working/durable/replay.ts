@@ -27,6 +27,8 @@ export class Replay {
   hasBranches = false;
   /** Whether the worker's code is not that of the run that got furthest. */
   hasCodeChanged = false;
+  /** The signals that arrived until this time were sent to earlier code. */
+  deployedAfterMs = 0;
   /** Whether the task has ever saved a step, even if it has continued as new since. */
   hasBegun = false;
   /** What earlier runs have published, once the saved steps are loaded. */
@@ -55,6 +57,7 @@ export class Replay {
   #highestPosition = 0;
   #highestDepth = 0;
   #added = 0;
+  #hadUnreadSignals = false;
   /** Whether this run has come to one of `failedSteps`. */
   #isRetrying = false;
 
@@ -67,6 +70,7 @@ export class Replay {
       const page = await link.ask("LoadSteps", { taskId, token, offset, replaysFailures: true });
       [offset, total] = [offset + page.steps.length, page.steps.length && page.total];
       for (const step of page.steps) if (step.isAwaited) steps.push(step);
+      this.#hadUnreadSignals ||= page.steps.some((step) => !step.isAwaited);
       this.hasCodeChanged = page.hasCodeChanged;
       this.hasBegun = page.hasBegun;
       this.published ??= page.published;
@@ -99,6 +103,10 @@ export class Replay {
     return op.kind === StepKind.STEP
       ? this.#inside.get(op.scope)?.find((step) => this.required.has(step))
       : undefined;
+  }
+
+  firstRequiredWaitInside(op: Operation): Step | undefined {
+    return this.#inside.get(op.scope)?.find((step) => step.kind !== StepKind.STEP && this.required.has(step));
   }
 
   /** How many steps earlier runs have saved inside this one. */
@@ -192,6 +200,7 @@ export class Replay {
       lastFailures: this.#failed.size ? [...this.#failed].slice(-LAST_FAILURES_MAX) : undefined,
       replayed: (!this.required.size && this.incompleteFailures) || undefined,
       follows: follows.length ? follows : undefined,
+      isAfterDeploy: (this.hasCodeChanged && this.hasBegun && this.#hadUnreadSignals && !facts.isOptional) || undefined,
       ...facts,
     };
     const ref = { ...this.ref(op), signature: pack(fingerprint, "the signature", Infinity) };
@@ -219,6 +228,11 @@ export class Replay {
     if (isFailure(step)) this.#failed.add(checksumOf(step));
     for (const answer of fingerprint.follows ?? []) this.followed.add(answer);
     this.harmlessFailures = Math.max(this.harmlessFailures, fingerprint.replayed ?? 0);
+    if (fingerprint.isAfterDeploy)
+      this.deployedAfterMs = Math.max(
+        this.deployedAfterMs,
+        step.kind === StepKind.STEP ? step.endedMs : step.createdMs,
+      );
     if (!fingerprint.isOptional) this.#unreached.add(step);
     if (step.kind === StepKind.STEP)
       this.#retriedUntilMs = Math.max(
