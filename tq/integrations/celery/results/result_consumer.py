@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+import weakref
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -39,6 +40,8 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
         self._watches: dict[int, Watch] = {}
         """By process id, so that a forked process opens its own."""
+        # Celery makes a consumer for each thread and never stops it, and the shared client keeps its watch.
+        weakref.finalize(self, _close_own, self._watches).atexit = False
         self._waiters = Waiters()
         self._unwatched: OrderedDict[str, None] = OrderedDict()
         self._unchecked: set[str] = set()
@@ -48,8 +51,7 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
         self.consume_from(initial_task_id)
 
     def stop(self) -> None:
-        if (watch := self._watches.get(os.getpid())) is not None:
-            watch.close()
+        _close_own(self._watches)
 
     def add_waiter(self, result: Any) -> None:
         if not result.on_ready.ready:
@@ -168,6 +170,11 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
     def _keep_if_awaited(self, key: str) -> None:
         if self._waiters.of(key):
             self._unwatched[key] = None
+
+
+def _close_own(watches: dict[int, Watch]) -> None:
+    if (watch := watches.get(os.getpid())) is not None:
+        watch.close()
 
 
 def _leaves(result: Any) -> Iterator[Any]:
