@@ -153,3 +153,16 @@ def test_long_work_has_a_bar_on_a_terminal_and_none_in_a_pipe(
     with progress("copying", 10) as advance:
         advance(10)
     assert "copying" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("form", "shown"), [("table", rb"caf\xe9"), ("yaml", rb'"caf\xE9"')])
+def test_an_ascii_stdout_gets_escapes(
+    admin: Admin, monkeypatch: pytest.MonkeyPatch, form: str, shown: bytes
+) -> None:
+    task_id = admin.submit("--type", "café")
+    monkeypatch.setenv("PYTHONIOENCODING", "ascii")
+
+    with admin.start("status", task_id, "--format", form, stdout=subprocess.PIPE) as process:
+        out, _ = process.communicate(timeout=DEADLINE_S)
+
+    assert (process.returncode, shown in out) == (0, True)

@@ -172,5 +172,7 @@ def _yaml(document: Document) -> str:
             is_printable = self.event.value.replace("\n", "").isprintable()  # type: ignore[union-attr]
             return super().choose_scalar_style() if is_printable else '"'
 
-    text = yaml.dump(document, Dumper=Dumper, sort_keys=False, allow_unicode=True, width=PIPE_COLUMNS)
+    # YAML reads an escape only between quotes, so stdout's own escapes would change the value.
+    is_unicode = (sys.stdout.encoding or "utf").lower().startswith("utf")
+    text = yaml.dump(document, Dumper=Dumper, sort_keys=False, allow_unicode=is_unicode, width=PIPE_COLUMNS)
     return escape_unprintable(text, lambda letter: ascii(letter)[1:-1])
