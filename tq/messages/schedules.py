@@ -32,7 +32,7 @@ class ScheduleSpec(NamedTuple):
 
     name: Name
     task: TaskSpec
-    cron: str = ""
+    cron: Annotated[str, Bounds(0, limits.TEXT_CHARS_MAX, multiline=True)] = ""
     tz: Name = "UTC"
     every_ms: DelayMs = 0
     overlap: str = "allow"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import uuid
 from functools import lru_cache
 
@@ -37,6 +38,7 @@ def check_policies(overlap: str, missed: str) -> None:
 
 def check_schedule(spec: ScheduleSpec) -> ScheduleSpec:
     """Return the schedule without its tasks' ids. Raises BadRequest or PayloadTooLarge."""
+    spec = spec._replace(cron=re.sub(r"\s", " ", spec.cron))  # a crontab may separate its fields with tabs
     if bool(spec.cron) == bool(spec.every_ms):
         raise BadRequest("a schedule needs either cron, such as '0 3 * * *', or an interval, such as '30s'")
     if spec.every_ms and spec.tz != "UTC":

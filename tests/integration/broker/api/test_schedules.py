@@ -16,7 +16,7 @@ async def test_rest_and_grpc_manage_the_same_schedules_across_a_restart(tmp_path
         async with httpx.AsyncClient(base_url=f"http://{address}/api/v1", trust_env=False) as http:
             body = {
                 "task": {"task_type": "t", "payload_json": [42]},
-                "cron": "0 9 * * MON",
+                "cron": "0\t9 * * MON",
                 "tz": "Asia/Tokyo",
             }
             assert "T00:00:00" in (await http.put("/schedules/a/b", json=body)).json()["next_run_at"]

@@ -30,7 +30,7 @@ from tq.messages import (
 )
 from tq.protocol.validate import check_request
 from tq.schedules.templates import Nodes
-from tq.task import TaskSpec
+from tq.task import NAME_CHARS_MAX, TaskSpec
 
 SchedulePath: TypeAlias = Annotated[Name, Path(description="The schedule's name.")]
 Overlap: TypeAlias = Literal["allow", "skip"]
@@ -39,7 +39,9 @@ _ACTIONS = ("pause", "resume", "trigger")
 
 
 class _Timing(StrictBody):
-    cron: Annotated[NameOrEmpty, OR_NULL, Field(description="Five fields, such as `0 3 * * *`.")] = ""
+    cron: Annotated[
+        str, Field(max_length=NAME_CHARS_MAX, description="Five fields, such as `0 3 * * *`."), OR_NULL
+    ] = ""
     tz: Annotated[Name, OR_NULL, Field(description="The IANA time zone of `cron`.")] = "UTC"
     every_seconds: Annotated[Delay, OR_NULL, Field(description="An interval of at least 1 second.")] = 0
     overlap: Annotated[Overlap, OR_NULL, Field(description="Whether to run beside an earlier run.")] = "allow"
