@@ -9,6 +9,7 @@ from itertools import islice
 from tq.broker.machine import isolation, parking
 from tq.broker.machine.exhaustion import FATAL_PREFIX
 from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, NO_CLOSURE, Closure, Key
+from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import (
     ALONE,
     BESIDE,
@@ -179,7 +180,7 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
         return unserved + _served_under_other_module(state, queue_type.queue, queue_type.task_type)
     slots = sum(group.slots for group in queue_type.groups)
     if not slots:
-        return f"every worker that serves type {queue_type.task_type!r} is draining"
+        return _why_no_slots(state, queue_type)
     if state.totals[IN_PROGRESS] >= state.lease_limit:
         return describe_lease_limit(state)
     if reserved := sum(isolation.count_reserved(state, group) for group in queue_type.groups):
@@ -192,6 +193,17 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
         f" of {_pluralize(workers, 'worker')} that can run it;"
         f" pending: {_pluralize(queue_type.counts[PENDING], 'task')} of this type;"
         " to run more at once, use tq-worker --concurrency auto or add workers"
+    )
+
+
+def _why_no_slots(state: MachineState, queue_type: ReadyQueue) -> str:
+    """The leader takes the slots of a disconnected worker away, and a worker may also do that itself."""
+    groups = (group for group in state.groups.values() if group.serves(queue_type))
+    if all(each.is_draining or each.is_exiting for group in groups for each in group.members.values()):
+        return f"every worker that serves type {queue_type.task_type!r} is draining"
+    return (
+        f"the workers that serve type {queue_type.task_type!r} are disconnected or offer no slots,"
+        " and may return"
     )
 
 

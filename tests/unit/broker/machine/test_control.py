@@ -230,7 +230,9 @@ def test_pending_task_says_why_it_is_not_running(scenario: Scenario) -> None:
     scenario.submit(spec(1), spec(2))
     assert scenario.wait_reason(1) == "no connected worker serves type 'send' on queue 'default'"
     scenario.open(capacity=0)
-    assert scenario.wait_reason(1) == "every worker that serves type 'send' is draining"
+    assert scenario.wait_reason(1) == (
+        "the workers that serve type 'send' are disconnected or offer no slots, and may return"
+    )
     scenario.apply(ChangeCapacity(b"w1", 1))
     assert scenario.wait_reason(2) == (
         "waiting for a free slot; in use: 1 slot of 1 worker that can run it; pending: 1 task of this type;"

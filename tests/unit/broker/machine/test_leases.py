@@ -20,6 +20,7 @@ from tq.broker.machine.commands import (
     CloseSession,
     DrainSessions,
     ExtendLeases,
+    RaiseVersion,
     SettleTasks,
     SubmitTasks,
 )
@@ -349,6 +350,11 @@ def test_waiting_task_says_that_every_worker_for_it_is_draining(scenario: Scenar
     scenario.apply(DrainSessions("w1"), SubmitTasks((spec(1),)))
 
     assert scenario.wait_reason(1) == "every worker that serves type 'send' is draining"
+    scenario.open("w2", capacity=0)
+    assert "are disconnected" in scenario.wait_reason(1)
+    scenario.apply(RaiseVersion(8))
+    scenario.apply(ChangeCapacity(b"w2", 0, is_draining=True))
+    assert scenario.wait_reason(1).endswith("is draining")
 
 
 def test_drain_survives_a_restart_and_older_session_rows_load(scenario: Scenario) -> None:
