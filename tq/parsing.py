@@ -11,6 +11,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from hashlib import blake2b
 from numbers import Real
 from typing import NamedTuple, TypeAlias
 
@@ -25,6 +26,7 @@ from tq.task import (
     DEAD_LETTER,
     IN_PROGRESS,
     LIMIT_SIZE_MAX,
+    NAME_CHARS_MAX,
     PENDING,
     PRIORITY_MAX,
     RATE_PERIOD_MS_MAX,
@@ -39,6 +41,7 @@ Timestamp: TypeAlias = datetime | str
 
 DURATION_MS_MAX = 100 * 365 * 24 * 3600 * 1000
 """100 years. More is a unit mistake."""
+_KEY_CHARS_KEPT = 200
 
 _UNITS = {
     1: "ms msec msecs millis millisecond milliseconds",
@@ -369,3 +372,11 @@ def _port(text: str, part: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= 65535):
         raise BadRequest(f"broker address {part!r}: port {text!r} is not a number from 1 to 65535")
     return int(text)
+
+
+def fit_key(key: str) -> str:
+    """Return the key or, if it is too long or not printable, its beginning and a hash."""
+    if len(key) <= NAME_CHARS_MAX and key.isprintable():
+        return key
+    digest = blake2b(key.encode(errors="surrogatepass"), digest_size=16).hexdigest()
+    return f"{''.join(filter(str.isprintable, key[:_KEY_CHARS_KEPT]))}#{digest}"

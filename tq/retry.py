@@ -27,7 +27,8 @@ class RetryPolicy(NamedTuple):
     strategy: EXPONENTIAL is base * factor^(n-1), FIXED is base, LINEAR is base * n, and CUSTOM is the n-th of
     `delays_ms`, repeating the last.
     factor_permille: 2000 doubles the delay each time.
-    cap_ms: maximum delay, including jitter. If you omit it, FIXED and CUSTOM delays are sent as written.
+    cap_ms: maximum delay, including jitter. The default applies only to EXPONENTIAL and LINEAR, with a
+    shorter base.
     jitter_permille: 100 spreads a delay over 90 % to 110 %.
     """
 

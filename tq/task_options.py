@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, get_type_hints
 
 from tq.bounds import Bounds, Option, OptionKind, Since, marker_of
+from tq.errors import BadRequest
 from tq.task import TaskSpec, TaskView
 
 
@@ -54,7 +55,7 @@ def _marked_options() -> Iterator[TaskOption]:
 
 
 OPTIONS = {option.name: option for option in _marked_options()}
-"""Every field of `TaskSpec` after the id, type and payload, in field order."""
+"""Every field of `TaskSpec` between the payload and `omitted`, in field order."""
 VIEW_OPTIONS = tuple(option for option in OPTIONS.values() if option.field in TaskView._fields)
 """The options that a `TaskView` has under the same field name."""
 REPORTED_OPTIONS = tuple(option for option in VIEW_OPTIONS if option.kind is not OptionKind.FLOW)
@@ -86,3 +87,16 @@ RULES = (
     Rule(OPTIONS["schedule_at"], OPTIONS["delay"], needs_other=False),
     Rule(OPTIONS["unique_ttl"], OPTIONS["unique_key"], needs_other=True),
 )
+
+
+def early_expiry_error(task: TaskSpec, now_ms: int) -> BadRequest | None:
+    """Return the error for a task that is sent now, if its `expires` would end before it is due."""
+    wait_ms = task.schedule_at_ms - now_ms if task.schedule_at_ms else task.delay_ms
+    if (flow := task.flow) is not None:
+        wait_ms = max(wait_ms, min(flow.debounce_ms, flow.debounce_max_wait_ms or flow.debounce_ms))
+    if wait_ms <= 0 or now_ms + wait_ms < task.expires_at_ms:
+        return None
+    return BadRequest(
+        f"{task.task_type} expires before it is due, so it would never run: expires counts from the send;"
+        " add the delay to it"
+    )

@@ -12,7 +12,7 @@ IMPORTS = """
 import io, logging, os, signal
 import pytest
 from tq.app.hints import warn_once
-from tq.broker.api import retry_policies
+from tq.broker.api import omitted_options
 from tq.client import role
 from tq.telemetry import logs
 """
@@ -35,7 +35,7 @@ LEAKS = {
         "signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL",
     ),
     "cached_warning": ("warn_once('again')", "warn_once('again') or 'again' in caplog.text"),
-    "set_of_warnings": ("retry_policies._warned.add(('a', 'b'))", "not retry_policies._warned"),
+    "set_of_warnings": ("omitted_options._warned.add('a')", "not omitted_options._warned"),
     "role": ("role.declare_worker_process()", "role.process_role() == 'client'"),
     "shared_fixture": ("request.getfixturevalue('shared')", "'SHARED' not in os.environ"),
 }

@@ -1,4 +1,4 @@
-"""A default of a retry policy that overrides a given value stays in force, and is reported once."""
+"""In every API, the defaults of a retry policy leave what its sender wrote."""
 
 import dataclasses
 import json
@@ -22,18 +22,18 @@ def in_seconds(retry):
 
 
 def through_python(name, retry, **options):
-    return Task(name, retry=Retry(**retry), **options).spec_with(ids.new_id()).retry
+    return Task(name, retry=Retry(**retry), **options).spec_with(ids.new_id())
 
 
 def through_rest(name, retry, **options):
     body = {"task_type": name, "retry": in_seconds(retry), **options}
-    return read_task(json.dumps(body).encode(), ids.new_id, False)[0].retry
+    return read_task(json.dumps(body).encode(), ids.new_id, False)[0]
 
 
 def through_grpc(name, retry, **options):
     fields = in_seconds(retry) | {"strategy": retry.get("strategy", "exponential").upper()}
     task = pb.TaskSpec(task_type=name, retry=pb.RetryPolicy(**fields), **options)
-    return submit_of([task], new_id=ids.new_id, batch=False).tasks[0].retry
+    return submit_of([task], new_id=ids.new_id, batch=False).tasks[0]
 
 
 every_api = pytest.mark.parametrize("send", [through_python, through_rest, through_grpc])
@@ -71,47 +71,54 @@ def test_the_jitter_of_the_longest_delay_stays_within_a_year():
 
 
 @every_api
-@pytest.mark.parametrize("strategy", ["exponential", "linear"])
-def test_a_growing_delay_stays_under_the_default_cap_with_one_warning(send, strategy, name, warnings):
-    for _ in range(2):
-        policy = send(name, {"strategy": strategy, "base": 7200})
+@pytest.mark.parametrize(
+    ("retry", "third_ms"),
+    [
+        ({"base": 86_400}, 96 * HOUR_MS),
+        ({"base": 3600}, 4 * HOUR_MS),
+        ({"strategy": "linear", "base": 7200}, 6 * HOUR_MS),
+        ({"strategy": "fixed", "base": 7200}, 2 * HOUR_MS),
+        ({"base": 3599}, HOUR_MS),
+        ({"base": 7200, "cap": 3600}, HOUR_MS),
+    ],
+)
+def test_the_default_cap_applies_only_to_a_shorter_base(send, retry, third_ms, name, warnings):
+    policy = send(name, retry).retry
 
-    assert 0.9 * HOUR_MS <= delay_ms(policy, 2, bytes(16)) <= HOUR_MS
-    (warning,) = warnings()
-    assert "set cap" in warning
+    assert delay_ms(policy._replace(jitter_permille=0), 3, bytes(16)) == third_ms
+    assert warnings() == []
 
 
 @every_api
-def test_more_delays_than_the_default_retries_are_reported(send, name, warnings):
-    send(name, {"strategy": "custom", "delays": [1, 2, 3, 4]})
-
-    (warning,) = warnings()
-    assert "set max_retries to 4" in warning
+@pytest.mark.parametrize(
+    ("delays", "options", "max_retries"),
+    [
+        (5, {}, 5),
+        (2, {}, 3),
+        (5, {"max_retries": 3}, 3),
+        (5, {"max_retries": 0}, 0),
+        (2, {"max_retries": 9}, 9),
+    ],
+)
+def test_an_omitted_max_retries_uses_every_listed_delay(send, delays, options, max_retries, name, warnings):
+    assert send(name, {"strategy": "custom", "delays": [1] * delays}, **options).max_retries == max_retries
+    assert warnings() == []
 
 
 @pytest.mark.parametrize("send", [through_rest, through_grpc])
 def test_delays_beside_another_strategy_are_reported(send, name, warnings):
-    assert send(name, {"strategy": "linear", "delays": [60]}).strategy == LINEAR
+    spec = send(name, {"strategy": "linear", "delays": [60] * 5})
 
+    assert (spec.retry.strategy, spec.max_retries) == (LINEAR, 3)
     (warning,) = warnings()
     assert "set the strategy to custom" in warning
 
 
-@every_api
-def test_nothing_is_reported_unless_a_default_overrides_a_value(send, name, warnings):
-    send(name, {"base": 3600})
-    send(name, {"base": 7200, "cap": 3600})
-    send(name, {"strategy": "fixed", "base": 7200})
-    send(name, {"strategy": "custom", "delays": [1, 2, 86_400]})
-    send(name, {"strategy": "custom", "delays": [1, 2, 3, 4]}, max_retries=4)
+def test_a_send_uses_the_delays_that_are_in_force():
+    task = App().task(retry=[1] * 5)(lambda: None)
+    senders = [task, task.options(retry=[1] * 7), task.options(max_retries=3), task.options(retry=Retry())]
 
-    assert warnings() == []
-
-
-def test_a_task_warns_when_it_is_declared(name, warnings):
-    App().task(name=name, retry=Retry(base="2h"))(lambda: None)
-
-    assert len(warnings()) == 1
+    assert [each.prepare().task.spec_with(b"").max_retries for each in senders] == [5, 7, 3, 3]
 
 
 def test_rustq_attempts_beyond_the_default_retries_are_reported(caplog):

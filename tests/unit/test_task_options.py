@@ -22,7 +22,16 @@ from tq.clock import SystemClock
 from tq.errors import BadRequest, Unsupported
 from tq.proto import taskqueue_pb2 as pb
 from tq.retry import DEFAULT_RETRY
-from tq.task import FlowSpec, TaskSpec, TaskView
+from tq.task import (
+    OMITS_ALL,
+    OMITS_MAX_RETRIES,
+    OMITS_PRIORITY,
+    OMITS_QUEUE,
+    OMITS_TIMEOUT,
+    FlowSpec,
+    TaskSpec,
+    TaskView,
+)
 from tq.task_options import OPTIONS, REPORTED_OPTIONS, RULES
 
 ID, OTHER_ID = bytes(range(16)), bytes(range(1, 17))
@@ -89,19 +98,27 @@ every_api = pytest.mark.parametrize("convert", [through_task, through_rest, thro
 every_option = pytest.mark.parametrize("option", OPTIONS.values(), ids=OPTIONS)
 
 
-def test_every_field_after_the_payload_is_marked_as_an_option():
-    assert tuple(option.field for option in OPTIONS.values()) == TaskSpec._fields[3:]
+def test_every_field_between_the_payload_and_omitted_is_marked_as_an_option():
+    assert (*(option.field for option in OPTIONS.values()), "omitted") == TaskSpec._fields[3:]
 
 
 @every_api
 @every_option
 def test_option_reaches_its_own_field(convert, option):
-    assert convert(with_needed(option)) == spec_with(with_needed(option))
+    bits = {
+        "queue": OMITS_QUEUE,
+        "priority": OMITS_PRIORITY,
+        "timeout": OMITS_TIMEOUT,
+        "max_retries": OMITS_MAX_RETRIES,
+    }
+    expected = spec_with(with_needed(option))._replace(omitted=OMITS_ALL - bits.get(option.name, 0))
+
+    assert convert(with_needed(option)) == expected
 
 
 @every_api
 def test_omitted_options_keep_their_defaults(convert):
-    assert convert([]) == BLANK
+    assert convert([]) == BLANK._replace(omitted=OMITS_ALL)
 
 
 def test_proto_and_rest_body_have_no_field_without_an_option():
@@ -158,7 +175,9 @@ def test_python_counts_a_zero_delay_as_given():
 def test_grpc_reads_a_negligible_duration_as_unset(fields):
     task = pb.TaskSpec(task_type="a", unique_key="k", **fields)
 
-    assert submit_of([task], new_id=lambda: ID, batch=False).tasks == (BLANK._replace(unique_key="k"),)
+    assert submit_of([task], new_id=lambda: ID, batch=False).tasks == (
+        BLANK._replace(unique_key="k", omitted=OMITS_ALL),
+    )
 
 
 @pytest.mark.parametrize("option", REPORTED_OPTIONS, ids=lambda option: option.name)

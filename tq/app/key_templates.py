@@ -14,9 +14,9 @@ from tq.app.options import SubmitOptions
 from tq.app.values.classes import signature_of
 from tq.app.values.encrypted_text import encrypt_key
 from tq.app.values.encryption import Encryption, digest, warn_if_digests_will_change
-from tq.client.flow import Rate, fit_key, flow_spec, listed
+from tq.client.flow import Rate, flow_spec, listed
 from tq.errors import BadRequest
-from tq.parsing import COST_EXAMPLE, cost_permille
+from tq.parsing import COST_EXAMPLE, cost_permille, fit_key
 from tq.task import COST_MAX, ConcurrencySpec, FlowSpec, RateSpec, TaskSpec
 
 _KEY_FIELDS = ("concurrency_key", "rate_key", "fair_key", "debounce_key")
@@ -259,8 +259,13 @@ def key_templates(
     given = options.concurrency, options.rate, options.debounce, options.breaker, options.unique
     if all(one is None for one in given) and not options.fair_by:
         return None
+    return KeyTemplates(name, key_signature(function), options, encryption)
+
+
+def key_signature(function: Callable[..., object]) -> inspect.Signature:
+    """Return the parameters that a task's templates may name."""
     signature = signature_of(function, follow_wrapped=False)
     # A decorator that forwards (*args, **kwargs) hides the names of the parameters.
     if all(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in signature.parameters.values()):
-        signature = signature_of(function)
-    return KeyTemplates(name, signature, options, encryption)
+        return signature_of(function)
+    return signature

@@ -10,7 +10,7 @@ from tq import ids
 from tq.client.task import Task
 from tq.errors import BadRequest, Outcome, PayloadTooLarge, TqError
 from tq.limits import BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX, CHANGE_TASKS_MAX, FRAME_BYTES_MAX
-from tq.messages import Import, Submit, Submitted
+from tq.messages import Existing, Import, Submit, Submitted
 from tq.protocol.validate import check_request
 from tq.task import EndedTask, TaskSpec
 
@@ -109,8 +109,15 @@ def _extras_bytes_max(task: TaskSpec | EndedTask) -> int:
     return size + (10 * (8 + len(task.retry.delays_ms)) if task.retry else 0)
 
 
-def submitted_ids(submit: Submit, submitted: Submitted) -> list[str]:
-    """Return the task ids in order. A deduplicated task gets the id of the existing one."""
+def submitted_ids(
+    submit: Submit, submitted: Submitted, offset: int = 0, duplicates: list[Existing] | None = None
+) -> list[str]:
+    """Return the task ids in order. A deduplicated task gets the id of the existing one.
+
+    duplicates: receives those tasks, with positions that count the `offset` tasks of earlier requests.
+    """
+    if duplicates is not None:
+        duplicates += [each._replace(position=offset + each.position) for each in submitted.existing]
     texts = list(map(ids.to_text, map(_ID_OF, submit.tasks)))
     for existing in submitted.existing:
         texts[existing.position] = ids.to_text(existing.task_id)

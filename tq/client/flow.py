@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from hashlib import blake2b
 from typing import Any, TypeAlias, TypeVar
 
 from tq.errors import BadRequest
 from tq.messages.flow import SetLimit
-from tq.parsing import COST_EXAMPLE, Duration, cost_permille, duration_ms, parse_rate
+from tq.parsing import COST_EXAMPLE, Duration, cost_permille, duration_ms, fit_key, parse_rate
 from tq.retry import DELAY_MS_MAX
 from tq.task import (
     LIMIT_SIZE_MAX,
@@ -22,8 +21,6 @@ from tq.task import (
     RateSpec,
     limits_problem,
 )
-
-_READABLE_CHARS = 200
 
 
 @dataclass(frozen=True)
@@ -209,14 +206,6 @@ def _known_cost(rate: Rate, has_templates: bool) -> int:
             f"cost is {rate.cost!r:.80}, but only a task function has parameters; write cost=500"
         )
     return UNIT_COST
-
-
-def fit_key(key: str) -> str:
-    """Return the key or, if it is too long or not printable, its beginning and a hash."""
-    if len(key) <= NAME_CHARS_MAX and key.isprintable():
-        return key
-    digest = blake2b(key.encode(errors="surrogatepass"), digest_size=16).hexdigest()
-    return f"{''.join(filter(str.isprintable, key[:_READABLE_CHARS]))}#{digest}"
 
 
 def clear_request(queue: str | None, task_type: str | None, name: str | None) -> SetLimit:

@@ -13,20 +13,23 @@ from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flo
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.parsing import Duration, Timestamp, duration_ms, parse_priority, to_epoch_ms
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
-from tq.retry_defaults import overridden_values, with_written_delays
+from tq.retry_defaults import UNUSED_DELAYS, default_max_retries, has_unused_delays, with_written_delays
 from tq.task import (
-    DEFAULT_MAX_RETRIES,
     DEFAULT_PRIORITY,
     DEFAULT_QUEUE,
     DEFAULT_TIMEOUT_MS,
     DEPENDENCIES_MAX,
     METADATA_BYTES_MAX,
     NAME_CHARS_MAX,
+    OMITS_MAX_RETRIES,
+    OMITS_OTHERS,
+    OMITS_PRIORITY,
+    OMITS_QUEUE,
+    OMITS_TIMEOUT,
     PAYLOAD_BYTES_MAX,
     RETRIES_MAX,
     UNIQUE_KEY_CHARS_MAX,
     FlowSpec,
-    Priority,
     TaskSpec,
 )
 from tq.task_options import OPTIONS, RULES
@@ -51,8 +54,6 @@ _RULES = tuple((rule.option.position, rule) for rule in RULES)
 _NO_METADATA: Mapping[str, str] = {}
 _NO_ID = b""
 _new_tuple = tuple.__new__
-_NORMAL = Priority.NORMAL
-"""The default argument, compared by identity to skip validation."""
 
 
 class Task:
@@ -64,14 +65,14 @@ class Task:
         self,
         task_type: str,
         payload: bytes = b"",
-        priority: PriorityLike = Priority.NORMAL,
+        priority: PriorityLike | None = None,
         *,
         task_id: str | UUID | None = None,
-        queue: str = DEFAULT_QUEUE,
+        queue: str | None = None,
         schedule_at: Timestamp | None = None,
         delay: Duration | None = None,
         timeout: Duration | None = None,
-        max_retries: int = DEFAULT_MAX_RETRIES,
+        max_retries: int | None = None,
         retry: RetryLike | None = None,
         dependencies: Sequence[str | UUID] = (),
         expires_at: Timestamp | None = None,
@@ -135,6 +136,10 @@ class Task:
         spec = self._spec
         return spec if spec.task_id else TaskSpec._make((fresh_id, *spec[1:]))
 
+    def _without_omissions(self) -> Task:
+        """Return a copy to which the broker adds no declared option, because its sender knows them all."""
+        return Task.from_spec(_new_tuple(TaskSpec, (*self._spec[:-1], 0)))
+
     def __eq__(self, other: object) -> bool:
         return self._spec == other._spec if isinstance(other, Task) else NotImplemented
 
@@ -149,14 +154,14 @@ class Task:
 def task_spec(
     task_type: str,
     payload: bytes,
-    priority: PriorityLike,
+    priority: PriorityLike | None,
     task_id: bytes,
-    queue: str,
+    queue: str | None,
     *,
     schedule_at: Timestamp | None,
     delay: Duration | None,
     timeout: Duration | None,
-    max_retries: int,
+    max_retries: int | None,
     retry: RetryLike | None,
     dependencies: Sequence[str | UUID],
     expires_at: Timestamp | None,
@@ -171,7 +176,11 @@ def task_spec(
     Pass the first five by position: with more keywords, CPython builds a dict for the call.
     """
     _check_name(task_type, "task_type")
-    if queue is not DEFAULT_QUEUE:
+    omitted = OMITS_OTHERS
+    if queue is None:
+        queue = DEFAULT_QUEUE
+        omitted |= OMITS_QUEUE
+    else:
         _check_name(queue, "queue")
     if type(payload) is not bytes:
         payload = _bytes(payload)
@@ -180,7 +189,15 @@ def task_spec(
             f"the payload has {len(payload)} bytes, at most {PAYLOAD_BYTES_MAX} are allowed; "
             "keep large data elsewhere and send a reference"
         )
-    if type(max_retries) is not int or not 0 <= max_retries <= RETRIES_MAX:
+    if priority is None:
+        omitted |= OMITS_PRIORITY
+    if timeout is None:
+        omitted |= OMITS_TIMEOUT
+    policy = None if retry is None else _checked_policy(retry, task_type)
+    if max_retries is None:
+        max_retries = default_max_retries(policy)
+        omitted |= OMITS_MAX_RETRIES
+    elif type(max_retries) is not int or not 0 <= max_retries <= RETRIES_MAX:
         raise BadRequest(f"max_retries is {max_retries!r}; it must be a number from 0 to {RETRIES_MAX}")
     # In field order: keywords, or TaskSpec's own constructor, would slow every submit.
     fields = (
@@ -188,12 +205,12 @@ def task_spec(
         task_type,
         payload,
         queue,
-        DEFAULT_PRIORITY if priority is _NORMAL else priority_number(priority),
+        DEFAULT_PRIORITY if priority is None else priority_number(priority),
         0 if schedule_at is None else to_epoch_ms(schedule_at, "schedule_at"),
         0 if delay is None else _option_ms(delay, "delay"),
         DEFAULT_TIMEOUT_MS if timeout is None else _option_ms(timeout, "timeout"),
         max_retries,
-        None if retry is None else _checked_policy(retry, task_type, max_retries),
+        policy,
         _dependencies(dependencies) if dependencies else (),
         0 if expires_at is None else to_epoch_ms(expires_at, "expires_at"),
         _unique_key(unique_key) if unique_key else "",
@@ -201,6 +218,7 @@ def task_spec(
         _metadata(metadata) if metadata else {},
         0 if result_ttl is None else _option_ms(result_ttl, "result_ttl"),
         flow,
+        omitted,
     )
     spec = _new_tuple(TaskSpec, fields)
     # A delay of 0 is stored like no delay, but it counts as given.
@@ -236,16 +254,16 @@ def _option_ms(value: Duration, name: str) -> int:
     return ms
 
 
-def _checked_policy(retry: RetryLike, task_type: str, max_retries: int) -> RetryPolicy:
+def _checked_policy(retry: RetryLike, task_type: str) -> RetryPolicy:
     policy = with_written_delays(_policy(retry))
-    for text in overridden_values(policy, max_retries, cap_name="cap"):
-        _warn_once(task_type, text)
+    if has_unused_delays(policy):
+        _warn_of_unused_delays(task_type)
     return policy
 
 
 @lru_cache(maxsize=WARNINGS_REMEMBERED_MAX)
-def _warn_once(task_type: str, text: str) -> None:
-    logging.getLogger("tq.client").warning("%s: %s", task_type, text)
+def _warn_of_unused_delays(task_type: str) -> None:
+    logging.getLogger("tq.client").warning("%s: %s", task_type, UNUSED_DELAYS)
 
 
 def _policy(retry: RetryLike) -> RetryPolicy:

@@ -17,11 +17,15 @@ class Done(NamedTuple):
 
 
 class Existing(NamedTuple):
-    """A submitted task that was deduplicated by id or unique key."""
+    """A submitted task that was deduplicated by id or unique key.
+
+    other_type: the type of the task that holds the unique key, if that differs from the submitted type.
+    """
 
     position: int
     task_id: Uuid
     created_ms: int
+    other_type: Annotated[str, Since(9)] = ""
 
 
 class Submitted(NamedTuple):
@@ -320,6 +324,7 @@ class Delivery(NamedTuple):
     last attempt, until it ends.
     restarts: how often it was retried with `Retry.restart`, itself or through its chain or group.
     has_not_begun: whatever `saved_steps` and `restarts` suggest, `Register.parking_types` does not apply yet.
+    spans_deploy: `Register.parks_on_deploys` applies to it in this session.
     """
 
     task_id: Uuid
@@ -342,6 +347,7 @@ class Delivery(NamedTuple):
     is_isolated: Annotated[bool, Since(3)] = False
     restarts: Annotated[int, Since(4)] = 0
     has_not_begun: bool = False
+    spans_deploy: Annotated[bool, Since(9)] = False
 
 
 class Claimed(NamedTuple):

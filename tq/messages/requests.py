@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
 from tq.bounds import Bounds, Columns, EpochMs, Since, Uuid
+from tq.messages.declared import DeclaredOptions
 from tq.messages.replies import LeaseRef
 from tq.parameters import Parameters
 from tq.retry import DELAY_MS_MAX
@@ -249,6 +251,18 @@ _Declared: TypeAlias = Annotated[tuple[Name, Parameters], Columns("task_type", "
 _Weight: TypeAlias = Annotated[
     tuple[Name, Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]], Columns("queue", "weight")
 ]
+_HINT_9 = Since(9, cluster_version=8, is_hint=True)
+
+
+class QueueOrder(IntEnum):
+    """Which of a worker's queues gives it its next task, among those with a task of the highest priority."""
+
+    OLDEST_FIRST = 0
+    """The one whose task has waited longest."""
+    IN_TURN = 1
+    """The one after the queue of its last task."""
+    AS_LISTED = 2
+    """The first."""
 
 
 class Register(NamedTuple):
@@ -270,6 +284,12 @@ class Register(NamedTuple):
     parking_types: the task types with `on_exhausted="park"`. If an attempt in this session would dead-letter
     such a task after it has begun its steps, the task is parked until a retry. `tq.task.OTHER_TYPES` stands
     for the types outside `task_types`. `Registered.parks` says whether the broker follows this.
+    parks_on_deploys: a task is also parked in that way if it has compensations, and other code has run it
+    since it registered one.
+    deploy_exceptions: the task types for which the opposite of `parks_on_deploys` holds.
+    queue_order: a `QueueOrder`. `queue_weights` override it.
+    task_options: the options in the definitions of its task types; see `TaskSpec.omitted`. If workers differ,
+    the one that started last counts.
     """
 
     session_id: Uuid
@@ -295,6 +315,12 @@ class Register(NamedTuple):
     is_draining: Annotated[bool, Since(5, cluster_version=5, is_hint=True)] = False
     parking_types: Annotated[
         tuple[Name, ...], Bounds(0, limits.NAMES_MAX), Since(6, cluster_version=6, is_hint=True)
+    ] = ()
+    parks_on_deploys: Annotated[bool, _HINT_9] = False
+    deploy_exceptions: Annotated[tuple[Name, ...], Bounds(0, limits.NAMES_MAX), _HINT_9] = ()
+    queue_order: Annotated[int, Bounds(0, len(QueueOrder) - 1), _HINT_9] = 0
+    task_options: Annotated[
+        tuple[DeclaredOptions, ...], Bounds(0, limits.NAMES_MAX, distinct=True), _HINT_9
     ] = ()
 
 

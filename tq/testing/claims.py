@@ -33,6 +33,7 @@ from tq.messages import (
 from tq.version import VERSION
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.batches.backlog import Backlog
+from tq.worker.declared_options import task_options
 from tq.worker.diagnostics.compensated_failures import CompensatedFailures
 from tq.worker.link.result_sender import LeaseKey, describe_unknown_limit
 
@@ -69,6 +70,7 @@ class Claimer:
         if served.ordinary_types:
             # A fallback's session would also receive the items of batches.
             sessions.insert(0 if served.fallback is None else len(sessions), (served.ordinary_types, None))
+        parks_on_deploys, deploy_exceptions = served.deploy_parking
         for task_types, batch in sessions:
             any_type = batch is None and served.fallback is not None
             await self._connection.request(
@@ -83,6 +85,9 @@ class Claimer:
                     any_type=any_type,
                     code=code,
                     parking_types=served.parking_types if batch is None else (),
+                    parks_on_deploys=parks_on_deploys,
+                    deploy_exceptions=deploy_exceptions,
+                    task_options=task_options(served, task_types),
                 )
             )
             if deliveries := await (self._claim(1) if batch is None else self._claim_batch(batch)):

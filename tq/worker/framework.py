@@ -13,7 +13,7 @@ from tq.app.app import App
 from tq.app.context import TaskContext
 from tq.app.definition import ExecutorKind
 from tq.app.parameters import parameters_of
-from tq.messages import Delivery
+from tq.messages import Delivery, QueueOrder
 from tq.parameters import Parameters
 from tq.worker.attempt import AttemptResult, truncate_error
 from tq.worker.deferred import DeferredResult
@@ -26,6 +26,7 @@ __all__ = [
     "FrameworkApp",
     "HeldTask",
     "Parameters",
+    "QueueOrder",
     "RunningWorker",
     "TaskContext",
     "WorkerFlags",
@@ -59,7 +60,7 @@ class WorkerPlan(NamedTuple):
     A child process is replaced after exactly `max_tasks_per_child` tasks, or after a task that leaves its
     resident set above `max_bytes_per_child`. These replace tq's default limits on a child's tasks and memory.
     If your framework logs each success itself, set `logs_completions=False` to turn off the worker's `Task
-    completed` line.
+    completed` line. `queue_order` applies unless the worker has `--queue-weights`.
     """
 
     kind: ExecutorKind
@@ -67,6 +68,7 @@ class WorkerPlan(NamedTuple):
     max_tasks_per_child: int | None = None
     max_bytes_per_child: int | None = None
     logs_completions: bool = True
+    queue_order: QueueOrder = QueueOrder.OLDEST_FIRST
 
 
 class HeldTask(NamedTuple):

@@ -21,7 +21,7 @@ from tq.clock import SystemClock
 from tq.errors import BrokerUnavailable, TqError
 from tq.host import new_worker_loop
 from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
-from tq.messages import Abort, Delivery, Drain, Reply
+from tq.messages import Abort, Delivery, Drain, QueueOrder, Reply
 from tq.version import VERSION
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.cli.settings import connect_options
@@ -31,7 +31,7 @@ from tq.worker.link.result_sender import LeaseKey, Requester
 from tq.worker.link.session_prefetch import SessionPrefetch
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
 
-__all__ = ["FLUSH_SECONDS", "LeaseKey", "Session", "SessionListener"]
+__all__ = ["FLUSH_SECONDS", "LeaseKey", "QueueOrder", "Session", "SessionListener"]
 
 FLUSH_SECONDS = 10.0
 """How long a stopping session waits for the last settles. Covers an election."""
@@ -68,9 +68,17 @@ class Session:
 
     dialing: the connection settings, such as those from `App.dialing()`.
     worker_id: if empty, the host name and process id.
+    queue_order: how the broker chooses between its queues.
     """
 
-    def __init__(self, dialing: ConnectionSettings, worker_id: str, listener: SessionListener) -> None:
+    def __init__(
+        self,
+        dialing: ConnectionSettings,
+        worker_id: str,
+        listener: SessionListener,
+        *,
+        queue_order: QueueOrder = QueueOrder.OLDEST_FIRST,
+    ) -> None:
         host, self._pid = socket.gethostname(), os.getpid()
         identity = WorkerIdentity(
             session_id=ids.new_id(),
@@ -82,6 +90,7 @@ class Session:
             pid=self._pid,
             version=VERSION,
             any_type=True,
+            queue_order=int(queue_order),
         )
         self._listener = listener
         self._loop = new_worker_loop()

@@ -126,3 +126,37 @@ test("another value is refused", () => {
   assert.throws(() => new tq.App({ onExhausted: "pause" }), /onExhausted is 'pause'/);
   assert.throws(() => new tq.App().task("a", { onExhausted: true }, () => {}), /onExhausted is true/);
 });
+
+for (const [onExhausted, status, refunds] of [
+  [undefined, "blocked", []],
+  ["dead_letter", "dead_letter", ["refund"]],
+]) {
+  test(`with onExhausted ${onExhausted}, a deployed bug leaves a task ${status}`, async (t) => {
+    const [queue, effects] = [randomUUID(), []];
+    let hasFailed = false;
+    const release = (label, below) => {
+      const app = new tq.App({ onExhausted, logger: { info() {}, warn() {}, error() {} } });
+      const refund = app.task("refund", { queue }, () => effects.push("refund"));
+      const order = app.task("order", { queue, maxRetries: 0 }, async (_, ctx) => {
+        await ctx.compensate("refund", refund.si());
+        await ctx.waitForSignal("packed");
+        below();
+      });
+      app.work({ queues: [queue], signals: false, release: label });
+      t.after(() => app.drain());
+      return { app, order };
+    };
+    const first = release("v1", () => undefined);
+    const handle = await first.order.send();
+    await reaches(handle, "blocked");
+    await first.app.drain();
+
+    release("v2", () => (hasFailed = true) && null.typo);
+    await handle.signal("packed");
+    await until(() => hasFailed);
+
+    await reaches(handle, status);
+    await until(() => effects.length === refunds.length);
+    assert.deepEqual(effects, refunds);
+  });
+}

@@ -137,23 +137,59 @@ test("metadata of any name reaches the handler", async (t) => {
   ]);
 });
 
-test("a duration that ends before the task is due gets one warning, and a deadline none", async (t) => {
-  const warned = [];
-  const note = ({ message }) =>
-    /expires before it is due/.test(message) && warned.push(message.split(" ")[0]);
-  process.on("warning", note);
-  t.after(() => process.off("warning", note));
+test("a duration that ends before the task is due is refused, and a deadline is not", async () => {
   const inHours = (hours) => new Date(Date.now() + hours * 3_600_000);
+  const task = app.external("expiring", { queue: "expiring", expires: "2h" });
 
-  for (const [name, options] of Object.entries({
-    delayed: { delay: "5h" },
-    scheduled: { scheduleAt: inHours(5) },
-    timely: { delay: "1h" },
-    deadline: { delay: "5h", expires: inHours(2) },
-  })) {
-    const task = new tq.App().external(name, { queue: "expiring", expires: "2h" });
-    await Promise.all([task.send({}, options), task.s({}, options).send()]);
+  for (const options of [{ delay: "5h" }, { scheduleAt: inHours(5) }, { debounce: "5h" }]) {
+    await assert.rejects(task.send({}, options), /expires before it is due/);
+    await assert.rejects(task.s({}, options).send(), /expires before it is due/);
   }
+  for (const options of [{ delay: "1h" }, { delay: "5h", expires: inHours(2) }])
+    assert.equal((await (await task.send({}, options)).info()).status, "scheduled");
+});
 
-  assert.deepEqual(warned, ["delayed", "scheduled"]);
+test("a send whose uniqueKey another type holds is refused", async () => {
+  const options = { queue: "unserved", uniqueKey: randomUUID() };
+  const { id } = await app.external("charge").send({}, options);
+
+  assert.equal((await app.external("charge").send({}, options)).id, id);
+  await assert.rejects(app.external("mail").send({}, options), /mail was not sent: the charge task/);
+});
+
+test("a unique task may send itself its own call or a signal, and no other work", async (t) => {
+  const [own, queue] = [new tq.App({ logger: { info() {}, warn() {}, error() {} } }), randomUUID()];
+  const sends = {
+    same: (input) => crawl.send(input),
+    signal: (input) => crawl.s({ ...input, page: 2 }).signal("more", null, { key: "k" }),
+    other: (input) => crawl.send({ ...input, page: 2 }),
+    delayed: (input) => crawl.send(input, { delay: "1m" }),
+    durable: (input, ctx) => ctx.send("next", crawl.s({ ...input, page: 2 })),
+  };
+  const crawl = own.task(queue, { queue, unique: "{site}" }, async (input, ctx) => {
+    await sends[input.site](input, ctx);
+  });
+  own.work({ queues: [queue], signals: false });
+  t.after(() => own.drain());
+
+  for (const site of ["same", "signal"]) await (await crawl.send({ site })).result();
+  for (const site of ["other", "delayed", "durable"])
+    await assert.rejects((await crawl.send({ site })).result(), /fatal: .*running task holds its unique key/);
+});
+
+test("a sender that states no options gets those of the worker, and every listed delay is used", async (t) => {
+  const [own, queue] = [new tq.App({ logger: { info() {}, warn() {}, error() {} } }), randomUUID()];
+  let runs = 0;
+  const retry = { delays: Array(5).fill("1ms") };
+  const task = own.task(queue, { queue, retry, unique: "{user.id}", uniqueTtl: "1h" }, () => {
+    throw new Error(`run ${++runs}`);
+  });
+  own.work({ queues: [queue], signals: false });
+  t.after(() => own.drain());
+  await assert.rejects((await task.send({ user: { id: 1 } })).result(), /failed 6 of 6/);
+
+  const handle = await app.external(queue).send({ user: { id: 2 } });
+
+  await assert.rejects(handle.result(), /failed 6 of 6/);
+  assert.equal((await task.send({ user: { id: 2 } })).id, handle.id);
 });

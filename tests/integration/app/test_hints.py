@@ -17,7 +17,7 @@ def hints(caplog):
 
 
 @pytest.mark.parametrize("options", [{}, {"unique_ttl": "1h"}])
-def test_a_unique_session_continues_as_the_warning_says(tq_app, app, hints, options):
+def test_a_unique_session_continues_as_the_error_says(tq_app, app, hints, options):
     @app.task(name="session", unique="{user}", **options)
     def session(user: str, changes: dict, turns: int = 2):
         ctx = current()
@@ -37,10 +37,8 @@ def test_a_unique_session_continues_as_the_warning_says(tq_app, app, hints, opti
     assert tq_app.finish(app.handle(tq_app.finish(start("ann", {"unique": None})))) == "second"
     assert hints() == []
 
-    with pytest.raises(TaskFailed):
+    with pytest.raises(TaskFailed, match=r"\.options\(unique=None\)"):
         tq_app.finish(start("bob", {}))
-    (hint,) = hints()
-    assert ".options(unique=None)" in hint
 
 
 FLOWS = {
@@ -91,26 +89,31 @@ def replaces(items):
     return items
 
 
+@pytest.mark.parametrize("handler", [sorts_in_place, sorts_after_answering])
+def test_a_batch_that_is_reordered_in_place_fails_if_the_order_matters(tq_app, app, handler):
+    index = app.batch(name="index", size=3)(handler)
+    handles = [index.send(item) for item in (3, 1, 2)]
+
+    for each in handles:
+        with pytest.raises(TaskFailed, match=r"reordered its list in place.*sorted\(items\)"):
+            tq_app.finish(each)
+
+
 @pytest.mark.parametrize(
-    ("handler", "results", "is_warned"),
+    ("handler", "results"),
     [
-        (sorts_in_place, [10, 20, 30], True),
-        (sorts_after_answering, [30, 10, 20], True),
-        (sorts_a_copy, [30, 10, 20], False),
-        (consumes, [30, 10, 20], False),
-        (replaces, [30, 10, 20], False),
-        (lambda items: items.sort(), [None] * 3, False),
-        (lambda items: items.sort() or ["ok"] * 3, ["ok"] * 3, False),
+        (sorts_a_copy, [30, 10, 20]),
+        (consumes, [30, 10, 20]),
+        (replaces, [30, 10, 20]),
+        (lambda items: items.sort(), [None] * 3),
+        (lambda items: items.sort() or ["ok"] * 3, ["ok"] * 3),
     ],
 )
-def test_a_batch_that_is_reordered_in_place_warns_if_the_order_matters(
-    tq_app, app, hints, handler, results, is_warned
-):
+def test_a_batch_may_change_its_list_if_no_result_can_be_swapped(tq_app, app, handler, results):
     index = app.batch(name="index", size=3)(handler)
     handles = [index.send(item) for item in (3, 1, 2)]
 
     assert [tq_app.finish(each) for each in handles] == results
-    assert ["sorted(items)" in hint for hint in hints()] == [True] * is_warned
 
 
 def test_a_task_that_a_startup_hook_registers_is_reported(tq_app, app, hints):

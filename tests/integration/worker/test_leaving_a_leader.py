@@ -55,7 +55,10 @@ async def test_the_worker_of_a_single_broker_sends_only_heartbeats(app, trio):
 
 def test_the_lease_keeper_asks_the_workers_addresses_and_follows_the_answer():
     identity = {"session_id": "00" * 16, "worker_id": "w", "queues": [], "task_types": []}
-    session = KeptSession(identity | {"parking_types": [], "parameters": []}, parse_addresses("a:1,b:1,c:1"))
+    session = KeptSession(
+        identity | dict.fromkeys(("parking_types", "deploy_exceptions", "parameters"), ()),
+        parse_addresses("a:1,b:1,c:1"),
+    )
     dial = session.rotation.next_dial()
     assert [str(each.address) for each in dial.listed] == ["a:1", "b:1", "c:1"]
     dial.successor = "c:1"

@@ -20,10 +20,14 @@ async def test_worker_warns_once_and_only_about_a_limit_that_nobody_turned_off(t
     with logged() as log:
         handles = [await limited.asend(1), await limited.options(**{option: None}).asend(2)]
         tq_broker.advance(1)
-        async with AsyncClient(tq_broker.address) as client, working(tq_broker, app):
-            await client.wait_for_results([handle.id for handle in handles], 60)
-            assert not log.lines("limits_missing")
-            await client.wait_for_results([await client.submit_task("limited", b"[1]") for _ in range(3)], 60)
+        async with AsyncClient(tq_broker.address) as client:
+            undeclared = [await client.submit_task("limited", b"[1]", delay="1h") for _ in range(3)]
+            async with working(tq_broker, app):
+                await client.wait_for_results([handle.id for handle in handles], 60)
+                assert not log.lines("limits_missing")
+                for task_id in undeclared:
+                    await client.run_now(task_id)
+                await client.wait_for_results(undeclared, 60)
     await app.aclose()
     (line,) = log.lines("limits_missing")
     assert f"without: {option};" in line["message"]

@@ -31,6 +31,8 @@ from tq.task import (
     COMPLETED,
     DEAD_LETTER,
     DEPENDENCIES_MAX,
+    OMITS_ALL,
+    OMITS_OTHERS,
     PAYLOAD_BYTES_MAX,
     Attempt,
     Cause,
@@ -78,7 +80,8 @@ def test_task_with_every_option_becomes_the_spec_of_the_wire() -> None:
 
     spec = spec_of(task)
 
-    assert spec == TaskSpec(
+    assert spec.omitted == OMITS_OTHERS
+    assert spec._replace(omitted=0) == TaskSpec(
         ids.from_text(ID),
         "mail",
         b"x",
@@ -99,7 +102,9 @@ def test_task_with_every_option_becomes_the_spec_of_the_wire() -> None:
 
 
 def test_plain_task_has_the_defaults_of_a_spec() -> None:
-    assert spec_of(Task("mail", b"x")) == TaskSpec(spec_of(Task("mail", b"x")).task_id, "mail", b"x")
+    spec = spec_of(Task("mail", b"x"))
+
+    assert spec == TaskSpec(spec.task_id, "mail", b"x", omitted=OMITS_ALL)
 
 
 def test_timestamp_and_policy_objects_are_taken() -> None:

@@ -102,6 +102,7 @@ from tq.messages import (
     WorkflowNode,
     published,
 )
+from tq.messages.declared import DeclaredOptions
 from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
 from tq.messages.schedules import ScheduleRun, ScheduleView
@@ -166,6 +167,7 @@ tasks = (
         result_ttl_ms=delays,
         flow=st.none()
         | st.builds(lambda size, key: FlowSpec(size, key, fair_key=key), st.integers(0, 1000), names),
+        omitted=st.integers(0, 31),
     )
     .map(lambda task: task if task.unique_key else task._replace(unique_ttl_ms=0))
     .map(lambda task: task._replace(delay_ms=0) if task.schedule_at_ms else task)
@@ -415,7 +417,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "str": lines,
     "tuple[TaskView, ...]": batches(views),
     "tuple[Delivery, ...]": batches(deliveries),
-    "tuple[Existing, ...]": listed(st.builds(Existing, numbers, ids, numbers)),
+    "tuple[Existing, ...]": listed(st.builds(Existing, numbers, ids, numbers, lines)),
     "tuple[QueueStats, ...]": listed(queue_stats),
     "tuple[WorkerView, ...]": listed(
         st.builds(
@@ -632,6 +634,11 @@ requests = st.one_of(
         code=lines,
         parameters=st.just(()),
         parking_types=st.lists(names, max_size=2).map(tuple),
+        deploy_exceptions=st.lists(names, max_size=2).map(tuple),
+        queue_order=st.integers(0, 2),
+        task_options=st.lists(st.builds(lambda name: DeclaredOptions(name, name), names), max_size=1).map(
+            tuple
+        ),
         queue_weights=st.lists(st.tuples(names, st.integers(1, 1000)), max_size=1).map(tuple),
     ),
     st.builds(

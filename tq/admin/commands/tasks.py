@@ -360,18 +360,30 @@ def submit(
             metavar="PRIORITY", parser=values.priority, help=f"{PRIORITY_HELP} Default: {DEFAULT_PRIORITY}."
         ),
     ] = None,
-    queue: Annotated[str, typer.Option(metavar="QUEUE", help="Target queue.")] = DEFAULT_QUEUE,
+    queue: Annotated[
+        str | None, typer.Option(metavar="QUEUE", help=f"Target queue. Default: {DEFAULT_QUEUE}.")
+    ] = None,
     schedule_at: Annotated[
         str | None,
         typer.Option(metavar="TIME", help="Earliest start: an ISO 8601 time, or a delay such as +5m."),
     ] = None,
     timeout_seconds: Annotated[
-        float,
-        typer.Option(metavar="SECONDS", parser=values.seconds, help="Timeout of each attempt."),
-    ] = DEFAULT_TIMEOUT_MS / 1000,
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            parser=values.seconds,
+            help=f"Timeout of each attempt. Default: {DEFAULT_TIMEOUT_MS // 1000}.",
+        ),
+    ] = None,
     max_retries: Annotated[
-        int, typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="Retries after an error or timeout.")
-    ] = DEFAULT_MAX_RETRIES,
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            max=RETRIES_MAX,
+            help=f"Retries after an error or timeout. Default: {DEFAULT_MAX_RETRIES}.",
+        ),
+    ] = None,
     task_id: Annotated[
         str | None,
         typer.Option(metavar="ID", help="Task UUID; makes the submit idempotent. Default: generated."),
@@ -396,7 +408,8 @@ def submit(
 ) -> None:
     """Submit a task.
 
-    Prints the task id once the broker has stored the task durably.
+    Prints the task id once the broker has stored the task durably. The options that the workers declare for
+    the task type replace the defaults.
     """
     from tq.client.task import Task
 
@@ -408,7 +421,7 @@ def submit(
         task = Task(
             task_type,
             content,
-            DEFAULT_PRIORITY if priority is None else priority,
+            priority,
             task_id=task_id or None,
             queue=queue,
             schedule_at=start_at,

@@ -11,8 +11,8 @@ import re
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from tq.app.values.encryption import TEXT_OVERHEAD_BYTES, Encryption, decrypt_text, encrypt_text
-from tq.client.flow import fit_key
 from tq.client.text_cipher import KEY_PREFIX, TextCipher
+from tq.parsing import fit_key
 from tq.task import Cause
 
 if TYPE_CHECKING:

@@ -56,8 +56,13 @@ class TaskDispatcher(Component):
         *,
         propose: Callable[[Command], None],
         may_hold_back: Callable[[Sequence[LiveTask]], bool] = lambda tasks: False,
+        spans_deploy: Callable[[LiveTask, Lease, Durable], bool] = lambda task, lease, owner: False,
     ) -> None:
-        """propose: adds a command to the next entry and ignores its reply. may_hold_back: see `Deliver`."""
+        """propose: adds a command to the next entry and ignores its reply.
+
+        may_hold_back, spans_deploy: they give the fields of `Deliver` and `Delivery` with these names.
+        """
+        self._spans_deploy = spans_deploy
         self._may_hold_back = may_hold_back
         self._loop = loop
         self._buffer = buffer
@@ -301,7 +306,7 @@ class TaskDispatcher(Component):
 
     def _conditions(
         self, task: LiveTask, extras: TaskExtras, lease: Lease, owner: Durable | None
-    ) -> tuple[int, int, bool, bool, int, bool]:
+    ) -> tuple[int, int, bool, bool, int, bool, bool]:
         """Return the last fields of a Delivery. Only a first attempt can expire."""
         expires_in_ms = 0
         if extras.expires_at_ms and task.attempts == 1:
@@ -309,7 +314,11 @@ class TaskDispatcher(Component):
         is_blocking = any(map(_is_blocked, extras.keys))
         is_isolated = lease.mode >= ISOLATED
         has_not_begun = extras.restarts > 0 if owner is None else not owner.has_begun
-        return _limits_of(extras), expires_in_ms, is_blocking, is_isolated, extras.restarts, has_not_begun
+        spans_deploy = (
+            owner is not None and owner.has_compensations and self._spans_deploy(task, lease, owner)
+        )
+        limits = _limits_of(extras)
+        return limits, expires_in_ms, is_blocking, is_isolated, extras.restarts, has_not_begun, spans_deploy
 
 
 def _is_blocked(key: Key) -> bool:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from tq.broker.machine import unique_keys
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
 from tq.broker.machine.old_data import RESTART_COUNT_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
 from tq.broker.machine.timeline import delete_timeline, note_revival
+from tq.broker.machine.timers import DUE
+from tq.broker.machine.versions import KEPT_START_TIME_VERSION
 from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Durable, Owner
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus
 from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import TASK
-from tq.task import ATTEMPTS_SHOWN_MAX, BLOCKED, DEAD_LETTER, PENDING, STATUS_OF_STATE
+from tq.task import ATTEMPTS_SHOWN_MAX, BLOCKED, DEAD_LETTER, PENDING, SCHEDULED, STATUS_OF_STATE
 
 
 def check_revival(state: MachineState, task_id: bytes, record: EndedRecord) -> InvalidStatus | None:
@@ -27,8 +30,7 @@ def check_revival(state: MachineState, task_id: bytes, record: EndedRecord) -> I
     held = state.unique.get(extras.unique_key)
     if held is None or held.task_id == task_id:
         return None
-    is_taken = held.task_id in state.live_tasks or held.until_ms > state.clock_ms
-    return _key_is_taken(state, task_id, extras.unique_key) if is_taken else None
+    return _key_is_taken(state, task_id, extras.unique_key) if unique_keys.is_held(state, held) else None
 
 
 def revive(
@@ -60,11 +62,16 @@ def revive(
         extras.is_held |= is_held
         extras.cause_id = b""
         extras.is_unintended = False
+        state.count_dependencies(extras.dependencies, 1)
         link_dependencies(state, task, extras)
-        # A manual retry ignores the original schedule and expiry.
-        extras.expires_at_ms, extras.schedule_at_ms = 0, 0
+        extras.expires_at_ms = 0
+        if not _keeps_start_time(state, record, extras):
+            extras.schedule_at_ms = 0
         if extras.missing:
             task.state = BLOCKED
+        elif extras.schedule_at_ms:
+            task.state, task.due_ms = SCHEDULED, extras.schedule_at_ms
+            state.timers.add(task.due_ms, task.seq, DUE, task)
     task.order = state.next_sequence()
     task.attempts = record.attempts
     _unarchive(state, task_id, record)
@@ -74,6 +81,12 @@ def revive(
     state.revived += 1
     task.updated_ms = state.clock_ms
     return TaskRef(task_id, task.state)
+
+
+def _keeps_start_time(state: MachineState, record: EndedRecord, extras: TaskExtras) -> bool:
+    """A member or a dependent may have ended only because another task did, before its own time came."""
+    is_ahead = extras.schedule_at_ms > state.clock_ms and state.version >= KEPT_START_TIME_VERSION
+    return is_ahead and (record.has_parent or bool(extras.dependencies))
 
 
 def start_over(state: MachineState, task: LiveTask) -> None:
@@ -138,7 +151,7 @@ def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None
 def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
     """Delete a finished task and its rows. Its members and steps follow, in this entry or later ones."""
     _unarchive(state, task_id, record)
-    key = record.extras[2] if record.extras is not None else ""
+    key = record.unique_key
     if key and key in state.unique and state.unique[key].task_id == task_id:
         del state.unique[key]
         state.write(Table.UNIQUE, key, None)

@@ -177,6 +177,8 @@ def on_dependency_completed(state: MachineState, dependent: LiveTask) -> None:
 
 def _release_extras(state: MachineState, task: LiveTask, extras: TaskExtras, old: int) -> None:
     """Release a finished task's dependency links, expiry timer and unique key."""
+    if extras.dependencies:
+        state.count_dependencies(extras.dependencies, -1)
     if old == BLOCKED:
         for dependency in extras.dependencies:
             siblings = state.dependents.get(dependency)

@@ -45,6 +45,10 @@ def check_invariants(state: MachineState) -> None:
     _check_parked(state)
     _check_exhausted(state)
     _check_dependents(state)
+    named = Counter(
+        one for task in state.live_tasks.values() if task.extras for one in task.extras.dependencies
+    )
+    assert state.dependency_counts == named, "every dependency of a live task is counted"
     _check_timers(state)
     _check_unique(state)
     check_flow(state)
@@ -213,6 +217,9 @@ def _check_exhausted(state: MachineState) -> None:
 
 def _check_group(state: MachineState, group: ConsumerGroup) -> None:
     assert group.members, "a group has sessions"
+    assert sum(each.chooses_queue for each in group.members.values()) == group.choosers, (
+        "choosers are counted"
+    )
     assert sum(1 << position for position in group.members) == group.occupied, (
         "the occupied mask matches the members"
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tq.broker.machine import late_reports, parameters, parking
+from tq.broker.machine import declared_options, late_reports, parameters, parking
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
@@ -43,6 +43,7 @@ _HANDLERS = (
     answers.HANDLERS
     | compensations.HANDLERS
     | control.HANDLERS
+    | declared_options.HANDLERS
     | flow.HANDLERS
     | history.HANDLERS
     | late_reports.HANDLERS

@@ -23,9 +23,10 @@ class TaskPolicy:
     """Immutable settings shared by all tasks submitted with the same values.
 
     tier: 0, 1 or 2 for low, normal or high priority.
+    omitted: the `TaskSpec.omitted` of a task whose type had no declared options at its submit.
     """
 
-    __slots__ = ("max_retries", "priority", "queue_type", "retry", "tier", "timeout_ms")
+    __slots__ = ("max_retries", "omitted", "priority", "queue_type", "retry", "tier", "timeout_ms")
 
     def __init__(
         self,
@@ -34,6 +35,7 @@ class TaskPolicy:
         timeout_ms: int,
         max_retries: int,
         retry: RetryPolicy | None,
+        omitted: int,
     ) -> None:
         self.queue_type = queue_type
         self.priority = priority
@@ -41,6 +43,7 @@ class TaskPolicy:
         self.timeout_ms = timeout_ms
         self.max_retries = max_retries
         self.retry = retry
+        self.omitted = omitted
 
     @property
     def retry_policy(self) -> RetryPolicy:
@@ -109,7 +112,15 @@ class Exhaustion(NamedTuple):
     parked_ms: int
 
 
-_MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS, _DRAIN_KILLS = 8, 9, 11, 12, 14, 17
+_UNIQUE_KEY, _MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS, _DRAIN_KILLS = (
+    2,
+    8,
+    9,
+    11,
+    12,
+    14,
+    17,
+)
 """Positions in an ExtrasRecord."""
 _FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
 """The fields of version 2. A row has the others only if one is set."""
@@ -335,7 +346,7 @@ class LiveTask:
     def record(self) -> tuple[object, ...]:
         """Return the task's LIVE row, which `restore` reads back."""
         policy = self.policy
-        return (
+        row = (
             self.task_id,
             policy.queue_type.number,
             policy.priority,
@@ -352,6 +363,7 @@ class LiveTask:
             None if self.extras is None else self.extras.record(),
             None if self.lease is None else self.lease.record(),
         )
+        return row + (policy.omitted,) if policy.omitted else row  # noqa: RUF005  unpacking is slower
 
 
 class EndedRecord(NamedTuple):
@@ -377,6 +389,10 @@ class EndedRecord(NamedTuple):
     worker_id: str = ""
     token: int = 0
     started_ms: int = 0
+
+    @property
+    def unique_key(self) -> str:
+        return "" if self.extras is None else self.extras[_UNIQUE_KEY]
 
     @property
     def member(self) -> Member | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from hashlib import blake2b
 from operator import itemgetter
@@ -9,6 +10,7 @@ from typing import Any
 
 from tq.broker.machine import abandoned, parking
 from tq.broker.machine.commands import NO_LEASE_LIMIT
+from tq.broker.machine.declared_options import OPTIONS_PREFIX, restore_declaration
 from tq.broker.machine.flow.restore import FLOW_PREFIXES, rebuild_keys, restore_flow_row
 from tq.broker.machine.groups import get_or_create_group
 from tq.broker.machine.handlers.history import HISTORY_PREFIX
@@ -61,6 +63,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         restore_flow_row(state, key, record)
     elif table is Table.META and key.startswith(AGENDA_PREFIX):
         state.workflows.restore(*record)
+    elif table is Table.META and key.startswith(OPTIONS_PREFIX):
+        restore_declaration(state, record)
     elif table is Table.META and key.startswith(STAGED_PREFIX):
         state.staged[record[0]] = record[1]
     elif table is Table.META and key.startswith(HISTORY_PREFIX):
@@ -92,7 +96,7 @@ def _restore_task(state: MachineState, seq: int, record: Any) -> None:
     task_id, number, priority, timeout_ms, max_retries, retry = record[:6]
     retry = decode_retry_policy(retry)
     queue_type = state.queue_types_by_number[number]
-    policy = state.intern_policy(queue_type, priority, timeout_ms, max_retries, retry)
+    policy = state.intern_policy(queue_type, priority, timeout_ms, max_retries, retry, *record[15:])
     task_state, order, created_ms, updated_ms, due_ms, attempts, counters, extras, lease = record[6:15]
     task = LiveTask(task_id, seq, policy, task_state, created_ms, extras_from_record(extras))
     task.order = order
@@ -145,6 +149,9 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     session.is_exiting = len(record) > 20 and record[20]
     if len(record) > 22:
         session.parking_types, session.dead_letter_types = map(dict.fromkeys, record[22:24])
+    if len(record) > 24:
+        session.parks_on_deploys, exceptions, session.queue_order, session.next_queue = record[24:28]
+        session.deploy_exceptions = dict.fromkeys(exceptions)
     for task_id, token, until_ms, keys in record[21] if len(record) > 21 else ():
         abandoned.add(state, session, (task_id, token), until_ms, tuple(map(tuple, keys)))
     for task_id, seq, *fields in record[18] if len(record) > 18 else ():
@@ -167,6 +174,7 @@ def rebuild_indexes(state: MachineState) -> None:
         extras = task.extras
         if extras is None:
             continue
+        state.count_dependencies(extras.dependencies, 1)
         if extras.expires_at_ms and not task.attempts:
             timers.append((extras.expires_at_ms, task.seq, EXPIRY, task))
         if task.state == BLOCKED:
@@ -187,6 +195,7 @@ def rebuild_indexes(state: MachineState) -> None:
         if held.task_id not in state.live_tasks:
             timers.append((held.until_ms, 0, UNIQUE, key))
     state.timers = Timers(timers)
+    state.declared = OrderedDict(sorted(state.declared.items(), key=lambda item: item[1].sequence))
     for session in state.sessions.values():
         session.held = dict(sorted(session.held.items(), key=itemgetter(1)))
         join_process(state, session)
@@ -234,6 +243,7 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield from state.workflows.agenda.items()
     yield from state.workflows.alarms.items()
     yield from sorted(state.staged.items())
+    yield from state.declared.values()
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())

@@ -8,6 +8,7 @@ from functools import partial
 from tq.broker.machine import isolation, parking
 from tq.broker.machine.candidates import PLAIN
 from tq.broker.machine.commands import TICK_TASKS_MAX
+from tq.broker.machine.declared_options import complete_policy
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
 from tq.broker.machine.flow.costs import find_reserver, find_shortfall
@@ -97,7 +98,7 @@ def _serve_all(
             turn = _spread(state.index, len(groups))
             groups = groups[turn:] + groups[:turn]
         for group in groups:
-            is_plain = not (flow.ready or flow.caps or group.weighted)
+            is_plain = not (flow.ready or flow.caps or group.choosers)
             overdue_max -= (_serve if is_plain else _serve_keyed)(
                 state, group, leased, overdue_max, running_max, mode
             )
@@ -295,6 +296,8 @@ def _lease_alone(
 def _lease(
     state: MachineState, task: LiveTask, session: Session, mode: int, leased: dict[bytes, list[LiveTask]]
 ) -> None:
+    if state.declared and task.policy.omitted and task.policy.queue_type.task_type in state.declared:
+        complete_policy(state, task)
     now_ms = state.clock_ms
     deadline_ms = now_ms + (
         isolation.reserved_ms(task) if mode == RESERVED else lease_ms(task.policy.timeout_ms)

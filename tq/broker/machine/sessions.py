@@ -29,7 +29,7 @@ class ConsumerGroup:
     occupied, free, prefetching: bit masks of the positions that have a session, that can start a task, and
     that can take a prefetched one.
     slots: the members' total capacity.
-    weighted: how many members have queue weights.
+    choosers: how many members choose between their queues, by weights or by an order.
     candidates: the queues that have a task for it.
     linking: takes a step per queue type that has yet to be linked to the group, or None; see `groups`.
     """
@@ -46,7 +46,7 @@ class ConsumerGroup:
         "occupied",
         "prefetching",
         "task_types",
-        "weighted",
+        "choosers",
         "woken",
     )
 
@@ -69,7 +69,7 @@ class ConsumerGroup:
         self.free = 0
         self.prefetching = 0
         self.slots = 0
-        self.weighted = 0
+        self.choosers = 0
         self.candidates = candidates
         self.linking: Iterator[None] | None = None
         self.woken = woken
@@ -94,7 +94,7 @@ class ConsumerGroup:
         self.members[position] = session
         self.occupied |= 1 << position
         self.slots += session.slots
-        self.weighted += bool(session.weights)
+        self.choosers += session.chooses_queue
 
     def leave(self, session: Session) -> None:
         bit = 1 << session.position
@@ -103,7 +103,7 @@ class ConsumerGroup:
         self.free &= ~bit
         self.prefetching &= ~bit
         self.slots -= session.slots
-        self.weighted -= bool(session.weights)
+        self.choosers -= session.chooses_queue
 
     def next_of(self, positions: int, after: int) -> Session:
         """Return the session at the next of these positions, wrapping around. The mask must not be 0."""
@@ -141,7 +141,8 @@ class Session:
     unreported: (task id, token) -> seq and row of revoked attempts; see `late_reports`.
     is_draining: it gets no more leases, even after registering again.
     is_exiting: its worker has said that it drains; see `drain_kills`.
-    parking_types, dead_letter_types: see `OpenSession`.
+    parking_types, dead_letter_types, parks_on_deploys, deploy_exceptions: see `OpenSession`.
+    queue_order: a `QueueOrder`. next_queue: the position in `queues` of the one whose turn is next.
     """
 
     __slots__ = (
@@ -153,6 +154,7 @@ class Session:
         "code",
         "credit",
         "dead_letter_types",
+        "deploy_exceptions",
         "group",
         "held",
         "host",
@@ -161,10 +163,13 @@ class Session:
         "is_isolating",
         "is_reserved",
         "unreported",
+        "next_queue",
         "parking_types",
+        "parks_on_deploys",
         "pid",
         "position",
         "prefetch",
+        "queue_order",
         "queues",
         "release",
         "runs_batches",
@@ -201,6 +206,13 @@ class Session:
         self.release = self.code = ""
         self.parking_types: dict[str, None] = {}
         self.dead_letter_types: dict[str, None] = {}
+        self.parks_on_deploys = False
+        self.deploy_exceptions: dict[str, None] = {}
+        self.queue_order = self.next_queue = 0
+
+    @property
+    def chooses_queue(self) -> bool:
+        return bool(self.weights or self.queue_order)
 
     @property
     def slots(self) -> int:
@@ -217,6 +229,9 @@ class Session:
         if OTHER_TYPES in self.parking_types:
             return task_type not in self.dead_letter_types
         return task_type in self.parking_types
+
+    def parks_on_deploy(self, task_type: str) -> bool:
+        return self.parks_on_deploys != (task_type in self.deploy_exceptions)
 
     def has_free_slot(self) -> bool:
         """Whether it is below capacity, ignoring credit."""
@@ -258,14 +273,21 @@ class Session:
         self.group.slots += self.slots
 
     def set_weights(self, weights: dict[str, int]) -> None:
-        self.group.weighted += bool(weights) - bool(self.weights)
+        self.group.choosers -= self.chooses_queue
         self.weights, self.balances = weights, {}
+        self.group.choosers += self.chooses_queue
+
+    def set_queue_order(self, order: int) -> None:
+        self.group.choosers -= self.chooses_queue
+        self.queue_order = order
+        self.group.choosers += self.chooses_queue
 
     def drain(self) -> None:
         self.group.slots -= self.slots
         self.is_draining = True
 
     def record(self) -> tuple[object, ...]:
+        """Return its row. It ends with the last field that is set, so that earlier versions can read it."""
         row = (
             self.worker_id,
             self.queues,
@@ -279,30 +301,25 @@ class Session:
             tuple(self.revoked),
             self.is_draining,
         )
-        if (
-            self.weights
-            or self.shared_turn
-            or self.runs_batches
-            or self.release
-            or self.code
-            or self.unreported
-            or self.is_exiting
-            or self.abandoned
-            or self.parking_types
-            or any(self.revoked.values())
-        ):
-            weights, balances = sorted(self.weights.items()), sorted(self.balances.items())
-            longer = (*row, self.prefetch, tuple(self.revoked.values()), weights, balances, self.shared_turn)
-            if self.unreported or self.code or self.is_exiting or self.abandoned or self.parking_types:
-                rows = [(lease[0], seq, *attempt) for lease, (seq, attempt) in self.unreported.items()]
-                reported = (*longer, self.runs_batches, self.release, rows)
-                if self.is_exiting or self.abandoned or self.parking_types:
-                    abandoned = [(*lease, *hold) for lease, hold in self.abandoned.items()]
-                    whole = (*reported, self.code, self.is_exiting, abandoned)
-                    declared = (tuple(self.parking_types), tuple(self.dead_letter_types))
-                    return (*whole, *declared) if self.parking_types else whole
-                return (*reported, self.code) if self.code else reported
-            if self.release:
-                return (*longer, self.runs_batches, self.release)
-            return (*longer, True) if self.runs_batches else longer
-        return (*row, self.prefetch) if self.prefetch else row
+        holds = tuple(self.revoked.values())
+        reports = [(lease[0], seq, *attempt) for lease, (seq, attempt) in self.unreported.items()]
+        abandoned = [(*lease, *hold) for lease, hold in self.abandoned.items()]
+        choices = (self.parks_on_deploys, tuple(self.deploy_exceptions), self.queue_order, self.next_queue)
+        # Each is whether the row needs these fields, and the fields.
+        additions: list[tuple[object, tuple[object, ...]]] = [
+            (self.prefetch, (self.prefetch,)),
+            (
+                self.weights or self.shared_turn or any(holds),
+                (holds, sorted(self.weights.items()), sorted(self.balances.items()), self.shared_turn),
+            ),
+            (self.runs_batches, (self.runs_batches,)),
+            (self.release, (self.release,)),
+            (reports, (reports,)),
+            (self.code, (self.code,)),
+            (self.is_exiting or abandoned, (self.is_exiting, abandoned)),
+            (self.parking_types, (tuple(self.parking_types), tuple(self.dead_letter_types))),
+            (any(choices), choices),
+        ]
+        while additions and not additions[-1][0]:
+            additions.pop()
+        return sum((fields for _, fields in additions), row)

@@ -8,7 +8,7 @@ Rules for this package:
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, field
@@ -32,6 +32,7 @@ from tq.broker.machine.workflows.table import WorkflowTable
 from tq.broker.tables import Table
 from tq.errors import TqError
 from tq.messages import Reply
+from tq.messages.declared import DeclaredOptions
 from tq.retry import RetryPolicy
 from tq.task import (
     BLOCKED,
@@ -93,6 +94,11 @@ class UniqueKeyOwner(NamedTuple):
 
     task_id: bytes
     until_ms: int
+
+
+class Declaration(NamedTuple):
+    sequence: int
+    options: DeclaredOptions
 
 
 class MinuteCounts(NamedTuple):
@@ -168,6 +174,10 @@ class MachineState:
         self.pauses: dict[str, Pause] = {}
         # Task id -> the tasks blocked on it, by id, in ascending order of `LiveTask.order`.
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
+        # Task id -> how many live tasks name it as a dependency, whether or not it has ended.
+        self.dependency_counts: dict[bytes, int] = {}
+        # By task type, oldest first.
+        self.declared: OrderedDict[str, Declaration] = OrderedDict()
         # Groups that may have become able to lease since the scheduler last ran.
         self.woken: list[ConsumerGroup] = []
         # The parts of accepted batches whose tasks do not exist yet, encoded, by name.
@@ -188,7 +198,7 @@ class MachineState:
         self.last_history_save = (0, SaveHistory(()))
         self.totals = [0] * 10
         self.tiers = [0, 0, 0]
-        self._policies: dict[tuple[int, int, int, int, RetryPolicy | None], TaskPolicy] = {}
+        self._policies: dict[tuple[int, int, int, int, RetryPolicy | None, int], TaskPolicy] = {}
         self.begin_entry(0, 0)
 
     def record(self) -> tuple[int, ...]:
@@ -302,13 +312,14 @@ class MachineState:
         timeout_ms: int,
         max_retries: int,
         retry: RetryPolicy | None,
+        omitted: int = 0,
     ) -> TaskPolicy:
-        key = (queue_type.number, priority, timeout_ms, max_retries, retry)
+        key = (queue_type.number, priority, timeout_ms, max_retries, retry, omitted)
         policy = self._policies.get(key)
         if policy is None:
             if len(self._policies) >= POLICIES_MAX:
                 self._policies.clear()
-            policy = self._policies[key] = TaskPolicy(queue_type, priority, timeout_ms, max_retries, retry)
+            policy = self._policies[key] = TaskPolicy(queue_type, *key[1:])
         return policy
 
     # ------------------------------------------------------------ task operations
@@ -394,7 +405,9 @@ class MachineState:
         """Change a waiting task's priority. A pending task keeps its order, but its object is replaced."""
         old = task.policy
         queue_type = old.queue_type
-        new = self.intern_policy(queue_type, priority, old.timeout_ms, old.max_retries, old.retry)
+        new = self.intern_policy(
+            queue_type, priority, old.timeout_ms, old.max_retries, old.retry, old.omitted
+        )
         if task.state == PENDING:
             self.tiers[old.tier] -= 1
             self.tiers[new.tier] += 1
@@ -425,6 +438,15 @@ class MachineState:
         if task.seq in self.touched:
             self.attempts = [(task if owner is stale else owner, attempt) for owner, attempt in self.attempts]
         return task
+
+    def count_dependencies(self, dependencies: tuple[bytes, ...], change: int) -> None:
+        """Call with 1 when a task becomes live, and with -1 when it ends."""
+        counts = self.dependency_counts
+        for dependency in dependencies:
+            if count := counts.get(dependency, 0) + change:
+                counts[dependency] = count
+            else:
+                del counts[dependency]
 
     def add_deferred(self, deferred: DeferredDependents) -> None:
         self.deferred.append(deferred)

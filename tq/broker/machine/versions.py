@@ -18,6 +18,21 @@ SUPPORTED_VERSION = CLUSTER_VERSION
 
 # ---------------------------------------------------------------- version 8
 
+KEPT_START_TIME_VERSION = 8
+"""A manual retry dropped the start time of a member or a dependent, even if that was still ahead."""
+HANDLER_AFTER_GROUP_VERSION = 8
+"""A failed group did not send the error handler of the member after it."""
+HANDLER_EXPIRY_VERSION = 8
+"""An error handler's expiry counted from the send of its workflow."""
+MERGED_EXPIRY_VERSION = 8
+"""A send that a unique key merged into a task left that task's expiry as it was."""
+UNSTARTED_FREES_KEY_VERSION = 8
+"""A task that expired or was cancelled before it started held its unique key for its whole TTL."""
+DEPLOY_PARKING_VERSION = 8
+"""`OpenSession.parks_on_deploys` was ignored, and a task did not note that its code had changed."""
+QUEUE_ORDER_VERSION = 8
+"""`OpenSession.queue_order` was ignored, so a session without weights got the oldest task."""
+
 
 def require_supported(version: int) -> None:
     """Raise Unsupported if this release cannot read data of the given cluster version."""

@@ -167,7 +167,7 @@ ROWS = (
     Row(_TRANSPORT_WARNING, "broker_port", "put the port in broker_url"),
     Row(_TRANSPORT_WARNING, "broker_user broker_login_method", "the API key alone identifies a client"),
     Row(_TRANSPORT_WARNING, "broker_use_ssl", "use ?tls=1 in the URL, TQ_TLS_CA and TQ_TLS_CERT", (True,)),
-    Row(_TRANSPORT_WARNING, "broker_transport_options", "they belong to other transports"),
+    Row(_TRANSPORT_WARNING, "broker_transport_options", "most belong to other transports"),
     Row(
         _NO_MEANING,
         "worker_lost_wait worker_pool_putlocks worker_pool_start_method worker_proc_alive_timeout",

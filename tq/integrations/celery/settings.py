@@ -8,6 +8,7 @@ from typing import Any
 from celery.exceptions import ImproperlyConfigured
 
 from tq.integrations.celery.add_ons import warn_about_add_ons
+from tq.integrations.celery.queue_order import STRATEGY_OPTION, warn_of_unknown_strategy
 from tq.integrations.celery.setting_table import Treatment, is_set, notes_of
 
 PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
@@ -28,8 +29,10 @@ def check_settings(app: Any) -> None:
             log.warning("tq ignores %s: %s", name, remedy)
     if conf.task_protocol == 1:
         log.warning("task_protocol = 1 hides names, ids and ETAs from the tq broker; use protocol 2")
-    if options := sorted(set(conf.broker_transport_options or ()).difference(PREFIX_OPTIONS)):
+    given = conf.broker_transport_options or {}
+    if options := sorted(set(given).difference(PREFIX_OPTIONS, [STRATEGY_OPTION])):
         log.warning("tq ignores broker_transport_options: %s", ", ".join(options))
+    warn_of_unknown_strategy(given)
     for queue in app.amqp.queues.values():
         limits = ("expires", "message_ttl", "max_length", "max_length_bytes")
         ignored = [name for name in limits if getattr(queue, name)]

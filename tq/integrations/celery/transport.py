@@ -19,6 +19,7 @@ from tq.integrations.celery.channels.exchanges import Binding, Exchanges
 from tq.integrations.celery.channels.inbox import Inbox
 from tq.integrations.celery.channels.priorities import PriorityOrders
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
+from tq.integrations.celery.queue_order import strategy_of
 from tq.integrations.celery.separation import SharedQueueCheck
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         self.exchange_types: dict[str, str] = {}
         self.bindings: set[Binding] = set()
         self.priorities = PriorityOrders(self.endpoint.client, self.endpoint.priority_order)
+        self.queue_strategy = strategy_of(client.transport_options)
         self.shared_queues = SharedQueueCheck(client, self.endpoint.client)
         self.pollers: dict[str, QueuePoller] = {}
         self.channels: set[Channel] = set()

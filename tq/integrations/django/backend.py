@@ -76,7 +76,7 @@ class Backend(BaseTaskBackend, AppBackend):
             max_retries=self._options["MAX_RETRIES"],
             metadata=results.metadata_of(result),
         )
-        call: Prepared[bytes] = Prepared(submitted, is_raw=True)
+        call: Prepared[bytes] = Prepared(submitted._without_omissions(), is_raw=True)
         note_plain_send(task.module_path)
         call._run_hooks(app._send_hooks)
         if self._options["ON_COMMIT"]:

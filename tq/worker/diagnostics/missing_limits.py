@@ -1,6 +1,6 @@
 """Warns about tasks that arrive without a limit that their definition declares.
 
-The broker knows no definitions: a limit applies only if the sender sets it, as the App's own senders do.
+The broker adds declared limits at the submit, so a task lacks those that no worker had declared by then.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class MissingLimits:
         log.warning(
             "limits_missing",
             f"{definition.name} declares limits that a task was sent without: {', '.join(labels)};"
-            " they do not apply to it, so senders that bypass the App, such as REST clients, must set them",
+            " they do not apply to it. Start a worker that declares them before such tasks are sent",
             task_id=to_text(delivery.task_id),
             task_type=delivery.task_type,
         )

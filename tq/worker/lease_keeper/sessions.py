@@ -34,7 +34,9 @@ class KeptSession:
             queues=tuple(identity["queues"]),
             task_types=tuple(identity["task_types"]),
             parking_types=tuple(identity["parking_types"]),
+            deploy_exceptions=tuple(identity["deploy_exceptions"]),
             queue_weights=(),  # the session keeps its weights
+            task_options=(),  # and the broker the options
             # Without them, a new leader would conclude that the worker's handlers declare no names.
             parameters=tuple((name, Parameters(*fields)) for name, fields in identity["parameters"]),
             reports_stacks=True,

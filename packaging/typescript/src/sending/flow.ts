@@ -5,7 +5,7 @@ import { type Duration, durationMs } from "../durations.js";
 import { BadRequest } from "../errors.js";
 import type { ConcurrencySpec, FlowSpec, RateSpec } from "../generated/messages.js";
 import { show } from "../text.js";
-import type { Keys } from "./keys.js";
+import type { KeySource } from "./keys.js";
 
 /** Each `key` is a template over the input, as in `"{tenant}"`. A `name` shares the limit between task types. */
 interface Keyed {
@@ -52,7 +52,7 @@ export interface FlowOptions {
 const LIMIT_MAX = 1_000_000;
 const RATE = /^(\d+)\s*\/\s*([\d.]*)\s*([a-z].*)$/i;
 
-export function flowSpec(options: FlowOptions, keys: Keys): FlowSpec | undefined {
+export function flowSpec(options: FlowOptions, keys: KeySource): FlowSpec | undefined {
   const { concurrency, rate, fairBy, debounce, breaker } = options;
   if ((concurrency ?? rate ?? fairBy ?? debounce ?? breaker) == null) return undefined;
   const places = [concurrency ?? []].flat().map((each) => concurrencySpec(each, keys));
@@ -90,14 +90,14 @@ export function flowSpec(options: FlowOptions, keys: Keys): FlowSpec | undefined
   return flow;
 }
 
-function concurrencySpec(option: number | Concurrency, keys: Keys): ConcurrencySpec {
+function concurrencySpec(option: number | Concurrency, keys: KeySource): ConcurrencySpec {
   const given = (isPlainObject(option) ? option : { limit: option }) as Concurrency;
   checkOptions(given, ["limit", "key", "name", "ordered"], "concurrency");
   const limit = checkInteger(given.limit, "concurrency", 1, LIMIT_MAX);
   return { limit, key: keys.key(given.key), name: given.name, isOrdered: given.ordered ?? false };
 }
 
-function rateSpec(option: string | Rate, keys: Keys): RateSpec {
+function rateSpec(option: string | Rate, keys: KeySource): RateSpec {
   const given = (isPlainObject(option) ? option : { rate: option }) as Rate;
   checkOptions(given, ["rate", "key", "name", "burst", "cost"], "rate");
   const [, count, periods, unit] = RATE.exec(given.rate) ?? [];

@@ -18,6 +18,9 @@ export interface Parameters {
 const PIECE = /\{\{|\}\}|\{([^{}]*)\}|[{}]/g;
 const FIELD = /^[\p{L}_][\p{L}\d_]*(\.[\p{L}\d_]+|\[[^\]]+\])*$/u;
 
+/** What turns the templates of a task into its keys and costs. */
+export type KeySource = Pick<Keys, "taskType" | "key" | "unique" | "cost">;
+
 /** Formats the templates of a task for one input. Each method throws BadRequest. */
 export class Keys {
   constructor(

@@ -5,19 +5,28 @@ import { types } from "node:util";
 import { checkInteger, checkOptions } from "../arguments.js";
 import { type Duration, durationMs } from "../durations.js";
 import { BadRequest } from "../errors.js";
-import { CONVERT, LIMITS_OFF, Priority } from "../generated/constants.js";
+import {
+  CONVERT,
+  LIMITS_OFF,
+  OMITS_MAX_RETRIES,
+  OMITS_OTHERS,
+  OMITS_PRIORITY,
+  OMITS_QUEUE,
+  OMITS_TIMEOUT,
+  Priority,
+} from "../generated/constants.js";
 import type { RetryPolicy, TaskSpec } from "../generated/messages.js";
 import { idFromText } from "../ids.js";
-import { show, warnOnce } from "../text.js";
+import { show } from "../text.js";
 import { type FlowOptions, flowSpec } from "./flow.js";
-import type { Keys } from "./keys.js";
+import type { KeySource } from "./keys.js";
 
 /** The backoff between attempts. `delays` lists them, and implies the `custom` strategy. */
 export interface Retry {
   strategy?: "exponential" | "fixed" | "linear" | "custom";
   base?: Duration;
   factor?: number;
-  /** The longest delay. The default of one hour applies only to the exponential and linear strategies. */
+  /** The longest delay. The default of one hour applies only to a growing delay with a shorter `base`. */
   cap?: Duration;
   /** From 0 to 1. With 0.1, a delay varies between 90 % and 110 % of its value. */
   jitter?: number;
@@ -29,6 +38,7 @@ export interface TaskOptions extends FlowOptions {
   queue?: string;
   /** From 0 to 255. Higher runs first. */
   priority?: number | "high" | "normal" | "low";
+  /** The default is 3, or one for each delay that `retry` lists if that is more. */
   maxRetries?: number;
   /** Of one attempt. The default is 5 minutes. */
   timeout?: Duration;
@@ -84,19 +94,20 @@ export function mergeOptions(declared: CallOptions, given: CallOptions): CallOpt
   const options: CallOptions = { ...declared };
   const turnedOff: string[] = [];
   for (const [name, value] of Object.entries(given) as [string, unknown][]) {
-    if (value === null && name in LIMITS && declared[name as keyof TaskOptions])
-      turnedOff.push(LIMITS[name as keyof typeof LIMITS]);
+    if (value === null && name in LIMITS) turnedOff.push(LIMITS[name as keyof typeof LIMITS]);
     if (value !== undefined) Object.assign(options, { [name]: value });
   }
   options.metadata = { ...options.metadata, [CONVERT]: "1" };
-  // Otherwise a Python worker would warn that the task lacks them.
+  // Otherwise the broker might add them, or a Python worker would warn that the task lacks them.
   if (turnedOff.length) options.metadata[LIMITS_OFF] = turnedOff.join();
   return options;
 }
 
 /** Throws BadRequest. The broker checks the remaining ranges. */
-export function taskSpec(options: CallOptions, payload: Uint8Array, keys: Keys): TaskSpec {
-  const { expires, unique, uniqueKey, priority, maxRetries } = options;
+export function taskSpec(options: CallOptions, payload: Uint8Array, keys: KeySource): TaskSpec {
+  const { expires, unique, uniqueKey, priority, retry } = options;
+  const listed = retry?.delays?.length ?? 0;
+  const { maxRetries = listed > DEFAULTS.maxRetries ? listed : undefined } = options;
   const optionalMs = (name: "delay" | "timeout" | "uniqueTtl" | "resultTtl"): number | undefined =>
     options[name] === undefined ? undefined : durationMs(options[name], name);
   if (unique && options.debounce != null) {
@@ -115,7 +126,7 @@ export function taskSpec(options: CallOptions, payload: Uint8Array, keys: Keys):
     delayMs: optionalMs("delay"),
     timeoutMs: optionalMs("timeout"),
     maxRetries: maxRetries === undefined ? undefined : checkInteger(maxRetries, "maxRetries", 0, RETRIES_MAX),
-    retry: options.retry && retryPolicy(options.retry, keys.taskType, maxRetries),
+    retry: retry && retryPolicy(retry),
     dependencies: options.dependencies?.map((each) =>
       idFromText(typeof each === "object" ? each.id : each, "a dependency"),
     ),
@@ -128,13 +139,29 @@ export function taskSpec(options: CallOptions, payload: Uint8Array, keys: Keys):
   };
 }
 
-/** Warn if a duration ends before the task is due. A Date is a deliberate deadline. */
-export function warnOfEarlyExpiry(task: TaskSpec, expires: Duration | Date | undefined): void {
+/** Return the `TaskSpec.omitted` of a task that another program defines. */
+export function omittedOf({ queue, priority, timeout, maxRetries }: CallOptions): number {
+  const bit = (option: unknown, value: number): number => (option === undefined ? value : 0);
+  return (
+    OMITS_OTHERS |
+    bit(queue, OMITS_QUEUE) |
+    bit(priority, OMITS_PRIORITY) |
+    bit(timeout, OMITS_TIMEOUT) |
+    bit(maxRetries, OMITS_MAX_RETRIES)
+  );
+}
+
+/** Throws BadRequest if a duration ends before the task is due. A Date is a deliberate deadline. */
+export function checkExpiry(task: TaskSpec, expires: Duration | Date | undefined): void {
   if (expires === undefined || typeof expires === "object") return;
-  const waitMs = task.scheduleAtMs ? task.scheduleAtMs - Date.now() : (task.delayMs ?? 0);
+  const { debounceMs = 0, debounceMaxWaitMs } = task.flow ?? {};
+  const waitMs = Math.max(
+    task.scheduleAtMs ? task.scheduleAtMs - Date.now() : (task.delayMs ?? 0),
+    Math.min(debounceMs, debounceMaxWaitMs || debounceMs),
+  );
   if (waitMs <= 0 || waitMs < durationMs(expires, "expires")) return;
-  warnOnce(
-    `${task.taskType} expires before it is due, so it will not run: expires counts from the send; add the delay to it`,
+  throw new BadRequest(
+    `${task.taskType} expires before it is due, so it would never run: expires counts from the send; add the delay to it`,
   );
 }
 
@@ -161,7 +188,7 @@ function priorityOf(priority: number | string): number {
   );
 }
 
-function retryPolicy(retry: Retry, taskType: string, maxRetries: number | undefined): RetryPolicy {
+function retryPolicy(retry: Retry): RetryPolicy {
   checkOptions(retry, ["strategy", "base", "factor", "cap", "jitter", "delays"], "retry");
   const { base, factor, cap, jitter, delays } = retry;
   const name = delays?.length ? "custom" : (retry.strategy ?? "exponential");
@@ -176,21 +203,11 @@ function retryPolicy(retry: Retry, taskType: string, maxRetries: number | undefi
     jitterPermille: jitter === undefined ? undefined : Math.round(jitter * 1000),
     delaysMs: delays?.map((delay) => durationMs(delay, "retry.delays")),
   };
-  if (maxRetries === undefined && delays && delays.length > DEFAULTS.maxRetries) {
-    warnOnce(
-      `${taskType}: retry lists ${delays.length} delays, but maxRetries is ${DEFAULTS.maxRetries}, so the later ones are never used; set maxRetries to ${delays.length}`,
-    );
-  }
   if (cap !== undefined) return policy;
   const baseMs = policy.baseMs ?? 0;
   if (name === "fixed") return withRoomFor(policy, baseMs);
   if (name === "custom") return withRoomFor(policy, Math.max(0, ...(policy.delaysMs ?? [])));
-  if (baseMs > DEFAULTS.capMs) {
-    warnOnce(
-      `${taskType}: retry starts at ${Math.round(baseMs / 1000)} s, but the default cap limits every delay to one hour; set cap`,
-    );
-  }
-  return policy;
+  return baseMs < DEFAULTS.capMs ? policy : { ...policy, capMs: DELAY_MS_MAX };
 }
 
 /** Raise the default cap above a delay that is written out, with its jitter. */

@@ -7,7 +7,7 @@ import {
   PART_BYTES_MAX,
   WORKFLOW_PART_NODES_MAX,
 } from "../generated/constants.js";
-import type { Rows, SubmitWorkflow, TaskSpec, WorkflowNode } from "../generated/messages.js";
+import type { Existing, Rows, SubmitWorkflow, TaskSpec, WorkflowNode } from "../generated/messages.js";
 import { idToText, newId } from "../ids.js";
 import { type Objects, Offloader } from "../offload/offloader.js";
 import type { OffloadOptions } from "../offload/stores.js";
@@ -16,6 +16,8 @@ import { Client } from "../transport/client.js";
 import type { ReplyTo, RequestName } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
 import { within } from "../waiting.js";
+import { currentAttempt } from "../working/stray-errors.js";
+import { checkHolder } from "./unique-keys.js";
 import { Watches } from "./watches.js";
 
 /** About what a task takes in a request, besides its payload and metadata. */
@@ -52,12 +54,28 @@ export class Sender {
     return this.#open().client.call(name, request, { timeoutMs, signal });
   }
 
-  /** Return the broker's id for each task. It is that of an existing task if a key matched. */
-  async submit(specs: TaskSpec[], isRaw: boolean | undefined, signal?: AbortSignal): Promise<string[]> {
+  /**
+   * Return the broker's id for each task. It is that of an existing task if a key matched.
+   * `isStart`: the caller only needs the holder of the unique key, to signal it.
+   */
+  async submit(
+    specs: TaskSpec[],
+    isRaw: boolean | undefined,
+    signal?: AbortSignal,
+    isStart = false,
+  ): Promise<string[]> {
     const objects: Objects = new Map();
     const tasks = specs.map((task) => withId(this.offloader.referTask(task, objects, isRaw)));
     if (objects.size) await this.write(objects, signal);
-    return traceSend(tasks[0], tasks.length, () => this.#submit(tasks.map(withTrace), signal));
+    const holders: Existing[] = [];
+    const ids = await traceSend(tasks[0], tasks.length, () =>
+      this.#submit(tasks.map(withTrace), signal, holders),
+    );
+    for (const holder of holders) {
+      const sent = { ...(tasks[holder.position] as TaskSpec), payload: specs[holder.position]?.payload };
+      checkHolder(sent, holder, isStart ? undefined : currentAttempt.getStore());
+    }
+    return ids;
   }
 
   async submitWorkflow(given: WorkflowNode[], signal?: AbortSignal): Promise<string> {
@@ -72,13 +90,17 @@ export class Sender {
     return within(this.offloader.write(objects), Infinity, Error, signal);
   }
 
-  async #submit(specs: TaskSpec[], signal: AbortSignal | undefined): Promise<string[]> {
+  /** It adds the duplicates to `holders`, with their positions in `specs`. */
+  async #submit(specs: TaskSpec[], signal: AbortSignal | undefined, holders: Existing[]): Promise<string[]> {
     const accepted: string[] = [];
     for (const tasks of split(specs, (task) => task, BATCH_ITEMS_MAX)) {
       const ids = tasks.map((task) => idToText(task.taskId));
       try {
         const { existing } = await this.call("Submit", { tasks }, signal);
-        for (const { position, taskId } of existing) ids[position] = idToText(taskId);
+        for (const holder of existing) {
+          ids[holder.position] = idToText(holder.taskId);
+          holders.push({ ...holder, position: accepted.length + holder.position });
+        }
       } catch (error) {
         if (!(error instanceof TqError)) throw error;
         const note = accepted.length

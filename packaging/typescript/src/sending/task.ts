@@ -15,10 +15,11 @@ import {
   type Abortable,
   CALL_OPTIONS,
   type CallOptions,
+  checkExpiry,
   expiryMs,
   mergeOptions,
+  omittedOf,
   taskSpec,
-  warnOfEarlyExpiry,
 } from "./options.js";
 import { checkPlainCall } from "./plain-sends.js";
 import type { Sender } from "./sender.js";
@@ -34,6 +35,11 @@ export interface Declaration extends Parameters {
   isExternal?: boolean;
   /** Its first parameter has a default, so a call needs neither that argument nor a previous result. */
   isFirstOptional?: boolean;
+  /**
+   * This App runs it, so the broker has no options to add.
+   * @internal
+   */
+  isOwn?: boolean;
 }
 
 /** The input may be left out if it has no required property. */
@@ -132,14 +138,14 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
     checkOptions(options, SEND_OPTIONS, "send");
     const merged = mergeOptions(this.#options, options);
     const specs = Array.from(inputs, (input) => this.#spec(input, this.#payload(input), merged));
-    if (specs.length > 1 && (options.taskId || options.uniqueKey || this.#namedId)) {
+    if (specs.length > 1 && (options.taskId || merged.uniqueKey || this.#namedId)) {
       throw new BadRequest(
         "the calls of sendMany cannot share a taskId or uniqueKey; use a `unique` template",
       );
     }
     const halt = specs.length ? checkPlainCall(this.name, merged) : undefined;
     if (halt) return halt;
-    if (specs[0]) warnOfEarlyExpiry(specs[0], merged.expires);
+    if (specs[0]) checkExpiry(specs[0], merged.expires);
     if (this.#schema) for (const { payload } of specs) await this.#check(payload as Uint8Array);
     const ids = await this.#sender.submit(specs, this.#declaration.isRaw, options.signal);
     return ids.map((id) => new Handle(this.#sender, id, this.#declaration.isRaw));
@@ -184,7 +190,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
       }
       const isNamed = hasInput && isFirstLeftOut && isExternal;
       const metadata = isNamed ? { ...task.metadata, [INPUT_NAME]: first } : task.metadata;
-      warnOfEarlyExpiry(task, merged.expires);
+      checkExpiry(task, merged.expires);
       // An expiry that is a duration counts from each send.
       return { ...task, metadata, expiresAtMs: expiryMs(merged.expires) };
     };
@@ -211,7 +217,8 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
 
   #spec(input: unknown, payload: Uint8Array, options: CallOptions): TaskSpec {
     this.#checkNamed(options);
-    return taskSpec(options, payload, new Keys(this.name, input, this.#declaration));
+    const spec = taskSpec(options, payload, new Keys(this.name, input, this.#declaration));
+    return this.#declaration.isOwn ? spec : { ...spec, omitted: omittedOf(options) };
   }
 
   #payload(input: unknown): Uint8Array {

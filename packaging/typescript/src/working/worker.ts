@@ -214,6 +214,7 @@ export class Worker implements AttemptOwner {
       delivery.taskId,
       delivery.token,
     ]);
+    const definitions = [...this.program.definitions];
     this.#offered = this.#capacity();
     const { lost, parks } = await connection.request("Register", {
       ...this.#identity,
@@ -222,6 +223,9 @@ export class Worker implements AttemptOwner {
       heartbeatMs,
       isDraining: this.isDraining,
       parkingTypes: this.exhaustion.declaration(welcome.version),
+      parksOnDeploys: true,
+      deployExceptions: definitions.filter(([, each]) => !each.parksOnDeploys).map(([name]) => name),
+      taskOptions: definitions.flatMap(([, { options }]) => options ?? []),
     });
     this.exhaustion.onRegistered(parks);
     if (lost.length) {

@@ -225,7 +225,7 @@ async def test_the_count_ends_with_its_task():
         (sender,) = await site.start(1)
         await site.send(LIMIT)
         await site.send(1, sender)
-        counts = site.backend._tasks._allowances._allowances
+        counts = site.backend._components.handlers[Submit].__self__._allowances._allowances
         assert len(counts) == 1
 
         await site.call(Settle((SettleItem(*sender, Cause.DONE),)))

@@ -11,7 +11,6 @@ from tests.integration.broker.engine.retention import (
     pass_time,
     until_kept,
 )
-from tests.support.logged import logged
 from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
@@ -58,17 +57,38 @@ async def test_results_expire_in_chunks_after_a_restart(monkeypatch):
         await until_kept(engine, set())
 
 
-async def test_a_unique_ttl_that_the_retention_would_cut_short_is_reported_once():
-    month = {"unique_ttl_ms": 30 * DAY_MS}
-    with logged("warning") as log:
-        async with running_engine(settings=WEEK) as engine:
-            await engine.submit(
-                spec(task_type="kept", unique_key="a", result_ttl_ms=MINUTE_MS, **month),
-                spec(task_type="short", unique_key="b", unique_ttl_ms=7 * DAY_MS),
-                *(spec(task_type="cut", unique_key=key, **month) for key in "cd"),
-            )
+async def test_a_task_outlasts_the_retention_while_it_holds_its_unique_key():
+    async with running_engine(settings=WEEK) as engine:
+        month, _ = await complete(
+            engine,
+            spec(unique_key="a", unique_ttl_ms=30 * DAY_MS),
+            spec(unique_key="b", unique_ttl_ms=DAY_MS),
+        )
+        for ms, left in ((8 * DAY_MS, {month}), (22 * DAY_MS - MINUTE_MS, {month}), (2 * MINUTE_MS, set())):
+            await pass_time(engine, ms)
+            assert await kept(engine) == left
 
-    assert [line["task_type"] for line in log.lines("unique_ttl_overridden")] == ["cut"]
+
+@pytest.mark.parametrize("result_ttl_ms", [0, MINUTE_MS])
+async def test_a_result_is_kept_until_its_dependent_has_ended(monkeypatch, result_ttl_ms):
+    monkeypatch.setattr(retention, "RETENTION_CHUNK", 2)
+    async with running_engine(settings=WEEK) as engine:
+        needed = (await complete(engine, *[spec(result_ttl_ms=result_ttl_ms) for _ in range(8)]))[:5]
+        (dependent,) = await engine.submit(spec("later", dependencies=tuple(needed)))
+        for ms in (8 * DAY_MS, MINUTE_MS):
+            await pass_time(engine, ms)
+            assert await kept(engine) == set(needed)
+
+        await engine.call(Cancel(dependent))
+        await pass_time(engine, MINUTE_MS)
+        await until_kept(engine, set())
+
+
+async def test_a_purge_deletes_a_result_that_is_still_needed(engine):
+    needed = await complete(engine, spec(unique_key="a", unique_ttl_ms=DAY_MS))
+    await engine.submit(spec("later", dependencies=tuple(needed)))
+
+    assert (await engine.call(Purge(COMPLETED))).purged == 1
 
 
 async def test_task_is_kept_as_long_as_its_unique_key(engine):

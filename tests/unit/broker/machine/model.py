@@ -120,16 +120,24 @@ class Model:
             if task_id not in self.tasks:
                 dependencies = tuple(alias.get(one, one) for one in spec.dependencies)
                 self.add(spec._replace(dependencies=dependencies))
+            elif task_id != spec.task_id and self.version >= 8 and self.live(task_id):
+                expiries = self.tasks[task_id].expires_ms, spec.expires_at_ms
+                self.tasks[task_id].expires_ms = max(expiries) if all(expiries) else 0
             alias[spec.task_id] = task_id
             answers.append((task_id, self.tasks[task_id].state))
         return answers
 
     def same(self, spec: TaskSpec) -> bytes:
-        if spec.task_id not in self.tasks and spec.unique_key in self.keys:
-            holder, until_ms = self.keys[spec.unique_key]
-            if holder in self.tasks and (self.live(holder) or until_ms > self.clock_ms):
-                return holder
-        return spec.task_id
+        is_merged = spec.task_id not in self.tasks and self.is_held(spec.unique_key)
+        return self.keys[spec.unique_key][0] if is_merged else spec.task_id
+
+    def is_held(self, key: str) -> bool:
+        if key not in self.keys:
+            return False
+        holder, until_ms = self.keys[key]
+        task = self.tasks[holder]
+        is_dropped = self.version >= 8 and task.state in (CANCELLED, EXPIRED) and not task.attempts
+        return self.live(holder) or (until_ms > self.clock_ms and not is_dropped)
 
     def add(self, spec: TaskSpec) -> None:
         schedule_ms = spec.schedule_at_ms or (self.clock_ms + spec.delay_ms if spec.delay_ms else 0)
@@ -419,6 +427,7 @@ class Model:
         if priority is not None:
             task.spec = task.spec._replace(priority=priority)
         if run_now and task.state != PENDING:
+            task.schedule_ms = min(task.schedule_ms, self.clock_ms)
             self.ready(task)
         return "done"
 
@@ -431,18 +440,20 @@ class Model:
         before = [one for one in before if one.born < task.born]
         if task.state not in (DEAD_LETTER, CANCELLED) or any(one.state > COMPLETED for one in before):
             return "not now"
-        holder, until_ms = self.keys.get(task.unique_key, (task_id, 0))
-        if task.unique_key and holder != task_id and (self.live(holder) or until_ms > self.clock_ms):
+        if self.is_held(task.unique_key) and self.keys[task.unique_key][0] != task_id:
             return "not now"
         task.counts, task.drain_kills = [0] * 6, 0
         task.max_retries = task.max_retries if max_retries < 0 else max_retries
-        task.schedule_ms, task.expires_ms = 0, 0
+        keeps_time = self.version >= 8 and task.spec.dependencies and task.schedule_ms > self.clock_ms
+        task.schedule_ms, task.expires_ms = task.schedule_ms if keeps_time else 0, 0
         if task.unique_key and self.keys.get(task.unique_key, (b"", 0))[0] != task_id:
             self.keys[task.unique_key] = (task_id, 0)
         self.ready(task)
         task.waits_for = list(dict.fromkeys(one.spec.task_id for one in before if one.state < COMPLETED))
         if task.waits_for:
             task.state = BLOCKED
+        elif keeps_time:
+            task.state, task.due_ms = SCHEDULED, task.schedule_ms
         return "done"
 
     def forget(self, task_ids: tuple[bytes, ...]) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
+from tq.broker.machine.commands import DeleteTasks, RaiseVersion
 from tq.broker.machine.records import EndedRecord
 from tq.messages import Submitted
 from tq.task import (
@@ -172,3 +173,17 @@ def test_reused_dependency_id_does_not_prevent_a_retry(
     scenario.retry(2)
 
     assert scenario.state(2) == PENDING
+
+
+def test_retention_spares_a_task_until_its_last_dependent_has_ended(scenario: Scenario) -> None:
+    scenario.apply(RaiseVersion(8))
+    scenario.open()
+    scenario.submit(spec(1), *(spec(number, dependencies=[1], delay_ms=9) for number in (2, 3)))
+    scenario.settle(1)
+    deleting = DeleteTasks((task_id(1),), spares_dependencies=True)
+
+    for dependent in (2, 3):
+        scenario.node = scenario.node.restart()
+        assert scenario.apply(deleting).replies[0].purged == 0
+        scenario.cancel(dependent)
+    assert scenario.apply(deleting).replies[0].purged == 1

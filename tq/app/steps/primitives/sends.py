@@ -15,7 +15,6 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 from tq import ids
 from tq.app.asking import SignalValue
 from tq.app.handle import Handle, blocking_handle_class, check_handle
-from tq.app.hints import warn_of_own_key
 from tq.app.idempotency import derive_id
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import REQUEST_SECONDS, StepApp, once
@@ -25,8 +24,10 @@ from tq.app.steps.run.operations import AsyncOperation, Operation, complete
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved import digests
 from tq.app.steps.saved.transfers import transfer
-from tq.app.workflows import Signature, Workflow, receiver_of
+from tq.app.unique_keys import check_holder
+from tq.app.workflows import Signature, Workflow, calls_of, receiver_of
 from tq.errors import BadRequest, TqError
+from tq.messages import Delivery, Existing
 from tq.messages.workflows import STEP
 from tq.workflow import Call, Node, with_ids
 
@@ -71,10 +72,8 @@ class Sends:
 
         async def submit() -> str:
             root = await self._flows.of_send(op, flow)
-            task_id = await _submit(op, with_ids(root, partial(derive_id, self._context.idempotency_key)))
-            if task_id == ids.to_text(self._context.delivery.task_id):
-                warn_of_own_key(types_of(flow)[0])
-            return task_id
+            root = with_ids(root, partial(derive_id, self._context.idempotency_key))
+            return await _submit(op, flow, root, self._context.delivery)
 
         task_id = await self._step(op, submit, types_of(flow), self._flows.digest(op.key, flow))
         cls = Handle if isinstance(op, AsyncOperation) else blocking_handle_class()
@@ -108,13 +107,13 @@ class Sends:
             return
         with _refusing(op.key):
             delivery = receiver._start_or_signal(signal, key, CLOSED_RECEIVER_TIMEOUT)
-        start = self._starter(op, await self._flows.of_send(op, receiver), key)
+        start = self._starter(op, receiver, await self._flows.of_send(op, receiver), key)
         if isinstance(op, AsyncOperation):
             await delivery.arun(self._app, start, send_to)
         else:
             delivery.run(self._app, partial(_call_blocking, start), partial(_call_blocking, send_to))
 
-    def _starter(self, op: Operation, root: Node, key: str) -> Work:
+    def _starter(self, op: Operation, receiver: Signature[Any], root: Node, key: str) -> Work:
         """Return a function that starts or finds the next holder of a unique key.
 
         Only the task that has accepted a signal knows its key, and that task may end before this step is
@@ -127,7 +126,7 @@ class Sends:
         last_id = ""
 
         async def submit() -> str:
-            return await _submit(op, with_ids(root, lambda _: derive_id(key, started)))
+            return await _submit(op, receiver, with_ids(root, lambda _: derive_id(key, started)), None)
 
         async def start() -> Handle[Any]:
             nonlocal unreplayed, started, last_id
@@ -170,11 +169,14 @@ def _check_signal_name(signal: object) -> None:
         raise BadRequest(f"{problem}; write ctx.send_signal(name, to, signal, value)")
 
 
-async def _submit(op: Operation, root: Node) -> str:
+async def _submit(op: Operation, flow: Workflow[Any], root: Node, running: Delivery | None) -> str:
     """A single task is no workflow, so it may be unique or debounced, and the id may be another task's."""
     task_id: str
     if isinstance(root, Call):
-        (task_id,) = await _request(op, "submit_tasks", [root.task])
+        existing: list[Existing] = []
+        (task_id,) = await _request(op, "submit_tasks", [root.task], duplicates=existing)
+        for holder in existing:
+            check_holder(root.task, holder, next(calls_of(flow))[0], running)
     else:
         task_id = await _request(op, "submit_workflow", root)
     return task_id

@@ -11,7 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from tq import ids
 from tq.bounds import OptionKind
 from tq.broker.api.errors import renamed
-from tq.broker.api.retry_policies import completed_policy
+from tq.broker.api.omitted_options import BLANK_FIELDS, completed_spec
 from tq.errors import BadRequest, TqError
 from tq.limits import (
     BATCH_ITEMS_MAX,
@@ -83,7 +83,6 @@ def bounded(items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
     return items
 
 
-_BLANK = tuple(TaskSpec(b"", ""))
 _NO_FLOW = FlowSpec()
 
 
@@ -204,7 +203,7 @@ def of_one(error: TqError) -> TqError:
 
 def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problems: FieldErrors) -> TaskSpec:
     """Convert the fields that are present. The others keep their defaults."""
-    fields: list[Any] = list(_BLANK)
+    fields: list[Any] = list(BLANK_FIELDS)
     has_flow = False
     for descriptor, value in task.ListFields():
         if descriptor in _COPIED:
@@ -224,10 +223,7 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problem
         if (getattr(task, name) if is_duration else fields[position]) and not rule.allows(fields):
             problems.add(place + name, rule.problem(rule.other.seconds_name))
             fields[position] = rule.option.default  # or `check_tasks` would report it again
-    spec = tuple.__new__(TaskSpec, fields)
-    if spec.retry is None:
-        return spec
-    return spec._replace(retry=completed_policy(spec.retry, spec.task_type, spec.max_retries))
+    return completed_spec(fields)
 
 
 def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec | None:

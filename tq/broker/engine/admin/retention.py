@@ -45,6 +45,7 @@ from tq.broker.engine.queries.pagination import (
 from tq.broker.machine.commands import COMMANDS, CancelTask, DeleteTasks, FreeQueueTypes
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
@@ -69,6 +70,7 @@ SPAN_MS = 60_000
 class AgeSearch:
     """A search for up to `limit` tasks in one state that were last updated by before_ms.
 
+    began_ms: the time from which before_ms was counted back.
     buckets: those remaining, searched from the last. queue_types: those not yet examined for a bucket.
     above: the seq reached in the current bucket.
     found: the matching ids, which may exceed `limit`.
@@ -81,6 +83,7 @@ class AgeSearch:
     _: KW_ONLY
     before_ms: int
     limit: int
+    began_ms: int = 0
     buckets: list[Bucket] = field(default_factory=list)
     above: int = 0
     read_rows: int = 0
@@ -118,10 +121,12 @@ class _Span(NamedTuple):
 
 
 class OldTaskScanner:
-    def __init__(self, store: Store, state: MachineState, *, honours_result_ttl: bool) -> None:
-        """honours_result_ttl: skip the tasks that will be deleted when their own TTL passes."""
+    def __init__(self, store: Store, state: MachineState, *, is_retention: bool) -> None:
+        """is_retention: skip the tasks that have a result TTL, a unique key or a live dependent."""
         self._store = store
-        self._honours_result_ttl = honours_result_ttl
+        self._is_retention = is_retention
+        self._dependency_counts = state.dependency_counts
+        self._unique = state.unique
         self._live_tasks = state.live_tasks
         self._spans: dict[Bucket, list[_Span]] = {}
 
@@ -186,8 +191,18 @@ class OldTaskScanner:
         if value is None:
             return None
         record = unpack_ended(value)
-        is_skipped = record.has_parent or (self._honours_result_ttl and record.expiry_key() is not None)
-        return record.created_ms, max(search.now_ms, search.before_ms + 1) if is_skipped else record.ended_ms
+        if record.has_parent or (self._is_retention and record.expiry_key() is not None):
+            return record.created_ms, max(search.now_ms, search.before_ms + 1)
+        if not self._is_retention:
+            return record.created_ms, record.ended_ms
+        return record.created_ms, max(record.ended_ms, self._kept_as_of_ms(task_id, record, search))
+
+    def _kept_as_of_ms(self, task_id: bytes, record: EndedRecord, search: AgeSearch) -> int:
+        """For a task that is still needed, return an update time at which to look at it again. Else 0."""
+        held = self._unique.get(record.unique_key)
+        if held is not None and held.task_id == task_id and held.until_ms > search.began_ms:
+            return search.before_ms + held.until_ms - search.began_ms
+        return search.before_ms + 1 if task_id in self._dependency_counts else 0
 
 
 def _remember(spans: list[_Span], at: int, span: _Span) -> None:
@@ -239,9 +254,9 @@ class Purger(Component):
         self._logger = logger
         self._store = store
         self._completed_max = completed_max
-        self._purge_scanner = OldTaskScanner(store, state, honours_result_ttl=False)
-        self._retention_scanner = OldTaskScanner(store, state, honours_result_ttl=True)
-        self._expired_results = ExpiredResults(store)
+        self._purge_scanner = OldTaskScanner(store, state, is_retention=False)
+        self._retention_scanner = OldTaskScanner(store, state, is_retention=True)
+        self._expired_results = ExpiredResults(store, state.dependency_counts)
         self._reads = reads
         self._state = state
         self._proposer = proposer
@@ -274,17 +289,17 @@ class Purger(Component):
         self._delete_expired_results(self._now_ms())
 
     def _delete_expired_results(self, now_ms: int) -> None:
-        def on_deleted(reply: Reply | TqError) -> None:
-            if isinstance(reply, Purged) and reply.more and reply.purged:
+        def on_deleted(count: int, reply: Reply | TqError) -> None:
+            if isinstance(reply, Purged) and reply.more and (reply.purged or not count):
                 self._delete_expired_results(now_ms)
             else:
                 self._purge_next_state(list(self._retention_ms))
 
-        def on_read(task_ids: list[bytes] | Exception) -> None:
-            if isinstance(task_ids, Exception):
+        def on_read(page: tuple[list[bytes], bool] | Exception) -> None:
+            if isinstance(page, Exception):
                 self._is_enforcing = False
             else:
-                self._delete(COMPLETED, task_ids, len(task_ids) == RETENTION_CHUNK, on_deleted)
+                self._delete(COMPLETED, *page, partial(on_deleted, len(page[0])), is_retention=True)
 
         log_ms = self._state.clock_ms
         self._reads.call(
@@ -416,8 +431,11 @@ class Purger(Component):
 
     def _search(self, request: Purge) -> AgeSearch:
         queue_types = list(self._state.find_queue_types(request.queue, request.task_type))
-        before_ms = self._now_ms() - request.older_than_ms
-        return AgeSearch(request.state, queue_types, before_ms=before_ms, limit=request.limit)
+        now_ms = self._now_ms()
+        before_ms = now_ms - request.older_than_ms
+        return AgeSearch(
+            request.state, queue_types, before_ms=before_ms, limit=request.limit, began_ms=now_ms
+        )
 
     def _advance(
         self, scanner: OldTaskScanner, search: AgeSearch, on_reply: ReplyCallback, *, pause_s: float
@@ -425,7 +443,8 @@ class Purger(Component):
         """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
         search.find_buckets()
         if search.is_done:
-            self._delete(search.state, search.found[: search.limit], search.has_more, on_reply)
+            found, is_retention = search.found[: search.limit], scanner is self._retention_scanner
+            self._delete(search.state, found, search.has_more, on_reply, is_retention=is_retention)
             return
 
         def stepped(result: None | Exception) -> None:
@@ -439,8 +458,19 @@ class Purger(Component):
         search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
         self._reads.call(lambda: scanner.step(search), stepped)
 
-    def _delete(self, state: int, task_ids: list[bytes], more: bool, on_reply: ReplyCallback) -> None:
-        """Delete tasks in chunks, cancelling waiting ones first."""
+    def _delete(
+        self,
+        state: int,
+        task_ids: list[bytes],
+        more: bool,
+        on_reply: ReplyCallback,
+        *,
+        is_retention: bool = False,
+    ) -> None:
+        """Delete tasks in chunks, cancelling waiting ones first.
+
+        is_retention: spare those that have gained a dependent since they were found.
+        """
         is_waiting = state < COMPLETED
         if is_waiting:
             task_ids = self._newest_first(task_ids)
@@ -462,7 +492,7 @@ class Purger(Component):
             if is_waiting:
                 for task_id in chunk:
                     self._proposer.add(CancelTask(task_id, False), ignore_reply)
-            command = DeleteTasks(chunk, CANCELLED if is_waiting else state)
+            command = DeleteTasks(chunk, CANCELLED if is_waiting else state, is_retention)
             self._proposer.add(command, on_deleted, tasks=len(chunk))
 
         delete_from(0, 0)

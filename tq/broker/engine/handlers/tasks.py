@@ -19,16 +19,12 @@ from tq.broker.machine.records import PREFETCHED
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, InvalidStatus, TqError
 from tq.messages import Cancel, Reply, Retry, Submit, UpdateTask
-from tq.task import PENDING, TaskSpec
-from tq.telemetry.logs import get_logger
+from tq.task import PENDING
 
 PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
 """Long enough for a worker to return a prefetched task or report that it has started."""
 WARM_POLLS_MAX = 200
 """Long enough for a warm run to end."""
-WARNED_TYPES_MAX = 100
-
-_log = get_logger("broker")
 
 
 class TaskHandlers(Component):
@@ -49,9 +45,6 @@ class TaskHandlers(Component):
         self._allowances = allowances
         self._stager = stager
         self._proposer = proposer
-        self.retention_ms = 0
-        """Of the namespace's completed tasks. 0 is for ever."""
-        self._warned_types: set[str] = set()
 
     def handlers(self) -> HandlerTable:
         return {Submit: self._submit, Cancel: self._cancel, Retry: self._retry, UpdateTask: self._update}
@@ -71,8 +64,6 @@ class TaskHandlers(Component):
                 dependencies += len(spec.dependencies)
             if spec.flow:
                 keyed += 1
-            if spec.unique_ttl_ms:
-                self._check_unique_ttl(spec)
         if keyed > KEYED_TASKS_MAX and self._stager.is_available:
             self._stager.submit(tasks, size, on_reply)
             return
@@ -84,14 +75,6 @@ class TaskHandlers(Component):
         if request.sender is None:
             return self._limits.admit(request.tasks, on_reply)
         return self._allowances.admit(request, on_reply)
-
-    def _check_unique_ttl(self, spec: TaskSpec) -> None:
-        """Deleting a task frees its unique key, and only a `result_ttl` keeps a task beyond the retention."""
-        is_cut = 0 < self.retention_ms < spec.unique_ttl_ms and not spec.result_ttl_ms
-        if is_cut and spec.task_type not in self._warned_types and len(self._warned_types) < WARNED_TYPES_MAX:
-            self._warned_types.add(spec.task_type)
-            text = "unique_ttl is longer than the retention, which frees the key earlier; also set result_ttl"
-            _log.warning("unique_ttl_overridden", text, task_type=spec.task_type)
 
     def _cancel(self, peer: Peer, request: Cancel, on_reply: ReplyCallback) -> None:
         command = CancelTask(request.task_id, request.force, compensate=request.compensate)

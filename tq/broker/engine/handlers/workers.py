@@ -45,6 +45,7 @@ from tq.broker.machine.old_data import ANY_TYPE_VERSION, EXHAUSTION_VERSION, FLO
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DEPLOY_PARKING_VERSION
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable, LeaseLost, TqError
@@ -112,6 +113,8 @@ class WorkerHandlers(Component):
         self._arriving: Counter[Peer] = Counter()
         # The peers whose `Register.parking_types` were dropped, because the cluster version was too low.
         self._undeclared: set[Peer] = set()
+        # The same for `parks_on_deploys` and `queue_order`.
+        self._outdated: set[Peer] = set()
 
     def handlers(self) -> HandlerTable:
         return {
@@ -141,6 +144,7 @@ class WorkerHandlers(Component):
             return
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
+        is_early = self._state.version < DEPLOY_PARKING_VERSION
         # An open claim may belong to the old connection; new leases must go to this one.
         self._dispatcher.end_claim(request.session_id)
 
@@ -166,6 +170,12 @@ class WorkerHandlers(Component):
                     self._undeclared.add(peer)
                 else:
                     self._undeclared.discard(peer)
+                if is_early and (
+                    request.parks_on_deploys or request.deploy_exceptions or request.queue_order
+                ):
+                    self._outdated.add(peer)
+                else:
+                    self._outdated.discard(peer)
                 if is_gone:
                     self.disconnected(peer)
             on_reply(reply)
@@ -208,6 +218,8 @@ class WorkerHandlers(Component):
             self._registry.record_heartbeat(session_id, request, session.held if session is not None else {})
             if peer in self._undeclared and self._state.version >= EXHAUSTION_VERSION:
                 on_reply(LeaseLost("the cluster version has risen; register again to declare on_exhausted"))
+            elif peer in self._outdated and self._state.version >= DEPLOY_PARKING_VERSION:
+                on_reply(LeaseLost("the cluster version has risen; register again"))
             else:
                 on_reply(Done())
 
@@ -375,6 +387,7 @@ class WorkerHandlers(Component):
         """Start the grace period of the peer's session, now or when its pending registration commits."""
         self._arriving.pop(peer, None)
         self._undeclared.discard(peer)
+        self._outdated.discard(peer)
         session_id = self._registry.session_of(peer)
         self._registry.release(peer)
         if session_id is not None:
@@ -444,6 +457,9 @@ def _open_session_command(request: Register) -> OpenSession:
         request.is_draining,
         request.parking_types,
         tuple([name for name in listed_types if name not in parking_types]),
+        request.parks_on_deploys,
+        request.deploy_exceptions,
+        request.queue_order,
     )
 
 

@@ -6,7 +6,7 @@ from tq.broker.machine.flow.control import flow_of
 from tq.broker.machine.flow.keys import declared_costs
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.timers import EXPIRY
+from tq.broker.machine.unique_keys import extend_expiry
 from tq.broker.tables import Table
 from tq.task import BLOCKED, PENDING, SCHEDULED, FlowSpec, TaskSpec
 
@@ -30,13 +30,7 @@ def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | 
     extras, first = flow_of(task)
     if flow.rate_cost_permille != first.rate_cost_permille or flow.more_rates != first.more_rates:
         _take_costs(state, task, flow)
-    # The task stands for all its sends, so it expires only when they all have.
-    if extras.expires_at_ms and not 0 < spec.expires_at_ms <= extras.expires_at_ms:
-        state.timers.cancel(extras.expires_at_ms, EXPIRY, task)
-        extras.expires_at_ms = spec.expires_at_ms
-        state.touched[task.seq] = task
-        if spec.expires_at_ms:
-            state.timers.add(spec.expires_at_ms, task.seq, EXPIRY, task)
+    extend_expiry(state, task, spec.expires_at_ms)
     due_ms = debounced_due_ms(flow, task.created_ms, state.clock_ms)
     if due_ms > max(extras.schedule_at_ms, state.clock_ms):
         extras.schedule_at_ms = due_ms

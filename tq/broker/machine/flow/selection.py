@@ -1,4 +1,4 @@
-"""Chooses a session's next task when keyed queues, caps or queue weights are involved."""
+"""Chooses a session's next task when keyed queues, caps, queue weights or a queue order are involved."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.old_data import LAZY_ROTATION_VERSION
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
+from tq.messages import QueueOrder
 
 
 def has_work(group: ConsumerGroup) -> bool:
@@ -25,15 +26,22 @@ class Selector:
         self._rotations: dict[Session, _Rotation] = {}
         self._queues: list[str] = []
         self._has_fair = False
+        self._top_priority = -1
+        self._top_queues: set[str] = set()
+        """Those that had a task of `_top_priority` when they were listed."""
+        self._position = 0
+        """That of the chosen queue among its session's."""
 
     def choose(self, session: Session) -> Source | None:
-        """Pick a queue by weight, then by priority and turn. Tasks without a fairness key share one turn."""
+        """Pick a queue, and then a task by priority and turn. Tasks without a fairness key share one turn."""
         sources = self._group.candidates.best_of_each()
         if not sources:
             return None
         self._has_fair = sources[-1].category == FAIR
         if session.weights:
             sources = self._choose_queue(session)
+        elif session.queue_order:
+            sources = self._next_in_order(session, _priority_of(sources))
         if len(sources) == 1:
             return sources[0]
         return min(sources, key=lambda source: _rank(source, session.shared_turn))
@@ -48,6 +56,9 @@ class Selector:
             has_more = bool(self._group.candidates.best_of_queue(chosen.queue_type.queue))
             if self._rotations[session].advance(has_more=has_more):
                 state.changed_sessions[session.session_id] = session
+        elif session.queue_order == QueueOrder.IN_TURN and session.next_queue != self._position + 1:
+            session.next_queue = self._position + 1
+            state.changed_sessions[session.session_id] = session
 
     def close(self) -> None:
         for rotation in self._rotations.values():
@@ -70,6 +81,27 @@ class Selector:
                     return sources
                 rotation.drop()
             must_list = True  # a task that expired has freed a key for another queue
+
+    def _next_in_order(self, session: Session, priority: int) -> list[Source]:
+        """Return the sources of the session's next queue among those with a task of the highest priority."""
+        best_of_queue, queues = self._group.candidates.best_of_queue, session.queues
+        first = session.next_queue if session.queue_order == QueueOrder.IN_TURN else 0
+        must_list = priority != self._top_priority
+        while True:
+            if must_list:
+                self._top_priority = priority
+                self._top_queues = {each for each in queues if _priority_of(best_of_queue(each)) == priority}
+            for offset in range(len(queues)):
+                self._position = (first + offset) % len(queues)
+                if (queue := queues[self._position]) in self._top_queues:
+                    if _priority_of(sources := best_of_queue(queue)) == priority:
+                        return sources
+                    self._top_queues.remove(queue)
+            must_list = True  # a task that expired has freed a key for another queue
+
+
+def _priority_of(sources: list[Source]) -> int:
+    return max([source.peek().policy.priority for source in sources], default=-1)
 
 
 def _rank(source: Source, shared_turn: int) -> int:

@@ -196,6 +196,8 @@ def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:
         record = state.find_ended(task_id)
         if record is None or command.state not in (0, record.state) or record.has_parent:
             continue
+        if command.spares_dependencies and task_id in state.dependency_counts:
+            continue
         delete_ended(state, task_id, record)
         purged += 1
     return Purged(purged, False)

@@ -35,6 +35,7 @@ from tq.broker.machine.old_data import (
 from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import DEPLOY_PARKING_VERSION, QUEUE_ORDER_VERSION
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.ids import to_text
@@ -133,6 +134,11 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     if state.version >= EXHAUSTION_VERSION:
         session.parking_types = dict.fromkeys(command.parking_types)
         session.dead_letter_types = dict.fromkeys(command.dead_letter_types)
+    if state.version >= DEPLOY_PARKING_VERSION:
+        session.parks_on_deploys = command.parks_on_deploys
+        session.deploy_exceptions = dict.fromkeys(command.deploy_exceptions)
+    if state.version >= QUEUE_ORDER_VERSION:
+        session.set_queue_order(command.queue_order if len(queues) > 1 else 0)
     isolation.join_process(state, session)
     return session
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from tq.broker.machine.commands import AddStagedTasks, StageTasks
 from tq.broker.machine.decoding import row_decoder
+from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import add_batch, check_batch, check_queue_type_limit
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows.rows import pack, unpack
@@ -56,7 +57,7 @@ def add_staged_tasks(state: MachineState, command: AddStagedTasks) -> Submitted 
 
 
 def _store(state: MachineState, name: str, part: _Part) -> None:
-    state.staged[name] = pack(part)
+    state.staged[name] = pack(as_of_version(part, state.version))
     state.write(Table.META, STAGED_PREFIX + name, (name, state.staged[name]))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
+from tq.broker.machine import unique_keys
 from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
 from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
@@ -21,6 +22,7 @@ from tq.broker.machine.state import (
     UniqueKeyOwner,
 )
 from tq.broker.machine.timers import DUE, EXPIRY
+from tq.broker.machine.versions import MERGED_EXPIRY_VERSION
 from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.ids import to_text
@@ -164,24 +166,23 @@ def exists(state: MachineState, task_id: bytes) -> bool:
 
 
 def _existing(state: MachineState, spec: TaskSpec, position: int) -> tuple[Existing, int] | None:
-    """Return the task that this spec duplicates, with its state."""
-    found = _look_up(state, spec.task_id, position)
-    if found is not None or not spec.unique_key:
-        return found
+    """Return the task that this spec duplicates, with its state. A unique key merges the spec into it."""
+    found = state.live_tasks.get(spec.task_id) or state.find_ended(spec.task_id)
+    if found is not None:
+        return Existing(position, spec.task_id, found.created_ms), found.state
     held = state.unique.get(spec.unique_key)
-    if held is None or (held.until_ms <= state.clock_ms and held.task_id not in state.live_tasks):
+    if held is None or not unique_keys.is_held(state, held):
         return None
-    return _look_up(state, held.task_id, position)
-
-
-def _look_up(state: MachineState, task_id: bytes, position: int) -> tuple[Existing, int] | None:
-    task = state.live_tasks.get(task_id)
-    if task is not None:
-        return Existing(position, task_id, task.created_ms), task.state
-    record = state.find_ended(task_id)
-    if record is not None:
-        return Existing(position, task_id, record.created_ms), record.state
-    return None
+    holder = state.live_tasks.get(held.task_id) or state.find_ended(held.task_id)
+    assert holder is not None, "deleting a task frees its key"
+    if isinstance(holder, LiveTask):
+        task_type = holder.policy.queue_type.task_type
+        if state.version >= MERGED_EXPIRY_VERSION:
+            unique_keys.extend_expiry(state, holder, spec.expires_at_ms)
+    else:
+        task_type = state.queue_types_by_number[holder.queue_type].task_type
+    other_type = "" if task_type == spec.task_type else task_type
+    return Existing(position, held.task_id, holder.created_ms, other_type), holder.state
 
 
 def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) -> int:
@@ -205,9 +206,10 @@ def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) 
         metadata,
         result_ttl_ms,
         flow,
+        omitted,
     ) = spec
     queue_type = state.queue_types.get((queue, task_type)) or state.new_queue_type(queue, task_type)
-    policy = state.intern_policy(queue_type, priority, timeout_ms, max_retries, retry)
+    policy = state.intern_policy(queue_type, priority, timeout_ms, max_retries, retry, omitted)
     seq = state.next_sequence()
     now_ms = state.clock_ms
     due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
@@ -240,6 +242,8 @@ def _place_with_extras(state: MachineState, task: LiveTask, extras: TaskExtras, 
         until_ms = state.clock_ms + spec.unique_ttl_ms if spec.unique_ttl_ms else 0
         state.unique[extras.unique_key] = UniqueKeyOwner(task.task_id, until_ms)
         state.write(Table.UNIQUE, extras.unique_key, (task.task_id, until_ms))
+    if extras.dependencies:
+        state.count_dependencies(extras.dependencies, 1)
     failed_dependency = find_failed_dependency(state, task.seq, extras)
     link_dependencies(state, task, extras)
     if extras.missing or failed_dependency:

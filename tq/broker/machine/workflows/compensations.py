@@ -6,12 +6,14 @@ from functools import partial
 
 from tq.broker.machine.commands import AbandonAttempt, AddWorkflowPart, SaveCompensation
 from tq.broker.machine.decoding import row_decoder
+from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.old_data import LATE_COMPENSATION_VERSION
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import HANDLER_EXPIRY_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.cleanup import end_wind_down
 from tq.broker.machine.workflows.left_work import on_child_completed, on_compensation_saved
-from tq.broker.machine.workflows.members import slice_of
+from tq.broker.machine.workflows.members import slice_of, with_later_expiry
 from tq.broker.machine.workflows.owners import find_saver
 from tq.broker.machine.workflows.rows import Child, Durable, StepRecord
 from tq.broker.machine.workflows.steps import add_step, check_new_step, check_size, find_step, store_value
@@ -47,7 +49,7 @@ def save_compensation(state: MachineState, command: SaveCompensation) -> TaskRef
 def _add(
     state: MachineState, owner: Durable, ref: StepRef, nodes: tuple[WorkflowNode, ...]
 ) -> TqError | None:
-    packed = rows.pack(nodes)
+    packed = _pack_nodes(state, nodes)
     if refusal := check_compensation(packed) or check_new_step(owner, ref, len(packed)):
         return refusal
     if ref.depth >= 0 or state.version < LATE_COMPENSATION_VERSION:
@@ -62,8 +64,13 @@ def _replace(state: MachineState, owner: Durable, number: int, command: SaveComp
     """The nodes are stored as if they had been saved with the step, from which `_send` counts expiry."""
     table = state.workflows
     step = table.step(owner.seq, number)
-    nodes = tuple([_with_later_expiry(node, step.created_ms - state.clock_ms) for node in command.nodes])
-    packed = rows.pack(Compensation(nodes, command.is_input_raw) if step.kind == CALL else nodes)
+    nodes = tuple(
+        [_with_later_expiry(state, node, step.created_ms - state.clock_ms) for node in command.nodes]
+    )
+    if step.kind == CALL:
+        packed = rows.pack(as_of_version(Compensation(nodes, command.is_input_raw), state.version))
+    else:
+        packed = _pack_nodes(state, nodes)
     earlier = table.read(rows.value_key(owner.seq, number)) or b""
     growth = len(packed) - len(earlier)
     if refusal := check_compensation(packed) or (check_size(owner, growth) if growth > 0 else None):
@@ -79,6 +86,10 @@ def _replace(state: MachineState, owner: Durable, number: int, command: SaveComp
         owner.depth = owner.highest_depth
         on_child_completed(state, owner, number)
     return None
+
+
+def _pack_nodes(state: MachineState, nodes: tuple[WorkflowNode, ...]) -> bytes:
+    return rows.pack([as_of_version(node, state.version) for node in nodes])
 
 
 def abandon_attempt(state: MachineState, command: AbandonAttempt) -> Done:
@@ -114,7 +125,7 @@ def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) ->
     row, saved = rows.unpack(table.require(rows.value_key(owner.seq, source))), table.step(owner.seq, source)
     stored, is_input_raw = (row, False) if step.call is None else row
     waited_ms = state.clock_ms - saved.created_ms
-    nodes = tuple([_with_later_expiry(_decode_node(node), waited_ms) for node in stored])
+    nodes = tuple([_with_later_expiry(state, _decode_node(node), waited_ms) for node in stored])
     part = AddWorkflowPart(nodes[0].task.task_id, nodes, 0, len(nodes))
     link = partial(_link, state, owner, number)
     reply = add_part(state, part, Parent(owner, number, link, saved.child_seq, is_input_raw))
@@ -124,9 +135,11 @@ def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) ->
     return len(nodes)
 
 
-def _with_later_expiry(node: WorkflowNode, by_ms: int) -> WorkflowNode:
-    expires_at_ms = node.task.expires_at_ms and max(1, node.task.expires_at_ms + by_ms)
-    return node._replace(task=node.task._replace(expires_at_ms=expires_at_ms))
+def _with_later_expiry(state: MachineState, node: WorkflowNode, by_ms: int) -> WorkflowNode:
+    handler = node.on_error
+    if handler is not None and state.version >= HANDLER_EXPIRY_VERSION:
+        handler = handler._replace(task=with_later_expiry(handler.task, by_ms))
+    return node._replace(task=with_later_expiry(node.task, by_ms), on_error=handler)
 
 
 def _link(state: MachineState, owner: Durable, number: int, child: Child) -> None:

@@ -41,7 +41,7 @@ def continue_as_new(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     if owner.token == lease.token:
         _return_untold_signals(state, owner)
     owner.earlier_signals = owner.signals - owner.unread_signals
-    owner.has_compensations = owner.refuses_signals = False
+    owner.has_compensations = owner.has_met_other_code = owner.refuses_signals = False
     owner.successor_id, owner.failed_calls = b"", ()
     owner.depth = owner.last_reached = 0
     begin_rewind(state, owner, owner.rewind._replace(dropped=owner.reached))

@@ -12,7 +12,7 @@ from tq.broker.machine.workflows.owners import skip_compensations
 from tq.broker.machine.workflows.rows import IDLE, Child, Owner
 from tq.ids import to_text
 from tq.messages.workflows import TASK
-from tq.task import CANCELLED
+from tq.task import CANCELLED, TaskSpec
 
 SLICE_MEMBERS_MAX = 250
 """Members that one owner visits before the next has its turn."""
@@ -56,6 +56,11 @@ def cancel_member(state: MachineState, task_id: bytes, reason: str, *, compensat
 def cancel_child(state: MachineState, owner: Owner, child: Child) -> None:
     reason = f"its parent {to_text(owner.task_id)} ended without it"
     cancel_member(state, child.task_id, reason, compensate=not owner.skips_compensations)
+
+
+def with_later_expiry(spec: TaskSpec, by_ms: int) -> TaskSpec:
+    """Move the expiry of a task that was stored to be sent later."""
+    return spec._replace(expires_at_ms=spec.expires_at_ms and max(1, spec.expires_at_ms + by_ms))
 
 
 def membership(task: LiveTask) -> tuple[TaskExtras, Member]:

@@ -6,18 +6,15 @@ A pass looks only at the present state of each member, so a new one can replace 
 from __future__ import annotations
 
 from collections.abc import Callable
-from hashlib import blake2b
 from typing import Any
 
-from tq.broker.machine.commands import SubmitTasks
-from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.finalize import finish_task
-from tq.broker.machine.handlers.submit import submit_tasks
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import cleanup, finishing, rewinding, rows
 from tq.broker.machine.workflows.compensations import compensate
 from tq.broker.machine.workflows.endings import note_failure
+from tq.broker.machine.workflows.error_handlers import send_handlers
 from tq.broker.machine.workflows.members import (
     BYTES_PER_WORK,
     continue_later,
@@ -29,17 +26,14 @@ from tq.broker.machine.workflows.members import (
 )
 from tq.broker.machine.workflows.resume import revive_member
 from tq.broker.machine.workflows.rows import COLLECTING, IDLE, Child, Composite, Durable
-from tq.errors import TqError
-from tq.ids import ID_BYTES, to_text
+from tq.ids import to_text
 from tq.limits import PASSED_RESULT_BYTES_MAX
 from tq.messages.workflows import CHAIN, TASK
-from tq.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE, TaskSpec
-from tq.workflow_values import array_header, as_value, failure_value, with_text_input
+from tq.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE
+from tq.workflow_values import array_header, as_value, failure_value
 
 ENTRY_WORK_MAX = 1_000
 """Members that an entry visits before it starts no further slice. Ticks do the rest."""
-
-_decode_task = row_decoder(TaskSpec)
 
 
 def run_agenda(state: MachineState) -> None:
@@ -162,25 +156,9 @@ def _complete(state: MachineState, task: LiveTask, result: bytes) -> int:
 
 
 def _fail(state: MachineState, owner: Composite, task: LiveTask) -> None:
-    reason = owner.failure
-    row = state.workflows.read(rows.handler_key(owner.seq))
-    if row is not None and (error := _submit_handler(state, owner, row)):
-        reason += f"; its error handler was refused: {error.text}"
-    owner.failures += 1
+    reason = owner.failure + send_handlers(state, owner)
     membership(task)[0].cause_id = owner.cause_id
     finish_task(state, task, DEAD_LETTER, reason=reason)
-
-
-def _submit_handler(state: MachineState, owner: Composite, row: bytes) -> TqError | None:
-    fields, input_mode = rows.unpack(row)
-    spec = _decode_task(fields)
-    if owner.failures:
-        seed = spec.task_id + rows.pack(owner.failures)
-        spec = spec._replace(task_id=blake2b(seed, digest_size=ID_BYTES).digest())
-    if input_mode:
-        spec = spec._replace(payload=with_text_input(spec.payload, input_mode, to_text(owner.failed_id)))
-    reply = submit_tasks(state, SubmitTasks((spec,)))
-    return reply if isinstance(reply, TqError) else None
 
 
 _PASSES: dict[int, Callable[[MachineState, Any], int]] = {

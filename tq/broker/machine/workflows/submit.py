@@ -104,7 +104,11 @@ def _find_caller(state: MachineState, ref: StepRef, command: AddWorkflowPart) ->
     owner = durable_of(state, task)
     number = find_step(state, owner, CALL, ref)
     if number is None:
-        undo = b"" if command.compensation is None else rows.pack(command.compensation)
+        undo = (
+            b""
+            if command.compensation is None
+            else rows.pack(as_of_version(command.compensation, state.version))
+        )
         link = partial(_add_call, state, owner, ref, command.timeout_ms, undo)
         return (
             check_compensation(undo)

@@ -212,7 +212,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             if self._consumer is None:
                 transport = self._transport
                 self._consumer = QueueConsumer(
-                    self, transport.endpoint, transport.inbox, self._prefetch_count
+                    self, transport.endpoint, transport.inbox, self._prefetch_count, transport.queue_strategy
                 )
             self._consumer.consume(
                 queue, Handler(callback, bool(no_ack), stock_worker.pool_size_for(callback))

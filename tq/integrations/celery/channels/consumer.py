@@ -28,6 +28,7 @@ from tq.integrations.celery.leases.start_records import LOST, StartRecords
 from tq.integrations.celery.messages import envelope as envelopes
 from tq.integrations.celery.messages.revocations import Revocations
 from tq.integrations.celery.messages.submission import eta_ms
+from tq.integrations.celery.queue_order import QueueStrategy
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
 from tq.worker.session import FLUSH_SECONDS, LeaseKey, Session
@@ -52,8 +53,11 @@ class Handler(NamedTuple):
 class QueueConsumer:
     """The leases of one channel. Messages are delivered on the thread that drains the inbox."""
 
-    def __init__(self, channel: object, endpoint: Endpoint, inbox: Inbox, prefetch_count: int) -> None:
+    def __init__(
+        self, channel: object, endpoint: Endpoint, inbox: Inbox, prefetch_count: int, strategy: QueueStrategy
+    ) -> None:
         track_requests()
+        self._strategy = strategy
         self._channel = channel
         self._inbox = inbox
         self._prefetch_count = prefetch_count
@@ -70,7 +74,7 @@ class QueueConsumer:
         self._recording: Any = None
         self._start_records = StartRecords(endpoint.client)
         self._revocations = Revocations(endpoint.client)
-        self._session = Session(endpoint.settings, stock_worker.node_name(), self)
+        self._session = Session(endpoint.settings, stock_worker.node_name(), self, queue_order=strategy.order)
         self._thread = SessionThread(self._session)
 
     def consume(self, queue: str, handler: Handler) -> None:
@@ -109,7 +113,7 @@ class QueueConsumer:
             handlers = self._handlers.copy()
             pool_size = max((each.pool_size for each in handlers.values()), default=0)
             capacity = min((pool_size or 1) + self._handed_out_max, held)
-            self._session.configure(tuple(sorted(handlers)), capacity, prefetch=held - capacity)
+            self._session.configure(self._strategy.arrange(handlers), capacity, prefetch=held - capacity)
 
     def close(self) -> None:
         self._is_closed = True

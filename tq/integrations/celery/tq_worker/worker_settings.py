@@ -11,6 +11,7 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.nodenames import worker_direct
 from kombu.common import Broadcast
 
+from tq.integrations.celery.queue_order import strategy_of
 from tq.integrations.celery.setting_table import Treatment, is_set, notes_of, row_of
 from tq.integrations.celery.tq_worker.log_signals import redirection_level
 from tq.worker.framework import WorkerFlags, WorkerPlan
@@ -43,11 +44,13 @@ def plan_worker(app: Any, flags: WorkerFlags) -> WorkerPlan:
     selected = app.amqp.queues.consume_from.values()
     if not (queues := [queue.name for queue in selected if not isinstance(queue, Broadcast)]):
         raise ImproperlyConfigured("the application has no queue that tq-worker can serve; pass --queues")
+    strategy = strategy_of(app.conf.broker_transport_options)
     if flags.kind == "thread":
-        return WorkerPlan("thread", queues)
+        return WorkerPlan("thread", strategy.arrange(queues), queue_order=strategy.order)
     tasks = None if flags.max_tasks else _limit(app, "worker_max_tasks_per_child")
     kibibytes = None if flags.max_memory else _limit(app, "worker_max_memory_per_child")
-    return WorkerPlan("process", queues, tasks, kibibytes and kibibytes * 1024)
+    size = kibibytes and kibibytes * 1024
+    return WorkerPlan("process", strategy.arrange(queues), tasks, size, queue_order=strategy.order)
 
 
 def warn_about_ignored(app: Any, flags: WorkerFlags) -> None:

@@ -200,7 +200,8 @@ export class Replay {
       lastFailures: this.#failed.size ? [...this.#failed].slice(-LAST_FAILURES_MAX) : undefined,
       replayed: (!this.required.size && this.incompleteFailures) || undefined,
       follows: follows.length ? follows : undefined,
-      isAfterDeploy: (this.hasCodeChanged && this.hasBegun && this.#hadUnreadSignals && !facts.isOptional) || undefined,
+      isAfterDeploy:
+        (this.hasCodeChanged && this.hasBegun && this.#hadUnreadSignals && !facts.isOptional) || undefined,
       ...facts,
     };
     const ref = { ...this.ref(op), signature: pack(fingerprint, "the signature", Infinity) };

@@ -14,6 +14,7 @@ import { messageId, OutgoingSignal } from "../../sending/asking.js";
 import { Handle } from "../../sending/handle.js";
 import { partsOf } from "../../sending/sender.js";
 import { startOrSignal } from "../../sending/start-or-signal.js";
+import { checkHolder, type Running } from "../../sending/unique-keys.js";
 import { callsOf, flatten, rootOf, uniqueCall, Workflow } from "../../sending/workflows.js";
 import { checkSignalName, show } from "../../text.js";
 import { withTrace } from "../../tracing.js";
@@ -35,7 +36,7 @@ export function send(run: Run, keyOf: KeyOf, name: string, flow: unknown): Promi
   return run.operate(StepKind.STEP, name, (op) =>
     sendInStep(run, op, identityOf(flow, FLOW), () => {
       const key = keyOf(op);
-      return submit(run, flow, (number) => deriveId(key, number));
+      return submit(run, flow, (number) => deriveId(key, number), run.attempt);
     }),
   );
 }
@@ -132,6 +133,7 @@ async function submit(
   { attempt, link }: Run,
   flow: unknown,
   idAt: (number: number) => Uint8Array,
+  running?: Running,
 ): Promise<string> {
   const root = rootOf(flow, FLOW);
   for (const call of callsOf(root)) await call.checked;
@@ -142,6 +144,7 @@ async function submit(
   const { task } = nodes[0] as WorkflowNode;
   if ("spec" in root) {
     const { existing } = await link.ask("Submit", { tasks: [withTrace(task)] });
+    for (const holder of existing) checkHolder({ ...task, payload: root.payload }, holder, running);
     return idToText((existing[0] ?? task).taskId);
   }
   for (const part of partsOf(nodes)) await link.ask("SubmitWorkflow", part);

@@ -10,11 +10,11 @@ from typing import Any
 from pydantic_core import from_json
 
 from tq.bounds import OptionKind
+from tq.broker.api.omitted_options import completed_spec
 from tq.broker.api.rest.bodies import M, parse_body
 from tq.broker.api.rest.models.flow import flow_of
 from tq.broker.api.rest.models.precheck import precheck_body
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX, NewTask, NewTasks, RetryPolicyBody
-from tq.broker.api.retry_policies import completed_policy
 from tq.errors import BadRequest
 from tq.protocol.validate import ERRORS_SHOWN_MAX, check_tasks
 from tq.retry import CUSTOM, DEFAULT_CAP_MS, STRATEGIES, RetryPolicy
@@ -29,7 +29,6 @@ BODY_NAMES = {
 """The field of NewTask for each option but flow control, in order. Not every duration is named `_seconds`."""
 _read_options = itemgetter(*BODY_NAMES.values())
 _FLOW = OPTIONS["flow"].position
-_RETRY = OPTIONS["retry"].position
 _BOTH_PAYLOADS = frozenset({"payload", "payload_json"})
 _RULES = tuple(
     (BODY_NAMES[rule.option.name], BODY_NAMES[rule.other.name], rule.needs_other) for rule in RULES
@@ -133,10 +132,7 @@ def _spec(task: NewTask, payload: bytes, new_id: Callable[[], bytes]) -> TaskSpe
     for position, convert in _CONVERTED:
         if fields[position] is not None:
             fields[position] = convert(fields[position])
-    if (policy := fields[_RETRY]) is not None:
-        policy = completed_policy(policy, sent["task_type"], sent["max_retries"])
-        fields[_RETRY] = policy if policy.strategy == CUSTOM else policy._replace(delays_ms=())
-    return tuple.__new__(TaskSpec, fields)
+    return completed_spec(fields)
 
 
 def _policy(body: RetryPolicyBody) -> RetryPolicy:

@@ -92,7 +92,7 @@ class RetryPolicyBody(StrictBody):
     )
     cap_seconds: Annotated[
         Delay | None,
-        Field(description="Maximum delay. The default applies only to `exponential` and `linear`."),
+        Field(description="Maximum delay. The default caps only a growing delay with a shorter base."),
     ] = None
     jitter: Annotated[
         Jitter, OR_NULL, Field(description="0.1 randomizes each delay by up to 10 % either way.")
@@ -129,7 +129,10 @@ def _task_rules(schema: dict[str, Any]) -> None:
     for name in ("task_id", "schedule_at", "expires_at"):
         properties[name]["default"] = None
     properties["payload"]["default"] = ""
+    properties["queue"]["default"] = DEFAULT_QUEUE
+    properties["priority"]["default"] = DEFAULT_PRIORITY
     properties["timeout_seconds"]["default"] = DEFAULT_TIMEOUT_MS // 1000
+    properties["max_retries"]["default"] = DEFAULT_MAX_RETRIES
     schema["example"] = {
         "task_type": "send_email",
         "payload_json": {"to": "ada@example.org"},
@@ -139,7 +142,7 @@ def _task_rules(schema: dict[str, Any]) -> None:
 
 
 class NewTask(StrictBody):
-    """One task to submit."""
+    """One task to submit. An omitted option has the value that the workers declare, or else its default."""
 
     model_config = ConfigDict(json_schema_extra=_task_rules)
 
@@ -148,22 +151,20 @@ class NewTask(StrictBody):
         NewId,
         Field(description="A client-generated UUID makes the submit idempotent. Generated if omitted."),
     ] = NO_ID
-    queue: Annotated[Name, OR_NULL] = DEFAULT_QUEUE
+    queue: Name | None = None
     payload: Annotated[Base64, Field(description="Base64, at most 10 MiB decoded.")] = b""
     payload_json: Annotated[
         Any, Field(description="Instead of payload: any JSON value, such as a task's arguments.")
     ] = None
-    priority: Annotated[PriorityNumber, OR_NULL, Field(description="0-255; higher runs first.")] = (
-        DEFAULT_PRIORITY
-    )
+    priority: Annotated[PriorityNumber | None, Field(description="0-255; higher runs first.")] = None
     schedule_at: Annotated[Timestamp, Field(description="Earliest start. UTC if there is no offset.")] = 0
     delay_seconds: Annotated[
         Delay, OR_NULL, Field(description="Instead of schedule_at: a delay on the broker's clock.")
     ] = 0
-    timeout_seconds: Annotated[Timeout, OR_NULL, Field(description="Timeout per attempt.")] = (
-        DEFAULT_TIMEOUT_MS
-    )
-    max_retries: Annotated[Retries, OR_NULL] = DEFAULT_MAX_RETRIES
+    timeout_seconds: Annotated[Timeout | None, Field(description="Timeout per attempt.")] = None
+    max_retries: Annotated[
+        Retries | None, Field(description="If omitted, at least one for each delay in `retry`.")
+    ] = None
     retry: RetryPolicyBody | None = None
     dependencies: Annotated[
         list[TaskId],

@@ -1,0 +1,59 @@
+"""Whose declared options count, and what a worker declares while the cluster version is too low for that."""
+
+import pytest
+
+from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tq.broker.engine.settings import EngineSettings
+from tq.errors import LeaseLost
+from tq.messages import Deregister, GetTask, Heartbeat, Register
+from tq.messages.declared import DeclaredOptions
+from tq.task import OMITS_ALL
+
+
+def registration(age, queue, **fields):
+    options = (DeclaredOptions("echo", queue), DeclaredOptions("unserved", queue))
+    return Register(bytes([age]) * 16, "w", ("idle",), ("echo",), 1, task_options=options, **fields)
+
+
+async def queue_of_a_submit(engine, task_type="echo"):
+    engine.backend.default._sweep()
+    await engine.submit(spec("other"))
+    (task_id,) = await engine.submit(spec(task_type, omitted=OMITS_ALL))
+    return (await engine.call(GetTask(task_id))).queue
+
+
+async def test_the_options_are_those_of_the_worker_that_started_last(engine):
+    old, new = FakePeer(), FakePeer()
+    await engine.call(registration(2, "new"), new)
+    await engine.call(registration(1, "old"), old)
+    assert await queue_of_a_submit(engine) == "new"
+    assert await queue_of_a_submit(engine, "unserved") == "default"
+
+    await engine.call(Deregister(), new)
+    assert await queue_of_a_submit(engine) == "old"
+
+    await engine.call(Deregister(), old)
+    assert await queue_of_a_submit(engine) == "old"
+
+    await engine.call(registration(3, "default"), FakePeer())
+    assert await queue_of_a_submit(engine) == "default"
+
+
+async def test_what_a_worker_declares_takes_effect_when_the_version_rises():
+    request = registration(1, "declared", parks_on_deploys=True)
+    async with running_engine(settings=EngineSettings(max_cluster_version=7)) as engine:
+        worker, other = FakePeer(), await engine.worker()
+        await engine.call(request, worker)
+        await engine.call(Heartbeat(), worker)
+        assert await queue_of_a_submit(engine) == "default"
+
+        engine.backend.versions.allowed = 8
+        engine.backend.versions.raise_to(8)
+        await engine.submit(spec("other"))
+
+        assert await queue_of_a_submit(engine) == "declared"
+        await engine.call(Heartbeat(), other)
+        with pytest.raises(LeaseLost, match="register again"):
+            await engine.call(Heartbeat(), worker)
+        await engine.call(request, worker)
+        await engine.call(Heartbeat(), worker)

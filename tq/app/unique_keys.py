@@ -1,0 +1,65 @@
+"""Refuses a send that its unique key has merged into a task that will not do its work."""
+
+from __future__ import annotations
+
+from tq.app.control import mark_final
+from tq.app.definition import Definition
+from tq.app.hints import warn_once
+from tq.app.values.serialization import pack_arguments
+from tq.app.values.stored import from_stored
+from tq.errors import BadRequest
+from tq.ids import to_text
+from tq.messages import Delivery, Existing
+from tq.task import TaskSpec
+
+
+def check_holder(
+    sent: TaskSpec, holder: Existing, definition: Definition | None, running: Delivery | None
+) -> None:
+    """Raise BadRequest unless the task that the broker has returned for a send can stand for that send.
+
+    definition: that of the sent task, if the sender knows it.
+    running: the task that sends it, if any. None also if the send only looks for a signal's receiver.
+    """
+    if holder.task_id == sent.task_id:
+        return
+    name = sent.task_type
+    if holder.other_type and not (definition and holder.other_type in definition.aliases):
+        raise BadRequest(
+            f"{name} was not sent: the {holder.other_type} task {to_text(holder.task_id)} holds its"
+            " unique_key; all task types share these keys, so include the type in the key"
+        )
+    if running is None or running.task_id != holder.task_id:
+        return
+    problem = (
+        f"{name} was not sent: the running task holds its unique key. To run it again, raise tq.Snooze or"
+        " call ctx.continue_as_new. To continue in a new task, send that with .options(unique=None) and"
+        " without a unique_key"
+    )
+    if sent.delay_ms or sent.schedule_at_ms or not _is_same_call(sent, running, definition):
+        raise mark_final(BadRequest(problem))
+    warn_once(problem)
+
+
+def _is_same_call(sent: TaskSpec, running: Delivery, definition: Definition | None) -> bool:
+    """Equal calls may have different payloads, as with encryption, JSON or a keyword for a position."""
+    if definition is None or sent.payload == running.payload:
+        return sent.payload == running.payload
+    if definition.batch is not None:  # the delivery is that of the whole batch
+        return True
+    return _canonical(sent, definition) == _canonical(running, definition)
+
+
+def _canonical(task: TaskSpec | Delivery, definition: Definition) -> bytes:
+    if definition.is_raw:
+        return from_stored(task.payload, definition, None)
+    args, kwargs = definition.decode_arguments(task.payload, task.metadata)
+    call = definition.signature.bind(*args, **kwargs)
+    call.apply_defaults()
+    return pack_arguments(
+        call.args,
+        dict(sorted(call.kwargs.items())),
+        of=definition.name,
+        types=definition.types,
+        bytes_max=definition.bytes_max,
+    )

@@ -1,0 +1,233 @@
+"""Gives submitted tasks the options that workers declare for their types, where a sender left them out."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
+from string import Formatter
+from typing import Any
+
+from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
+from tq.broker.machine.state import Declaration, MachineState
+from tq.errors import BadRequest
+from tq.messages import Request, SetSchedule, Submit, SubmitWorkflow, WorkflowNode
+from tq.messages.declared import DeclaredOptions
+from tq.parameters import Parameters, name_arguments
+from tq.parsing import cost_permille, fit_key
+from tq.payloads import readable_payload
+from tq.task import OMITS_OTHERS, OMITS_PRIORITY, OMITS_QUEUE, FlowSpec, RateSpec, TaskSpec
+from tq.task_metadata import JSON_ARGUMENTS, LIMITS_OFF
+from tq.task_options import early_expiry_error
+
+DECODED_BYTES_MAX = 1024 * 1024
+"""The payloads of one request that the leader decodes, on its event loop, to format their keys."""
+
+_FIELD_PART = re.compile(r"(?<=\[)[^\]]+|[^.\[\]]+")
+_MERGING = ("unique", "debounce")
+_NO_FLOW = FlowSpec()
+
+
+def with_declared_options(
+    handlers: HandlerTable, state: MachineState, now_ms: Callable[[], int]
+) -> HandlerTable:
+    """Return the table with the requests that submit tasks completed before their handlers get them."""
+
+    def completing(handler: Handler, complete: Callable[[_Completion, Any], Request]) -> Handler:
+        def handle(peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+            if state.declared:
+                try:
+                    request = complete(_Completion(state.declared, now_ms), request)
+                except BadRequest as error:
+                    on_reply(error)
+                    return
+            handler(peer, request, on_reply)
+
+        return handle
+
+    return handlers | {
+        Submit: completing(handlers[Submit], _Completion.submit),
+        SubmitWorkflow: completing(handlers[SubmitWorkflow], _Completion.workflow),
+        SetSchedule: completing(handlers[SetSchedule], _Completion.schedule),
+    }
+
+
+class _Completion:
+    """Completes one request. Raises BadRequest if a key cannot be formatted, or an expiry is too early."""
+
+    def __init__(self, declared: Mapping[str, Declaration], now_ms: Callable[[], int]) -> None:
+        self._declared = declared
+        self._now_ms = now_ms
+        self._is_template = False
+        self._decoded_bytes = 0
+
+    def submit(self, request: Submit) -> Submit:
+        for task in request.tasks:
+            if task.omitted and task.task_type in self._declared:
+                return request._replace(tasks=tuple(map(self._task, request.tasks)))
+        return request
+
+    def workflow(self, request: SubmitWorkflow) -> SubmitWorkflow:
+        undo = request.compensation
+        return request._replace(
+            nodes=tuple(map(self._node, request.nodes)),
+            compensation=undo and undo._replace(nodes=tuple(map(self._node, undo.nodes))),
+        )
+
+    def schedule(self, request: SetSchedule) -> SetSchedule:
+        """The expiry of a schedule's task counts from each due time, so the schedule takes it."""
+        spec = request.schedule
+        self._is_template = True
+        if spec.workflow:
+            return request._replace(schedule=spec._replace(workflow=tuple(map(self._node, spec.workflow))))
+        found = self._declared.get(spec.task.task_type) if spec.task.omitted & OMITS_OTHERS else None
+        expires_ms = spec.expires_ms or (found.options.expires_ms if found else 0)
+        return request._replace(schedule=spec._replace(task=self._task(spec.task), expires_ms=expires_ms))
+
+    def _node(self, node: WorkflowNode) -> WorkflowNode:
+        """A member cannot be merged with another task, so it gets no unique key or debounce."""
+        if (handler := node.on_error) is not None:
+            node = node._replace(on_error=handler._replace(task=self._task(handler.task, _MERGING)))
+        return node._replace(task=self._task(node.task, _MERGING)) if node.task.omitted else node
+
+    def _task(self, task: TaskSpec, off: tuple[str, ...] = ()) -> TaskSpec:
+        """off: the labels of the limits that it cannot have."""
+        omitted = task.omitted
+        if not omitted or (found := self._declared.get(task.task_type)) is None:
+            return task
+        options = found.options
+        timeout_ms, max_retries, retry = options.for_attempts(
+            omitted, task.timeout_ms, task.max_retries, task.retry
+        )
+        task = task._replace(
+            queue=options.queue if omitted & OMITS_QUEUE else task.queue,
+            priority=options.priority if omitted & OMITS_PRIORITY else task.priority,
+            timeout_ms=timeout_ms,
+            max_retries=max_retries,
+            retry=retry,
+            omitted=0,
+        )
+        if not omitted & OMITS_OTHERS:
+            return task
+        keys = _Keys(options, partial(self._arguments, task, options.parameters))
+        task = _with_limits(task, options, keys, (*off, *task.metadata.get(LIMITS_OFF, "").split(",")))
+        if options.expires_ms and not (task.expires_at_ms or self._is_template):
+            now_ms = self._now_ms()
+            task = task._replace(expires_at_ms=now_ms + options.expires_ms)
+            if error := early_expiry_error(task, now_ms):
+                raise error
+        return task
+
+    def _arguments(self, task: TaskSpec, parameters: Parameters) -> dict[str, Any]:
+        """Return the arguments of a task by name. Raises ValueError."""
+        if not task.payload:
+            return {}
+        self._decoded_bytes += len(task.payload)
+        if self._decoded_bytes > DECODED_BYTES_MAX:
+            raise ValueError(
+                f"the broker reads keys from only {DECODED_BYTES_MAX:,} bytes of a request's payloads"
+            )
+        if JSON_ARGUMENTS in task.metadata:  # the previous result will be its first argument
+            parameters = parameters.without_first()
+        readable = readable_payload(task.payload, DECODED_BYTES_MAX)
+        named = None if readable is None else name_arguments(*readable, [parameters])
+        if named is None:
+            raise ValueError("the payload is not a readable call of this task")
+        return {name.removesuffix("[]"): value for name, value in named}
+
+
+def _with_limits(task: TaskSpec, options: DeclaredOptions, keys: _Keys, off: tuple[str, ...]) -> TaskSpec:
+    """Add each kind of limit that the task lacks, and the times to live."""
+    flow = task.flow
+    # `unique` keeps the first arguments and a debounce the latest, so neither joins the sender's other one.
+    is_merged = bool(task.unique_key or (flow and flow.debounce_ms))
+    if options.flow is not None:
+        flow = _flow_of(flow or _NO_FLOW, options.flow, keys, (*off, "debounce") if is_merged else off)
+    unique_key = task.unique_key
+    if options.unique and not is_merged and "unique" not in off:
+        unique_key = keys.key("unique", options.unique)
+    return task._replace(
+        flow=None if flow == _NO_FLOW else flow,
+        unique_key=unique_key,
+        unique_ttl_ms=task.unique_ttl_ms or (options.unique_ttl_ms if unique_key else 0),
+        result_ttl_ms=task.result_ttl_ms or options.result_ttl_ms,
+    )
+
+
+def _flow_of(flow: FlowSpec, declared: FlowSpec, keys: _Keys, off: tuple[str, ...]) -> FlowSpec:
+    places, rates = list(flow.concurrency_limits), list(flow.rates)
+    if not places and "concurrency" not in off:
+        places = [
+            each._replace(key=keys.key("concurrency", each.key)) for each in declared.concurrency_limits
+        ]
+    if not rates and "rate" not in off:
+        rates = [keys.rate(position, each) for position, each in enumerate(declared.rates)]
+    flow = flow.with_limits(places, rates)
+    if declared.fair_key and not flow.fair_key and "fair_by" not in off:
+        flow = flow._replace(fair_key=keys.key("fair_by", declared.fair_key))
+    if declared.debounce_ms and "debounce" not in off:
+        flow = flow._replace(
+            debounce_ms=declared.debounce_ms,
+            debounce_key=keys.key("debounce", declared.debounce_key),
+            debounce_max_wait_ms=declared.debounce_max_wait_ms,
+        )
+    if (breaker := declared.breaker) and not flow.breaker and "breaker" not in off:
+        flow = flow._replace(breaker=breaker._replace(key=keys.key("breaker", breaker.key)))
+    return flow
+
+
+class _Keys:
+    """Formats the templates of one task as its own App would, for fields that hold a plain value."""
+
+    def __init__(self, options: DeclaredOptions, read_arguments: Callable[[], dict[str, Any]]) -> None:
+        self._options = options
+        self._read_arguments = read_arguments
+
+    @cached_property
+    def _arguments(self) -> dict[str, Any]:
+        return self._read_arguments()
+
+    def key(self, limit: str, template: str) -> str:
+        try:
+            return fit_key(self._format(template))
+        except (LookupError, ValueError) as error:
+            raise self._refusal(limit, template, str(error)) from None
+
+    def rate(self, position: int, rate: RateSpec) -> RateSpec:
+        rate = rate._replace(key=self.key("rate", rate.key))
+        if not (template := "".join(self._options.costs[position : position + 1])):
+            return rate
+        try:
+            return rate._replace(cost_permille=cost_permille(float(self._format(template))))
+        except (LookupError, ValueError, BadRequest) as error:
+            raise self._refusal("rate", template, str(error)) from None
+
+    def _format(self, template: str) -> str:
+        pieces = []
+        for literal, field, format_spec, conversion in Formatter().parse(template):
+            if format_spec or conversion:
+                raise ValueError(f"only an App can apply the format of {{{field}}}")
+            pieces += [literal, self._text_of(field) if field is not None else ""]
+        return "".join(pieces)
+
+    def _text_of(self, field: str) -> str:
+        parts = _FIELD_PART.findall(field)
+        value: Any = self._arguments
+        if not any(name in value for name in parts[:1]) and field in (
+            defaults := dict(self._options.defaults)
+        ):
+            return defaults[field]
+        try:
+            for part in parts:
+                value = value[int(part) if isinstance(value, list) else part]
+        except (LookupError, TypeError, ValueError):
+            raise LookupError(f"the payload has no {field}") from None
+        if isinstance(value, dict | list):
+            raise ValueError(f"{field} is neither a string nor a number")
+        return str(value)
+
+    def _refusal(self, limit: str, template: str, problem: str) -> BadRequest:
+        return BadRequest(
+            f"{self._options.task_type} declares {limit} with the template {template!r:.100}, but {problem};"
+            f' set that limit in the request, or turn it off with the metadata {{"{LIMITS_OFF}": "{limit}"}}'
+        )

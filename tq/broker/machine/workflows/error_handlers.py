@@ -1,0 +1,77 @@
+"""Sends the error handlers of a chain or group that fails."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from tq.broker.machine.commands import SubmitTasks
+from tq.broker.machine.decoding import row_decoder
+from tq.broker.machine.handlers.submit import submit_tasks
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import HANDLER_AFTER_GROUP_VERSION, HANDLER_EXPIRY_VERSION
+from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.members import ended_member, membership, with_later_expiry
+from tq.broker.machine.workflows.rows import Composite
+from tq.errors import TqError
+from tq.ids import ID_BYTES, to_text
+from tq.messages.workflows import CHAIN, GROUP, TASK
+from tq.task import DEAD_LETTER, TaskSpec
+from tq.workflow_values import with_text_input
+
+_decode_task = row_decoder(TaskSpec)
+
+
+def send_handlers(state: MachineState, owner: Composite) -> str:
+    """Call before the owner is dead-lettered. Returns the text to append to its reason."""
+    skipped = _after_failed_group(state, owner) if state.version >= HANDLER_AFTER_GROUP_VERSION else []
+    refusals = [_send(state, each, owner.failed_id) for each in (*reversed(skipped), owner)]
+    return "".join(f"; its error handler was refused: {error.text}" for error in refusals if error)
+
+
+def _after_failed_group(state: MachineState, owner: Composite) -> list[Composite]:
+    """Return the member that a failed group keeps from starting, and then the first members inside that one.
+
+    A task with a handler is a chain of one, and each further handler adds a chain around it.
+    """
+    if owner.role != CHAIN or owner.cursor == owner.members or not _ends_in_failed_group(state, owner):
+        return []
+    found = []
+    child = state.workflows.child(owner.seq, owner.cursor)
+    while (task := state.live_tasks.get(child.task_id)) is not None and membership(task)[1].role != TASK:
+        found.append(inner := state.workflows.composite(child.seq))
+        if inner.role != CHAIN or not inner.members:
+            break
+        child = state.workflows.child(inner.seq, 0)
+    return found
+
+
+def _ends_in_failed_group(state: MachineState, chain: Composite) -> bool:
+    """Whether the member at which a chain has stopped is a failed group, or a chain whose last member is."""
+    child = state.workflows.child(chain.seq, chain.cursor - 1)
+    while child.task_id not in state.live_tasks:
+        record = ended_member(state, child.task_id)
+        assert record.member is not None, "a member knows its workflow"
+        if record.state != DEAD_LETTER or record.member.role != CHAIN:
+            return record.state == DEAD_LETTER and record.member.role == GROUP
+        child = state.workflows.child(child.seq, state.workflows.composite(child.seq).members - 1)
+    return False
+
+
+def _send(state: MachineState, owner: Composite, failed_id: bytes) -> TqError | None:
+    """Count a failure of the owner, and submit its handler if it has one."""
+    earlier_failures = owner.failures
+    owner.failures += 1
+    row = state.workflows.read(rows.handler_key(owner.seq))
+    if row is None:
+        return None
+    fields, input_mode = rows.unpack(row)
+    spec = _decode_task(fields)
+    if earlier_failures:
+        seed = spec.task_id + rows.pack(earlier_failures)
+        spec = spec._replace(task_id=blake2b(seed, digest_size=ID_BYTES).digest())
+    if input_mode:
+        spec = spec._replace(payload=with_text_input(spec.payload, input_mode, to_text(failed_id)))
+    if state.version >= HANDLER_EXPIRY_VERSION:
+        spec = with_later_expiry(spec, state.clock_ms - state.live_tasks[owner.task_id].created_ms)
+    reply = submit_tasks(state, SubmitTasks((spec,)))
+    return reply if isinstance(reply, TqError) else None
