@@ -171,7 +171,7 @@ async def test_capacity_zero_drains_a_worker(engine: Engine) -> None:
     worker = await engine.worker()
     await engine.call(SetCapacity(0), worker)
     [task_id] = await engine.submit(spec())
-    assert "draining" in (await engine.call(GetTask(task_id))).state_reason
+    assert "offer no slots" in (await engine.call(GetTask(task_id))).state_reason
     await engine.call(SetCapacity(1), worker)
     assert (await worker.delivered(1))[0].task_id == task_id
 
