@@ -16,9 +16,6 @@ raft:
     node1: host1:7379
     node2: host2:7379
     node3: host3:7379
-  # Recommended once you no longer need a rollback to 0.7.0, which refuses unknown keys:
-  # failover_grace_seconds: 30  # workers keep their tasks while they look for a new leader
-  # form_with_all: true         # empty nodes form no new cluster while another node is down
   # A peer needs both this secret and a certificate signed by the CA.
   secret: ${TQ_RAFT_SECRET}
   tls_ca: ${CA_PATH:-/etc/tq/ca.pem}

@@ -11,12 +11,9 @@ persistence:
   durability: strict
   wal_sync_interval_ms: 0
   completed_task_retention_days: 7
-  dead_letter_retention_days: 30
 api:
   rest_port: 8080
   grpc_port: 9090
-  # For StackDuck clients: an unset max_retries means 2, and RetryJob respects the limit.
-  # stackduck_strict_retries: true
   # To enable TLS:
   # enable_tls: true
   # tls_cert_path: /etc/tq/broker.crt

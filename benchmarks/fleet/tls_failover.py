@@ -4,8 +4,8 @@ Three nodes have TLS, API keys and the default timeouts. Real workers run long t
 several processes are connected. The leader is killed, and at that moment every client begins to send once a
 second. The command exits with 1 if there was a second election, or a task started again.
 
-On two cores, the handshakes take about as long as the default grace period. To measure a new deployment, set
-TQ_RAFT_FAILOVER_GRACE_SECONDS=30.
+On two cores, the handshakes take about 5 s. To measure what the failover's grace period prevents, set
+TQ_RAFT_FAILOVER_GRACE_SECONDS=0.
 """
 
 from __future__ import annotations

@@ -12,4 +12,5 @@ VOLUME /var/lib/tq
 EXPOSE 6379 7379 8080 9090
 # On SIGTERM, a broker transfers leadership and drains.
 STOPSIGNAL SIGTERM
-CMD ["tq-broker"]
+# A published port is not loopback, so serve private networks, unless TQ_HOST or a configuration file decides.
+CMD ["sh", "-c", "test -n \"$TQ_CONFIG\" || export TQ_HOST=${TQ_HOST:-0.0.0.0}; exec \"$0\" \"$@\"", "tq-broker"]

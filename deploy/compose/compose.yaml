@@ -11,10 +11,6 @@ x-build: &build {context: ../.., dockerfile: deploy/compose/Dockerfile}
 
 x-raft: &raft
   TQ_RAFT_SECRET: "${TQ_RAFT_SECRET:?the secret that the nodes share}"
-  # Workers keep their tasks for this long while they look for a new leader.
-  TQ_RAFT_FAILOVER_GRACE_SECONDS: "30"
-  # Empty nodes form no new cluster while another node, which may have data, is down.
-  TQ_RAFT_FORM_WITH_ALL: "true"
 
 x-broker: &broker
   build: *build

@@ -110,9 +110,6 @@ spec:
             - {name: TQ_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: TQ_DATA_DIR, value: /var/lib/tq/data}
-            # Not in broker.yaml, because after a rollback an older release would refuse an unknown key.
-            - {name: TQ_RAFT_FAILOVER_GRACE_SECONDS, value: "30"}
-            - {name: TQ_RAFT_FORM_WITH_ALL, value: "true"}
             - {name: RAFT_SECRET, valueFrom: {secretKeyRef: {name: tq, key: raft-secret}}}
             - name: TQ_RAFT_SECOND_SECRET
               valueFrom: {secretKeyRef: {name: tq, key: raft-second-secret, optional: true}}

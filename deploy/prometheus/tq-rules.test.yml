@@ -159,3 +159,35 @@ tests:
         exp_samples:
           - {labels: '{instance="first"}', value: 1}
           - {labels: '{instance="later"}', value: 1}
+
+  - name: a broker that is no target pages, and one that restarts does not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tq-broker", instance="a"}', values: 1x40}
+      - {series: 'up{job="tq-broker", instance="b"}', values: 1x9 stale _ 1x28}
+      - {series: 'up{job="tq-broker", instance="c"}', values: 1x19 stale}
+      - {series: 'tq_raft_follower_lag_entries{instance="a", node="b"}', values: 0x40}
+      - {series: 'tq_raft_follower_lag_entries{instance="a", node="c"}', values: 0x40}
+    promql_expr_test:
+      - {expr: &missing 'count(ALERTS{alertname="TqBrokerMissing", alertstate="firing"})', eval_time: 9m}
+      - {expr: *missing, eval_time: 11m}
+      - {expr: *missing, eval_time: 19m}
+      - {expr: *missing, eval_time: 26m, exp_samples: *one}
+
+  - name: a single broker is not missing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tq-broker", instance="a"}', values: 1x10}
+    promql_expr_test:
+      - {expr: *missing, eval_time: 10m}
+
+  - name: many dead letters warn while they grow, until they are purged
+    interval: 1m
+    input_series:
+      - {series: 'tq_tasks_stored{instance="a", status="dead_letter"}', values: 0+20x90 0x10}
+      - {series: 'tq_tasks_stored{instance="a", status="dead_letter", tq_namespace="still"}', values: 5000x100}
+      - {series: 'tq_tasks_stored{instance="a", status="completed"}', values: 0+5000x100}
+    promql_expr_test:
+      - {expr: &pile 'count(ALERTS{alertname="TqDeadLettersPileUp", alertstate="firing"})', eval_time: 45m}
+      - {expr: *pile, eval_time: 70m, exp_samples: *one}
+      - {expr: *pile, eval_time: 95m}

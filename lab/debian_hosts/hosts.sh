@@ -21,7 +21,8 @@ address_of() {
 start_network() {
   mount -t sysfs none /sys
   mount -t cgroup2 none /sys/fs/cgroup
-  ip link add hosts0 type bridge
+  # Without an address of its own, a bridge takes the lowest of its ports', which changes as hosts come and go.
+  ip link add hosts0 address 02:00:00:00:00:01 type bridge
   ip address add "$GATEWAY/24" dev hosts0
   ip link set hosts0 up
   for each in desk host{1..9}; do

@@ -189,13 +189,11 @@ def test_headers_from_the_browser_change_nothing(site, origin, sign_in):
     # This user has no groups, so the proxy has nothing to overwrite that header with.
     status, me = sign_in(VIEWER).page.evaluate(FETCH, ["/api/v1/me", {"headers": headers}])
     signed_out = httpx.get(f"{origin}/api/v1/me", headers=headers, trust_env=False, timeout=DEADLINE_S)
-    direct = httpx.get(
-        f"{site.origin}/api/v1/me", headers=headers, trust_env=False, timeout=DEADLINE_S
-    ).json()
+    direct = httpx.get(f"{site.origin}/api/v1/me", headers=headers, trust_env=False, timeout=DEADLINE_S)
 
     assert (status, me["name"], me["user"], me["permissions"]) == (200, "sso", VIEWER, ["read_tasks"])
     assert signed_out.status_code == 401
-    assert (direct["name"], direct["user"]) == ("ops", None)
+    assert direct.status_code == 403
 
 
 def test_a_write_from_another_origin_is_refused(site, origin, sign_in):

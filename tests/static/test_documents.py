@@ -230,7 +230,7 @@ def test_documented_limits_match_the_code() -> None:
         "Items in a": f"{limits.BATCH_SIZE_MAX:,}, with {limits.BATCH_PAYLOAD_BYTES_MAX // mib} MiB",
         "Leases per worker": f"{limits.CAPACITY_MAX:,} ",
         "`completed_task_retention_days": f"{kept.completed_task_retention_days:g} days",
-        "`dead_letter_retention_days": f"{kept.dead_letter_retention_days:g} days",
+        "`dead_letter_retention_days": f"{kept.dead_letter_retention_days:g}, for ever",
     }
 
     for name, limit in expected.items():

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from tq.broker.replication.transport.security import PeerSecurity, load_peer_security
 from tq.config import BrokerConfig, ConfigProblems, Problem, RaftSection, differences
+from tq.config.reach import Reach
 from tq.panics import failures
 from tq.telemetry.logs import get_logger
 
@@ -77,4 +78,7 @@ def _waiting_for_a_restart(running: BrokerConfig, config: BrokerConfig) -> list[
         held_back.append("api.tls_client_ca_path")
     if (running.raft.enabled or config.raft.enabled) and not can_reload_secrets(running.raft, config.raft):
         held_back += _SECRETS
-    return [path for path in differences(running, config) if path not in RELOADED or path in held_back]
+    waiting = [path for path in differences(running, config) if path not in RELOADED or path in held_back]
+    if running.reach != config.reach and not waiting:  # a setting was added or removed with its default value
+        waiting.append("auth.enabled" if Reach.EVERYONE in (running.reach, config.reach) else "broker.host")
+    return waiting

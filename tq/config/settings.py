@@ -71,7 +71,7 @@ def settings_of(
             yield from settings_of(field.metadata["section"], here)
         elif "sections" in field.metadata:
             yield from settings_of(field.metadata["sections"], (*path, f"{field.name}[]"))
-        else:
+        elif "setting" in field.metadata:
             yield here, field
 
 
@@ -82,7 +82,7 @@ def differences(one: Any, other: Any, path: tuple[str, ...] = ()) -> Iterator[st
         left, right = getattr(one, field.name), getattr(other, field.name)
         if "section" in field.metadata:
             yield from differences(left, right, here)
-        elif left != right:
+        elif field.metadata and left != right:
             yield ".".join(here)
 
 

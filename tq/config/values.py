@@ -28,7 +28,6 @@ _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?"
 _HOST = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*{_LABEL}|\[[0-9A-Fa-f:.]+\]")
 _NULL_WORDS = frozenset({"", "null", "none", "~"})
 _SYNONYMS = {"warn": "warning", "err": "error", "fatal": "critical"}
-_BARE_VARIABLE = re.compile(r"\$([A-Za-z_][A-Za-z0-9_]*)")
 _SERVICE_LINK_REMEDY = (
     "expected a number; Kubernetes sets NAME_PORT to such a value for each Service, unless the pod has"
     " enableServiceLinks: false"
@@ -209,15 +208,12 @@ class FilePath:
     expected: str = "a path"
 
     def read(self, text: str) -> str:
-        path, log = Text(self.expected).read(text), get_logger("config")
-        if variable := _BARE_VARIABLE.search(path):
-            log.warning(
-                "literal_path", f"{path} is used as written; for a variable, write ${{{variable[1]}}}"
-            )
+        path = Text(self.expected).read(text)
         expanded = os.path.expanduser(path)
         # tq 0.1.0 created a directory named `~`. Expanding the path would abandon the data in it.
         if expanded != path and os.path.exists(path):
-            log.warning("literal_path", f"using {os.path.abspath(path)}, which exists, instead of {expanded}")
+            message = f"using {os.path.abspath(path)}, which exists, instead of {expanded}"
+            get_logger("config").warning("literal_path", message)
             return path
         return expanded
 

@@ -6,9 +6,9 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial
 from struct import Struct
 
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3
@@ -37,6 +37,21 @@ def sync_file(descriptor: int, *, data_only: bool = False) -> None:
         os.fdatasync(descriptor)
     else:
         os.fsync(descriptor)
+
+
+@contextmanager
+def private_files() -> Iterator[int]:
+    """Create files that only their owner can read, unless the umask already excludes other users.
+
+    Yields the umask in effect. It applies to the whole process and its children.
+    """
+    given = os.umask(0o077)
+    umask = given if given & 0o007 == 0o007 else given | 0o077
+    os.umask(umask)
+    try:
+        yield umask
+    finally:
+        os.umask(given)
 
 
 def can_preallocate() -> bool:
@@ -115,11 +130,18 @@ def limit_heap(buffer_bytes_max: int, spare_bytes_max: int) -> None:
 
 def trim_heap() -> None:
     """Make glibc return the free pages inside its heap. By itself it returns only those at the end."""
+    _heap_trimmer()()
+
+
+@cache
+def _heap_trimmer() -> Callable[[], object]:
+    """It is looked up once, because each CDLL leaves a reference cycle."""
     if sys.platform != "win32":
         import ctypes
 
         if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
-            malloc_trim(ctypes.c_size_t(0))
+            return partial(malloc_trim, ctypes.c_size_t(0))
+    return lambda: None
 
 
 def is_subreaper() -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Callable
 
 
 def signals_named(*names: str) -> tuple[signal.Signals, ...]:
@@ -31,3 +32,11 @@ def ignore_hangups() -> None:
     """Ignore SIGHUP until a handler is installed, even across an exec."""
     for number in HANGUP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
+
+
+def remember_hangups() -> Callable[[], bool]:
+    """Catch SIGHUP until another handler is installed. Returns a function that says whether one came."""
+    received: set[int] = set()
+    for number in HANGUP_SIGNALS:
+        signal.signal(number, lambda caught, _: received.add(caught))
+    return lambda: bool(received)

@@ -66,6 +66,10 @@ class Ledger:
             f"the SDK's longest send took {longest_s:.1f} s"
         )
 
+    def forget_sends(self):
+        """Leave the tasks that have been sent so far out of every audit, since their brokers are gone."""
+        self._audited.update(each["id"] for each in self.reports("sent"))
+
     def _complete_tasks(self, senders):
         """Wait for the tasks that have been sent so far, and return why some did not complete."""
         self._await_sends(time.time(), senders)

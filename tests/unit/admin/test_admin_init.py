@@ -75,16 +75,6 @@ def test_only_a_cluster_gets_a_failover_grace_period(tmp_path, hosts, grace_ms):
     assert settings_of(config_of(tmp_path / "new", "a")).failover_grace_ms == grace_ms
 
 
-@pytest.mark.parametrize("line", ["failover_grace_seconds: 30", "form_with_all: true"])
-def test_a_rerun_adds_no_newer_setting_to_an_existing_deployment(root, line):
-    edit(root, f"  {line}\n", "")
-    initialize(root, [*HOSTS, "d"], NOW)
-
-    key = line.partition(":")[0]
-    assert not getattr(config_of(root, "d").raft, key)
-    assert not any(key.encode() in text for text in contents(root).values())
-
-
 def test_every_file_with_a_secret_is_private_and_hosts_get_no_ca_key_or_api_key(root):
     secrets = [value.strip() for value in contents(root, "*.key").values()]
     holders = [name for name, content in contents(root).items() if any(each in content for each in secrets)]

@@ -163,3 +163,18 @@ def test_the_copy_in_the_script_warns_only_when_it_reuses_an_environment_and_sho
     assert (first.stderr, second.stdout) == ("", first.stdout)
     assert f"line 1 of {tmp_path}/shop/requirements.txt" in second.stderr
     assert "hunter2" not in second.stderr
+
+
+@pytest.mark.parametrize(
+    ("included", "has_hashes"),
+    [
+        ("six==1.17.0 \\\n    --hash=sha256:00\n", True),
+        ("--require-hashes\n", True),
+        ("six  # --hash\n", False),
+    ],
+)
+def test_hashes_are_noticed_in_an_included_file(tmp_path, included, has_hashes):
+    (tmp_path / "base.txt").write_text(included)
+    (file := tmp_path / "requirements.txt").write_text("-r base.txt\nhumanize\n")
+
+    assert inputs_of(tmp_path / "packages", "--requirement", file).has_hashes is has_hashes

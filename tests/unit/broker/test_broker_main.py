@@ -66,7 +66,8 @@ def test_invalid_certificate_is_reported(tmp_path: Path, capsys: pytest.CaptureF
 @pytest.mark.parametrize(
     ("settings", "is_open"),
     [
-        ("{}", True),
+        ("{}", False),
+        ("auth: {enabled: false}", True),
         ("broker: {host: broker-1}", True),
         ("broker: {host: 127.0.0.1}", False),
         ("broker: {host: localhost}", False),
@@ -75,7 +76,7 @@ def test_invalid_certificate_is_reported(tmp_path: Path, capsys: pytest.CaptureF
             f"auth: {{enabled: true, api_keys: [{{name: a, key_hash: '{HASH}', permissions: [admin]}}]}}",
             False,
         ),
-        ("api: {enable_tls: true, tls_cert_path: tq.yaml, tls_key_path: tq.yaml}", True),
+        ("{broker: {host: h}, api: {enable_tls: true, tls_cert_path: tq.yaml, tls_key_path: tq.yaml}}", True),
         (
             "api: {enable_tls: true, tls_cert_path: tq.yaml, tls_key_path: tq.yaml,"
             " tls_client_ca_path: tq.yaml}",

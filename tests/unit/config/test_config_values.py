@@ -57,7 +57,8 @@ def test_the_contracts_file_loads_for_broker_and_worker(tmp_path: Path) -> None:
 
 def test_the_contracts_values_are_the_defaults(tmp_path: Path) -> None:
     plain = re.sub(r"raft:.*?\n(?=api)|auth:.*?\n(?=monitoring)", "", CONTRACT, flags=re.DOTALL)
-    assert load_broker(file_with(plain, tmp_path)) == load_broker() == BrokerConfig()
+    assert load_broker() == BrokerConfig()
+    assert list(differences(load_broker(file_with(plain, tmp_path)), BrokerConfig())) == []
     assert load_worker(file_with(plain, tmp_path)) == load_worker() == WorkerConfig()
 
 
@@ -126,7 +127,9 @@ def test_a_key_is_a_flag_without_its_section_unless_that_is_ambiguous():
 
 
 def test_repeated_peers_add_up():
-    flags = flags_from(BrokerConfig, "--raft-peers", "b=h:2", "--raft-peers", "c=h:3,d=h:4")
+    flags = flags_from(
+        BrokerConfig, "--raft-peers", "b=h:2", "--raft-peers", "c=h:3,d=h:4", "--raft-enabled", "false"
+    )
     assert [peer.node_id for peer in load_broker(None, {}, flags).raft.peers] == ["b", "c", "d"]
 
 
@@ -198,13 +201,13 @@ def test_a_variable_becomes_the_type_its_setting_has(tmp_path: Path) -> None:
 def test_a_variables_value_is_a_value_and_never_yaml(tmp_path: Path) -> None:
     file = file_with("persistence: {data_dir: ${DIR}}", tmp_path)
     assert (
-        load_broker(file, {"DIR": "a, durability: relaxed}"}).persistence.data_dir
-        == "a, durability: relaxed}"
+        load_broker(file, {"DIR": "/a, durability: relaxed}"}).persistence.data_dir
+        == "/a, durability: relaxed}"
     )
 
 
 def test_a_doubled_dollar_is_a_plain_one(tmp_path: Path) -> None:
-    assert load_broker(file_with("persistence: {data_dir: '$${x}'}", tmp_path)).persistence.data_dir == "${x}"
+    assert load_worker(file_with("worker: {release: '$${x}'}", tmp_path)).worker.release == "${x}"
 
 
 def test_a_workers_section_need_not_have_its_variables_where_a_broker_runs(tmp_path: Path) -> None:
@@ -223,13 +226,13 @@ def test_a_workers_section_need_not_have_its_variables_where_a_broker_runs(tmp_p
 
 
 def test_peers_may_be_a_plain_list_of_addresses(tmp_path: Path) -> None:
-    peers = load_broker(file_with("raft: {peers: ['h2:1', '[::1]:2']}", tmp_path)).raft.peers
+    peers = load_broker(file_with("raft: {enabled: false, peers: ['h2:1', '[::1]:2']}", tmp_path)).raft.peers
     assert peers == (Peer("h2:1", "h2:1"), Peer("[::1]:2", "[::1]:2"))
 
 
 def test_a_node_that_finds_itself_among_the_peers_is_not_its_own_peer(tmp_path: Path) -> None:
     text = "raft: {enabled: true, node_id: a, secret: 0123456789abcdef,"
-    text += " bind: 'h1:1', peers: {a: 'h1:1', b: 'h2:1'}}"
+    text += " bind: 'h1:1', peers: {a: 'h1:1', b: 'h2:1'}}\nbroker: {host: h1}"
     assert load_broker(file_with(text, tmp_path)).raft.peers == (Peer("b", "h2:1"),)
 
 
@@ -378,7 +381,6 @@ def test_a_worker_takes_every_address_form_that_clients_take() -> None:
     [
         ("~/tq", False, "/srv/ada/tq", ""),
         ("~/tq", True, "~/tq", "which exists, instead of /srv/ada/tq"),
-        ("$HOME/tq", False, "$HOME/tq", "write ${HOME}"),
     ],
 )
 def test_a_path_starts_at_home_unless_it_exists_as_written(tmp_path, text, exists, expected, warning) -> None:

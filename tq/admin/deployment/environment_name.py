@@ -1,4 +1,6 @@
-"""Names a virtual environment after everything that decides its contents, and prints its path.
+"""Names a virtual environment after everything that decides its contents.
+
+It prints the path, followed by the word `hashed` if the requirements have hashes.
 
 The inputs are the Python, the archives in `packages/`, the requirements file, the files that it includes, and
 the local archives that they name. A directory counts only by its path and the files that declare its
@@ -24,6 +26,7 @@ _PROJECT_FILES = ("pyproject.toml", "setup.cfg", "setup.py")
 _OPTION = re.compile(r"(--[a-z-]+|-[a-z])[\s=]*(\"[^\"]*\"|'[^']*'|\S*)")
 _LOCATION = re.compile(r"(?:[\w.-]+\s*(?:\[[^]]*\])?\s*@\s*)?(.*?)(?:\[[^]]*\])?(?:\s*;.*|\s+--.*)?")
 """What is left of a requirement without its name, extras, markers and hashes."""
+_HASH_OPTION = re.compile(r"(^|\s)--(hash|require-hashes)\b")
 _FIXED_URL = re.compile(r"[0-9a-f]{40}|\.whl\b")
 """A commit, a checksum or a wheel."""
 
@@ -34,6 +37,7 @@ class Inputs:
     def __init__(self) -> None:
         self.digest = hashlib.sha256()
         self.unwatched: list[str] = []
+        self.has_hashes = False
         self._included: set[Path] = set()
 
     def add(self, content: bytes) -> None:
@@ -51,6 +55,7 @@ class Inputs:
         content = path.read_bytes()
         self.add(content)
         for number, line in _lines_of(content):
+            self.has_hashes |= _HASH_OPTION.search(line) is not None
             if not self._add_target(line, path.parent):
                 self.unwatched.append(f"line {number} of {path.absolute()}")
 
@@ -130,7 +135,7 @@ def main(releases: str, packages: str, option: str, file: str) -> None:
                 f"warning: {line} names a directory or a URL, which was not installed again. "
                 "If its contents have changed, change that file too, if only in a comment\n"
             )
-    sys.stdout.write(f"{release}\n")
+    sys.stdout.write(f"{release}{' hashed' if inputs.has_hashes else ''}\n")
 
 
 if __name__ == "__main__":

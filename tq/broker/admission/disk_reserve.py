@@ -48,7 +48,7 @@ POLL_S = 1.0
 TRANSFER_RETRY_S = 10.0
 """A leadership transfer pauses writes, so a failed one is not repeated at once."""
 RETRY_MS = 5_000
-REMEDY = "purge finished tasks, shorten retention or add disk space"
+REMEDY = "purge finished tasks or dead letters, shorten retention or add disk space"
 
 
 class DiskReserve:

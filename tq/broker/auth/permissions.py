@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, Protocol, TypeAlias
 
-from tq.errors import PermissionDenied, TqError
+from tq.config.reach import Reach, reach_of
+from tq.errors import AuthenticationFailed, PermissionDenied, TqError
 from tq.messages import DeclareSchedules, Request
 from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE, name_error
 from tq.protocol.operations import OPERATIONS, Scope
@@ -139,15 +140,28 @@ class Access(Protocol):
 
 
 class OpenAccess:
-    """Treats every caller as the same anonymous admin, when `auth.enabled` is false."""
+    """Treats every caller within `reach` as the same anonymous admin, when `auth.enabled` is false."""
 
     is_open = True
 
-    def __init__(self) -> None:
+    def __init__(self, reach: Reach = Reach.EVERYONE) -> None:
+        self._reach = reach
         self._anonymous = principal("anonymous", (Permission.ADMIN,), namespace=ANY_NAMESPACE)
 
     def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
-        verdict(self._anonymous)
+        verdict(self._anonymous if reach_of(address) <= self._reach else self._refusal(address))
+
+    def _refusal(self, address: str) -> AuthenticationFailed:
+        served = "loopback" if self._reach is Reach.LOOPBACK else "private networks"
+        without_keys = (
+            "start it with TQ_HOST=0.0.0.0 to serve private networks"
+            if reach_of(address) is Reach.PRIVATE_NETWORKS
+            else "write `auth: {enabled: false}` in its configuration if a firewall keeps strangers out"
+        )
+        return AuthenticationFailed(
+            f"this broker has no API keys, so it serves only {served}, and not {address}; give it keys"
+            f" (auth.enabled), or {without_keys}"
+        )
 
     def is_key_valid(self, who: Principal) -> bool:
         return True

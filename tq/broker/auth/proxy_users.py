@@ -45,6 +45,15 @@ def user_of(key: Principal, headers: Iterable[tuple[bytes, bytes]]) -> User:
     return User(name, frozenset(group.strip(_SPACE) for line in groups for group in line.split(",")))
 
 
+def user_without_rules() -> PermissionDenied:
+    """The error for a proxy's user who would otherwise get every permission of the proxy."""
+    return PermissionDenied(
+        f"the request has {USER_HEADER}, but no API key with `users`, so everyone who signs in would have the"
+        " same access; set auth.enabled, and add rules to the proxy's key, such as"
+        " `users: [{group: ops, permissions: [admin]}]`"
+    )
+
+
 def principal_of(key: Principal, user: User) -> Principal | PermissionDenied:
     """Return what the first matching rule of the key grants."""
     for rule in key.user_rules:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import socket
 from collections.abc import Callable, Sequence
-from ipaddress import ip_address
 
 from tq.broker.auth.api_keys import Key, KeyAccess, KeyCheckQueue
 from tq.broker.auth.audit import AuditLog
@@ -14,6 +14,7 @@ from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext, TlsFiles, TlsUnusable
 from tq.clock import Clock
 from tq.config import ApiKeySection, ApiSection, AuthSection, BrokerConfig, ConfigProblems, Problem
+from tq.config.reach import Reach, reach_of
 
 SECRET_BYTES = 32
 
@@ -25,7 +26,7 @@ class Security:
         self.tls = tls
         self.rates = _rates_of(config.auth, clock)
         self.audit = AuditLog(clock.monotonic_ms)
-        self.access: Access = OpenAccess()
+        self.access: Access = OpenAccess(config.reach)
         loop = asyncio.get_running_loop()
         self._checks = KeyCheckQueue(loop)
         self._keys: KeyAccess | None = None
@@ -73,10 +74,15 @@ def is_open_to_all(config: BrokerConfig) -> bool:
     """Whether the broker accepts unauthenticated clients from the network."""
     if config.auth.enabled or (config.api.enable_tls and config.api.tls_client_ca_path is not None):
         return False
-    try:
-        return not ip_address(config.broker.host).is_loopback
-    except ValueError:
-        return config.broker.host != "localhost"
+    return Reach.LOOPBACK not in (config.reach, reach_of(config.broker.host))
+
+
+def own_names_of(config: BrokerConfig) -> frozenset[str] | None:
+    """Return the broker's host names, or None if it serves browsers under any name."""
+    if config.reach is Reach.EVERYONE:
+        return None
+    advertised = (config.raft.advertise or config.raft.bind).rpartition(":")[0]
+    return frozenset(name.lower() for name in (config.broker.host, advertised, socket.gethostname()))
 
 
 def tls_of(api: ApiSection, clock: Clock) -> TlsContext | None:

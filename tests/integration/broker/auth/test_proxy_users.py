@@ -72,7 +72,7 @@ async def test_each_user_gets_the_first_matching_rule_and_is_named_in_the_audit_
             denied = await http.post(PAUSE, headers=clerk)
             elsewhere = await http.get(f"/ns/default{ME}", headers=clerk)
             unmatched = await http.post(PAUSE, headers=as_user("u@example.org", "other"))
-            await http.post(PAUSE, headers=as_user("a@example.com", "platform", "other-key"))
+            await http.post(PAUSE, headers={"authorization": "Bearer other-key"})
         me = (await http.get(ME, headers=clerk)).json()
         listed = (await http.get("/api/v1/namespaces", headers=clerk)).json()
         inherited = (await http.get(f"/ns/shop{ME}", headers=as_user("v@example.com"))).json()
@@ -185,12 +185,12 @@ async def test_the_key_does_not_work_on_the_metrics_port(security):
     assert rejection.status == 401 and "only on the REST port" in rejection.text
 
 
-async def test_the_headers_count_only_with_a_key_that_has_users(server):
+async def test_a_user_is_refused_unless_the_key_has_users(server):
     headers = as_user("a@example.com", "platform", "other-key")
-    me = (await server.http.get(ME, headers=headers)).json()
+    refused = await server.http.get(ME, headers=headers)
     del headers["authorization"]
 
-    assert (me["name"], me["user"], me["permissions"]) == ("other", None, ["read_tasks"])
+    assert refused.status_code == 403 and "no API key with `users`" in refused.json()["error"]
     assert (await server.http.get(ME, headers=headers)).status_code == 401
 
 

@@ -17,7 +17,7 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.ids import new_id
-from tq.messages import Cancel, Import, Purge, Purged, Retry
+from tq.messages import Cancel, GetHealth, Import, Purge, Purged, Retry
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, EndedTask
 
 
@@ -194,6 +194,20 @@ async def test_count_limit_keeps_the_newest_completed_tasks_and_all_dead_letters
 
         await until_kept(engine, {task.task_id for task in tasks[-5:]})
         assert await kept(engine, DEAD_LETTER) == {dead.task_id}
+
+
+async def test_old_dead_letters_stay_and_health_reports_many_of_them() -> None:
+    async with running_engine() as engine:
+        dead = [ended(engine, created_days=400, ended_days=400, state=DEAD_LETTER) for _ in range(1_000)]
+        await import_tasks(engine, *dead[1:], ended(engine, created_days=8, ended_days=8))
+        await engine.backend.catch_up()
+        await until_kept(engine, set())
+        assert (await engine.call(GetHealth())).problems == ()
+
+        await import_tasks(engine, dead[0])
+        health = await engine.call(GetHealth())
+
+    assert health.passes and "1,000 dead letters take disk space" in health.problems[0]
 
 
 async def test_size_limit_deletes_the_earliest_completed_tasks_and_no_more() -> None:

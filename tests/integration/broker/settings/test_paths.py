@@ -11,6 +11,7 @@ from tests.support.admin import Admin
 from tests.support.waiting import async_wait_until
 from tq import AsyncClient
 from tq.broker.main import main
+from tq.broker.storage.data_dir import FORMAT_MAX, Marker, pack_marker
 from tq.config import ConfigProblems
 from tq.errors import BadRequest
 
@@ -79,8 +80,8 @@ async def test_a_single_backup_to_a_url_is_refused(tmp_path):
                 await client.backup(url)
 
 
-def test_validation_warns_that_a_url_as_the_data_directory_is_a_local_path(tmp_path, capsys):
-    assert validate(tmp_path, {"persistence.data_dir": "s3://bucket/tq"}) == 0
+def test_validation_refuses_a_url_as_the_data_directory(tmp_path, capsys):
+    assert validate(tmp_path, {"persistence.data_dir": "s3://bucket/tq"}) == 2
     assert "names a local directory" in capsys.readouterr().err
 
 
@@ -94,3 +95,24 @@ def test_validation_refuses_raft_certificates_that_a_broker_cannot_load(tmp_path
     Path(settings[name]).write_text("not PEM")
     assert validate(tmp_path, settings) == 2
     assert "the certificates cannot be used" in capsys.readouterr().err
+
+
+def test_validation_reports_all_that_a_start_would_find_and_changes_nothing(tmp_path, capsys):
+    (data := tmp_path / "data").mkdir()
+    (data / "node.json").write_bytes(pack_marker(Marker(FORMAT_MAX + 1, "node", 1, 0, is_new=False)))
+    (junk := tmp_path / "junk").write_text("not PEM")
+    tls = {"api.enable_tls": True, "api.tls_cert_path": str(junk), "api.tls_key_path": str(junk)}
+
+    assert validate(tmp_path, tls | {"persistence.data_dir": str(data)}) == 2
+
+    errors = capsys.readouterr().err
+    assert "2 problems" in errors and "written by a newer tq" in errors and "api.tls_cert_path" in errors
+    assert [each.name for each in data.iterdir()] == ["node.json"]
+
+
+def test_validation_refuses_a_data_directory_that_is_a_file_or_corrupt(tmp_path, capsys):
+    (file := tmp_path / "node.json").write_text("{")
+
+    for directory, problem in ((file, "is a file"), (tmp_path, "is corrupt")):
+        assert validate(tmp_path, {"persistence.data_dir": str(directory)}) == 2
+        assert problem in capsys.readouterr().err

@@ -54,6 +54,7 @@ def test_an_upgrade_replaces_brokers_and_workers_and_keeps_keys_certificates_and
         "cd /etc/tq; sudo cat broker.env broker.key broker.pem ca.pem cluster.yaml worker.env worker-shop.env"
     )
     before = desk.hosts["host1"].run(kept)
+    assert {member["version"] for member in desk.members().values()} == {LAST_RELEASE}
     desk.check_out()
 
     with desk.ledger.counting("an upgrade") as cost:
@@ -64,6 +65,7 @@ def test_an_upgrade_replaces_brokers_and_workers_and_keeps_keys_certificates_and
     assert {member["version"] for member in desk.members().values()} == {version}
     assert desk.result_of("describe")["tq"] == version
     assert desk.hosts["host1"].run(kept) == before
+    assert desk.hosts["host1"].run("sudo find /var/lib/tq -mindepth 1 -perm /o=rwx") == ""
     assert cost == NOTHING
 
 

@@ -116,6 +116,25 @@ def test_a_pin_that_is_raised_in_an_included_file_is_installed(desk):
     assert cost == NOTHING
 
 
+def test_requirements_with_hashes_are_checked_and_keep_their_pins(desk, host):
+    def hashed(name, version):
+        fetch = f"python3 -m venv /tmp/fetch; /tmp/fetch/bin/pip download -q --no-deps -d /tmp/{name}"
+        digest = host.run(f"{fetch} {name}=={version}; sha256sum /tmp/{name}/*").split()[0]
+        return f"{name}=={version} \\\n    --hash=sha256:{digest}\n"
+
+    before = host.run(f"cat {INCLUDED}")
+    try:
+        desk.write("host1", INCLUDED, f"humanize==4.9.0 --hash=sha256:{'0' * 64}\n")
+        assert "DO NOT MATCH THE HASHES" in desk.refusal(DEPLOY_WORKER)
+
+        desk.write("host1", INCLUDED, hashed("humanize", "4.9.0"))
+        desk.run(DEPLOY_WORKER)
+        assert desk.result_of("describe")["humanize"] == "4.9.0"
+    finally:
+        desk.write("host1", INCLUDED, before)
+        desk.run(DEPLOY_WORKER)
+
+
 def test_a_change_of_code_builds_nothing_even_if_it_imports_slowly(desk, host):
     known = environments(host)
     desk.write(

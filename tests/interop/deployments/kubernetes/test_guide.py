@@ -17,24 +17,37 @@ from lab.kubernetes.cluster import NODES
 from tests.interop.deployments.ledger import APPLICATION, NOTHING, ledger
 from tests.interop.deployments.pages import blocks_under
 from tests.support.paths import ROOT
+from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import wait_until
+from tq.version import VERSION
 
 PAGE = "kubernetes.md"
 BROKERS = ("tq-0", "tq-1", "tq-2")
 TQ_IMAGE = "localhost/tq:local"
 SHOP_IMAGE = "localhost/shop:local"
+LAST_CHECKOUT = ("tq", "deploy", "pyproject.toml", "constraints.txt", "README.md", "LICENSE", ".dockerignore")
 SETTLE_S = 300
 NAME_THE_NODE = "- {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}"
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def last_checkout(tmp_path_factory):
+    return extract_release(tmp_path_factory.mktemp("release"), LAST_RELEASE, LAST_CHECKOUT).path
+
+
+@pytest.fixture(scope="module")
+def cluster(last_checkout):
+    """Its nodes have the images of the working tree, tagged `local`, and the last release, tagged `last`."""
     kubernetes.check_machine()
     with tempfile.TemporaryDirectory(prefix="tq-kubernetes-") as directory:
-        buildah = Buildah(Path(directory), "overlay")
-        buildah.build_tq(ROOT, TQ_IMAGE)
-        buildah.build(APPLICATION / "Dockerfile", APPLICATION, SHOP_IMAGE)
-        images = kubernetes.archive_of(buildah, [TQ_IMAGE, SHOP_IMAGE])
+        buildah, names = Buildah(Path(directory), "overlay"), []
+        for checkout, tag in ((last_checkout, "last"), (ROOT, "local")):
+            buildah.build_tq(checkout, TQ_IMAGE)
+            buildah.build(APPLICATION / "Dockerfile", APPLICATION, SHOP_IMAGE)
+            for image in (TQ_IMAGE, SHOP_IMAGE):
+                names.append(image.replace(":local", f":{tag}"))
+                buildah("tag", image, names[-1])
+        images = kubernetes.archive_of(buildah, names)
         with kubernetes.cluster(Path(directory, "cluster"), images) as started:
             yield started
 
@@ -46,11 +59,7 @@ def shop(cluster):
     def audit(ids):
         return cluster.run("kubectl exec --stdin daemonset/sender -- python -m shop.audit", ids)
 
-    manifests = shutil.copytree(ROOT / "deploy/kubernetes", cluster.sandbox.directory / "deploy/kubernetes")
-    kustomization = manifests / "kustomization.yaml"
-    kustomization.write_text(kustomization.read_text().replace("newName: tq,", "newName: localhost/tq,"))
-    worker = (manifests / "worker.yaml").read_text().replace("image: tq\n", f"image: {SHOP_IMAGE}\n")
-    (manifests / "worker.yaml").write_text(re.sub(r"( +)env:\n", rf"\g<0>\1  {NAME_THE_NODE}\n", worker))
+    copy_manifests(cluster, ROOT, "local")
     page = (ROOT / "docs/operations" / PAGE).read_text()
     addresses = re.search(r"connect to `(?P<tcp>\S+)`.*? at `(?P<rest>\S+)`", page).groupdict()
     senders = Template(Path(__file__).with_name("sender.yaml").read_text()).substitute(addresses)
@@ -61,6 +70,23 @@ def shop(cluster):
         cluster.run("kubectl apply -f -", senders)
         await_all_pods(cluster)
         yield started
+
+
+def copy_manifests(cluster, checkout, tag):
+    """Put a checkout's manifests where the guide's commands look for them, and name the images in them."""
+    manifests = cluster.sandbox.directory / "deploy/kubernetes"
+    shutil.copytree(checkout / "deploy/kubernetes", manifests, dirs_exist_ok=True)
+    kustomization = manifests / "kustomization.yaml"
+    image = f"newName: localhost/tq, newTag: {tag}"
+    kustomization.write_text(kustomization.read_text().replace("newName: tq, newTag: local", image))
+    worker = (manifests / "worker.yaml").read_text().replace("image: tq\n", f"image: localhost/shop:{tag}\n")
+    (manifests / "worker.yaml").write_text(re.sub(r"( +)env:\n", rf"\g<0>\1  {NAME_THE_NODE}\n", worker))
+
+
+def versions(cluster):
+    """The brokers' versions."""
+    script = "".join(f"kubectl exec {pod} -- tq-broker --version\n" for pod in BROKERS)
+    return {line.split()[-1] for line in cluster.run(script).splitlines()}
 
 
 def pods(cluster, selector=""):
@@ -212,3 +238,26 @@ def test_work_resumes_after_the_workers_key_was_replaced_at_once(cluster, shop):
     assert cost.failed == []
     # The guide allows second starts, and dead letters of tasks that could not save their first step.
     assert [each for each in cost.lost if "AuthenticationFailed: step 'charge'" not in each] == []
+
+
+def test_an_upgrade_from_the_last_release_costs_nothing(cluster, shop, last_checkout):
+    """It comes last, because it first replaces the installation with a new one of that release."""
+    cluster.run(
+        """kubectl delete statefulset/tq deployment/tq-worker --cascade=orphan
+        kubectl delete replicaset,pod --selector app.kubernetes.io/name=tq --timeout 5m
+        kubectl delete pvc --all --timeout 5m"""
+    )
+    copy_manifests(cluster, last_checkout, "last")
+    cluster.run("kubectl apply -k deploy/kubernetes")
+    await_all_pods(cluster)
+    shop.forget_sends()
+    assert versions(cluster) == {LAST_RELEASE}
+    copy_manifests(cluster, ROOT, "local")
+
+    with counting(shop, "an upgrade") as cost:
+        cluster.run("".join(blocks_under("Upgrade", PAGE)))
+        await_all_pods(cluster)
+
+    assert versions(cluster) == {VERSION}
+    assert cluster.run("kubectl exec tq-0 -- find /var/lib/tq/data/store -maxdepth 0 -perm /o=rwx") == ""
+    assert cost == NOTHING

@@ -14,8 +14,6 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.broker.replication.queries import problems, until_held
 from tq import Client
 
-WITH_ALL = {"election_ms": SHORT_ELECTION_MS, "sections": lambda _: {"raft": {"form_with_all": True}}}
-
 
 @pytest.fixture
 def stack():
@@ -36,7 +34,7 @@ def test_empty_nodes_wait_for_the_node_that_has_the_data(tmp_path, stack):
     with start_broker(tmp_path / "single", *TCP_ONLY) as single, Client(broker_address(single)) as client:
         task_id = client.submit_task("echo", b"")
         client.backup(str(tmp_path / "copy"))
-    brokers = define_cluster(tmp_path, stack, **WITH_ALL | {"election_ms": 1_000})
+    brokers = define_cluster(tmp_path, stack, election_ms=1_000)
     restore = ("restore", str(tmp_path / "copy"), "--data-dir", str(brokers.data_dir("n3")), "--cluster")
     assert Admin().run(*restore).exit_code == 0
     brokers.start("n1")
@@ -53,8 +51,9 @@ def test_empty_nodes_wait_for_the_node_that_has_the_data(tmp_path, stack):
         assert client.get_task(task_id).status == "pending"
 
 
-def test_by_default_two_nodes_form_a_cluster_and_advise_no_removal_of_the_third(tmp_path, stack):
-    brokers = define_cluster(tmp_path, stack, election_ms=SHORT_ELECTION_MS)
+def test_two_nodes_that_may_form_a_cluster_advise_no_removal_of_the_third(tmp_path, stack):
+    sections = {"raft": {"form_with_all": False}}
+    brokers = define_cluster(tmp_path, stack, election_ms=SHORT_ELECTION_MS, sections=lambda _: sections)
     brokers.start("n1")
     brokers.start("n2")
 
@@ -66,11 +65,11 @@ def test_by_default_two_nodes_form_a_cluster_and_advise_no_removal_of_the_third(
 
 def test_a_frozen_node_is_replaced_under_its_name(tmp_path, stack):
     network = stack.enter_context(closing(Direct(NAMES, rest=True)))
-    brokers = start_cluster(tmp_path, stack, network=network, **WITH_ALL)
+    brokers = start_cluster(tmp_path, stack, network=network, election_ms=SHORT_ELECTION_MS)
     name = brokers.followers()[0]
     elsewhere = stack.enter_context(closing(Direct([name], rest=True)))
     plan = SimpleNamespace(address_of=lambda node: (elsewhere if node == name else network).address_of(node))
-    new = define_cluster(tmp_path / "elsewhere", stack, network=plan, **WITH_ALL)
+    new = define_cluster(tmp_path / "elsewhere", stack, network=plan, election_ms=SHORT_ELECTION_MS)
 
     new.start(name).wait_for_event("refused_by_peer")
     task_id = submit(brokers)

@@ -92,13 +92,14 @@ async def test_strict_retry_limits_a_job_that_another_server_dispatched(servers)
         assert await deployment.status(job_id) == "failed"
 
 
-def test_the_setting_reaches_the_service(tmp_path):
+@pytest.mark.parametrize(("settings", "retries"), [("{}", 2), ("api: {stackduck_strict_retries: false}", 0)])
+def test_a_job_gets_two_retries_unless_the_setting_is_off(tmp_path, settings, retries):
     file = tmp_path / "tq.yaml"
-    file.write_text("api: {stackduck_strict_retries: true}\n")
+    file.write_text(settings)
     with (
         start_broker(tmp_path, "--config", str(file)) as broker,
         grpc.insecure_channel(broker.wait_for_event("ready")["addresses"]["grpc"]) as channel,
     ):
         stub = StackDuckServiceStub(channel)
         stub.EnqueueJob(duck.EnqueueJobRequest(job_type="a", payload="1"))
-        assert stub.DequeueJob(duck.DequeueJobRequest(queue_name="a")).job.max_retries == 2
+        assert stub.DequeueJob(duck.DequeueJobRequest(queue_name="a")).job.max_retries == retries

@@ -35,17 +35,32 @@ add_user() {
 build_release() {
   test -f "$2" || set -- --constraint /dev/null
   python3 -Ic 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "python3 must be 3.11 or newer"
-  release=$(name_release /opt/tq/releases "$bundle/packages" "$1" "$2")
+  named=$(name_release /opt/tq/releases "$bundle/packages" "$1" "$2")
+  release=${named% hashed}
   test ! -e "$release/complete" || return 0
   echo "building $release"
   python3 -m venv --clear "$release" ||
     fail "cannot create $release, for the reason above; if that is ensurepip, Debian needs python3-venv"
-  "$release/bin/pip" install --quiet --find-links "$bundle/packages" "$1" "$2" "$bundle"/packages/tq-*.whl ||
-    fail "pip could not install tq and $2, for the reason above; nothing that runs was changed"
+  if test "$release" != "$named"; then
+    # One hash makes pip demand hashes for everything in the command, and tq has none.
+    pip_install "$2" "$1" "$2"
+    "$release/bin/pip" list --format freeze --exclude pip --exclude setuptools >"$release/pins.txt"
+    pip_install "tq with the versions in $2" --constraint "$release/pins.txt" "$bundle"/packages/tq-*.whl
+  else
+    pip_install "tq and $2" "$1" "$2" "$bundle"/packages/tq-*.whl
+  fi
   # A power loss must neither keep the mark without the files, nor lose the mark of a release that is in use.
   sync --file-system "$release"
   touch "$release/complete"
   sync "$release/complete" "$release"
+}
+
+# pip_install WHAT ARGUMENT...
+pip_install() {
+  what=$1
+  shift
+  "$release/bin/pip" install --quiet --find-links "$bundle/packages" "$@" ||
+    fail "pip could not install $what, for the reason above; nothing that runs was changed"
 }
 
 name_release() {

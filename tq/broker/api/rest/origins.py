@@ -1,7 +1,7 @@
-"""Origin checks for browser writes and subscriptions. Other clients send no Origin header.
+"""Origin checks for browsers. Other clients send no Origin header.
 
 With authentication off, only these checks protect a local broker from the web pages that its user opens. They
-reject cross-origin requests, and host names that DNS rebinding could point at 127.0.0.1.
+reject cross-origin requests, and host names that DNS rebinding could point at the broker.
 
 They are also the only protection behind a proxy that signs users in, because the browser adds its cookie to
 the requests of other pages.
@@ -9,6 +9,7 @@ the requests of other pages.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
@@ -16,10 +17,43 @@ from starlette.datastructures import Headers
 from starlette.types import Scope
 
 from tq.broker.api.rest.errors import rebindable_origin
+from tq.config.reach import Reach, reach_of
 from tq.errors import PermissionDenied
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
+_PRIVATE_DOMAINS = (".internal", ".local", ".localdomain", ".lan", ".corp", ".home", ".home.arpa", ".svc")
+"""Nobody can register a name in these."""
+_PAGE_HEADERS = (b"origin", b"accept-language")
+
+
+def check_host(scope: Scope, own_names: Container[str] | None) -> None:
+    """Raise PermissionDenied for an http:// page under a name that a stranger could point at the broker.
+
+    A page's read of its own origin has no Origin header. It has Accept-Language, which the page cannot
+    remove. Node sends that too, but with Sec-Fetch-Mode, which such a page can never send.
+
+    own_names: None accepts every name.
+    """
+    if own_names is None or not any(name in _PAGE_HEADERS for name, _ in scope["headers"]):
+        return
+    headers = Headers(scope=scope)
+    if "sec-fetch-mode" in headers or headers.get("origin", "").startswith("https:"):
+        return
+    for name in map(_name_in, (*headers.getlist("host"), *headers.getlist("x-forwarded-host"))):
+        is_private = "." not in name or name.endswith(_PRIVATE_DOMAINS) or name in own_names
+        if not _is_fixed(name) and (_is_loopback(scope["server"]) or not is_private):
+            raise PermissionDenied(
+                f"host {name[:100]!r} denied to prevent DNS rebinding while authentication is off; use"
+                " localhost or the broker's IP address, or set auth.enabled"
+            )
+
+
+def _name_in(host: str) -> str:
+    try:
+        return urlsplit(f"//{host.partition(',')[0].strip()}").hostname or ""
+    except ValueError:
+        return host
 
 
 def check_origin(scope: Scope, *, asks_for_keys: bool) -> None:
@@ -68,10 +102,7 @@ def _foreign_origin(origin: str, host: str) -> PermissionDenied:
 
 
 def _is_loopback(server: tuple[str, int | None] | None) -> bool:
-    try:
-        return server is not None and ip_address(server[0]).is_loopback
-    except ValueError:
-        return False
+    return server is not None and reach_of(server[0]) is Reach.LOOPBACK
 
 
 def _is_fixed(host: str) -> bool:

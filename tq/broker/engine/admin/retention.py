@@ -228,6 +228,8 @@ QUEUE_TYPES_KEPT_MAX = 50
 RETENTION_CHUNK = 1_000
 DELETE_CHUNK_TASKS = 500
 """Tasks per delete command: about 10 ms on the loop, including cancels. Other requests run in between."""
+MANY_DEAD_LETTERS = 1_000
+"""From this many on, health reports those that no retention deletes."""
 PAUSE_S = 0.01
 """The pause between retention steps, which leaves the disk thread mostly free for commits."""
 
@@ -332,13 +334,25 @@ class Purger(Component):
                 self._clear_warning()
             elif self._proposer.number not in self._history.undeletable:
                 self._history.undeletable.add(self._proposer.number)
-                self._logger.warning("history_limit_exceeded", self.problems()[0])
+                self._logger.warning("history_limit_exceeded", self._history_problems()[0])
             surplus = totals[COMPLETED] - self._completed_max if self._completed_max else 0
             self._trim_completed(max(surplus, min(count, totals[COMPLETED])), 0)
 
         self._history.find_excess(self._proposer.number, on_excess)
 
     def problems(self) -> tuple[str, ...]:
+        return (*self._history_problems(), *self._dead_letter_problems())
+
+    def _dead_letter_problems(self) -> tuple[str, ...]:
+        count = self._state.totals[DEAD_LETTER]
+        if count < MANY_DEAD_LETTERS or self._retention_ms.get(DEAD_LETTER):
+            return ()
+        return (
+            f"{count:,} dead letters take disk space until someone acts; see `tq-admin dead-letters`, and"
+            " retry them or run `tq-admin purge --status dead_letter --older-than 30d`",
+        )
+
+    def _history_problems(self) -> tuple[str, ...]:
         """The health of `default` is also the node's, so it reports the other namespaces, without names."""
         number, undeletable = self._proposer.number, self._history.undeletable
         if number not in undeletable and not (undeletable and number == DEFAULT_NUMBER):

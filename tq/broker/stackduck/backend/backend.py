@@ -40,6 +40,7 @@ from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailabl
 from tq.broker.stackduck.stores.optional_tables import OptionalTables
 from tq.broker.stackduck.stores.postgres import PostgresRows
 from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
+from tq.broker.stackduck.stores.queue_kinds import QUEUE_KINDS, QueueKind
 from tq.broker.stackduck.stores.rates import LIMITS
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.broker.stackduck.stores.row_leases import RowLeases
@@ -150,21 +151,22 @@ class StackDuckBackend:
         rows = PostgresRows(
             settings.database_url, self._row_store, on_fatal, clock, is_queue=settings.redis_url is None
         )
+        alive_ms = settings.intervals.alive_ms
         registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
-        queue = _queue_of(settings, rows, clock, broker=to_text(new_id()))
+        name = to_text(new_id())
+        queue = _queue_of(settings, rows, clock, broker=name)
         redis = queue if isinstance(queue, RedisQueue) else None
-        wanted = (ASSIGNMENTS,) if redis is None else (ASSIGNMENTS, LIMITS)
+        wanted = (QUEUE_KINDS, ASSIGNMENTS) if redis is None else (QUEUE_KINDS, ASSIGNMENTS, LIMITS)
         optional_tables = OptionalTables(settings.database_url, self._row_store, wanted)
         assignments = Assignments(optional_tables)
         self._context = context = BackendContext(
             clock=clock,
             queue=queue,
             rows=rows,
-            row_leases=RowLeases(
-                settings.database_url, self._row_store, alive_ms=settings.intervals.alive_ms
-            ),
+            row_leases=RowLeases(settings.database_url, self._row_store, alive_ms=alive_ms),
             optional_tables=optional_tables,
             assignments=assignments,
+            queue_kind=QueueKind(optional_tables, name, uses_redis=redis is not None, alive_ms=alive_ms),
             limits=RateLimits(redis, rows, optional_tables, clock),
             registry=registry,
             sessions=Sessions(registry, assignments),
@@ -263,7 +265,10 @@ class StackDuckBackend:
         return len(tasks)
 
     async def start(self) -> None:
-        """Probe the stores and start, even if they are down. Raises CannotStart for an unusable schema."""
+        """Probe the stores and start, even if they are down.
+
+        Raises CannotStart for an unusable schema, or if the running brokers differ in their use of Redis.
+        """
         try:
             await self._monitor.probe()
         except UnusableSchema as error:
@@ -302,6 +307,7 @@ class StackDuckBackend:
         await self._wait_for_tasks()
         with suppress(StoreUnavailable):
             await self._context.assignments.flush()
+        await self._context.queue_kind.leave()
         await self._context.optional_tables.close()
         await self._context.row_leases.close()
         await self._context.queue.close(leaves_leases=leaves_leases)

@@ -24,6 +24,7 @@ from tq.broker.stackduck.stores.assignments import Assignments
 from tq.broker.stackduck.stores.optional_tables import OptionalTables
 from tq.broker.stackduck.stores.postgres import PostgresRows
 from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
+from tq.broker.stackduck.stores.queue_kinds import QueueKind
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.broker.stackduck.stores.row_leases import RowLeases
 from tq.clock import Clock
@@ -77,6 +78,7 @@ class BackendContext:
     row_leases: RowLeases
     optional_tables: OptionalTables
     assignments: Assignments
+    queue_kind: QueueKind
     limits: RateLimits
     registry: WorkerRegistry
     sessions: Sessions

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from tq.broker.lifecycle import CannotStart
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.recovery.lost_leases import restore_leases
 from tq.broker.stackduck.backend.recovery.reaper import Reaper
@@ -29,6 +30,8 @@ ENDED_S = 1.0
 AWAITED_MAX = 1_000
 LIMITS_S = 1.0
 """Interval at which the copies of the rate limits are compared."""
+KIND_S = 1.0
+"""A broker that started during an outage may run beside one of the other kind for this long."""
 ASSIGNMENTS_S = 0.5
 """Worker assignments are collected for this long, and then share a statement."""
 
@@ -69,6 +72,7 @@ class Monitor:
             (RETRY_MS / 1000, self._check_redis),
             (RETRY_MS / 1000, self._check_postgres),
             (context.intervals.heartbeat_ms / 1000, self._ask_postgres),
+            (min(KIND_S, context.intervals.heartbeat_ms / 1000), self._declare_queue_kind),
             (context.intervals.sweep_ms / 1000, self._reaper.sweep),
             (context.intervals.sweep_ms / 1000, self._let_go),
             (context.intervals.heartbeat_ms / 1000, self._table.renew),
@@ -91,8 +95,10 @@ class Monitor:
         await cancel_all(self._tasks)
 
     async def probe(self) -> None:
-        """Probe both stores at startup, tolerating outages."""
-        for probe in (self._check_postgres, self._context.optional_tables.check, self._check_redis):
+        """Probe both stores at startup, tolerating outages. Raises CannotStart or UnusableSchema."""
+        context = self._context
+        checks = (self._check_postgres, context.optional_tables.check, context.queue_kind.heartbeat)
+        for probe in (*checks, self._check_redis):
             try:
                 await probe()
             except StoreUnavailable:
@@ -165,6 +171,12 @@ class Monitor:
         """Probe PostgreSQL, so that an idle broker also notices an outage."""
         if self._context.rows.store.is_up:
             await self._context.rows.probe()
+
+    async def _declare_queue_kind(self) -> None:
+        try:
+            await self._context.queue_kind.heartbeat()
+        except CannotStart as error:
+            self._context.on_fatal(error)
 
     def _expect_pending_writes(self) -> None:
         """Record that outcomes can go to Redis alone, which they do while only PostgreSQL is down."""

@@ -1,0 +1,18 @@
+"""Keeps other users of the machine from reading the tasks in a data directory that was created open."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from stat import S_IRWXO
+
+_WITH_TASKS = ("store", "journal", "damaged-*", "discard", "backup-staging", "backup-uploads")
+"""The directory itself stays as it is, because it may hold other things."""
+
+
+def close_to_others(data_dir: str, umask: int) -> None:
+    """Apply `umask` to the databases and their copies, if every user can enter them."""
+    for path in (path for pattern in _WITH_TASKS for path in Path(data_dir).glob(pattern)):
+        with suppress(OSError):  # another user owns it, or the file system has no modes
+            if (mode := path.stat().st_mode) & S_IRWXO:
+                path.chmod(mode & ~umask)
