@@ -210,7 +210,7 @@ class FilePath:
     def read(self, text: str) -> str:
         path = Text(self.expected).read(text)
         expanded = os.path.expanduser(path)
-        # tq 0.1.0 created a directory named `~`. Expanding the path would abandon the data in it.
+        # Expanding the path would abandon the data in a directory that is really named `~`.
         if expanded != path and os.path.exists(path):
             message = f"using {os.path.abspath(path)}, which exists, instead of {expanded}"
             get_logger("config").warning("literal_path", message)
