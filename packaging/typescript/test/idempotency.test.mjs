@@ -87,13 +87,13 @@ test("a task that has started over, or can undo its named child, is warned", asy
 test("children and compensations get their ids from their steps, as in Python", async (t) => {
   const ids = {};
   const { bill, note } = serve(t, {
-    note(what, ctx) {
+    note({ what }, ctx) {
       ids[what] = ctx.taskId;
     },
     async bill(_, ctx) {
-      await ctx.call("pay", note.s("first"));
-      await ctx.call("pay", note.s("second"), { compensate: note.si("refund") });
-      await ctx.compensate("pay", note.si("release"));
+      await ctx.call("pay", note.s({ what: "first" }));
+      await ctx.call("pay", note.s({ what: "second" }), { compensate: note.si({ what: "refund" }) });
+      await ctx.compensate("pay", note.si({ what: "release" }));
       throw new Fatal("sold out");
     },
   });
