@@ -47,6 +47,7 @@ class Deployment:
                 "api_keys": [*keys, key_entry("root", "operator", hash_of("root"), "*")],
             },
             "broker": {"session_grace_seconds": SHORT_GRACE_S},
+            "raft": {"failover_grace_seconds": SHORT_GRACE_S},
         }
 
         def sections(name):

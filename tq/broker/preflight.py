@@ -69,6 +69,8 @@ def _check_data_dir(config: BrokerConfig) -> None:
             raise problem(error.text) from None
     except PermissionError:
         return
+    except OSError as error:
+        raise problem(f"{error.filename} cannot be read: {error.strerror}; check the path") from None
 
 
 def _check_stackduck(config: BrokerConfig) -> None:

@@ -97,7 +97,8 @@ def test_a_kill_repeats_nothing_and_a_restore_has_the_same_keys_in_either_langua
 @pytest.mark.long("hosts")
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_a_new_leader_knows_what_was_sent(language, tmp_path, stack):
-    brokers = start_cluster(tmp_path, stack, sections=lambda _: {"broker": {"session_grace_seconds": 1}})
+    sections = {"broker": {"session_grace_seconds": 1}, "raft": {"failover_grace_seconds": 1}}
+    brokers = start_cluster(tmp_path, stack, sections=lambda _: sections)
     shop = Shop(tmp_path, brokers.addresses, stack)
     shop.send_orders()
     worker = shop.hold_orders(language)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from glob import glob
 from pathlib import Path
 from stat import S_IRWXO
 
@@ -12,7 +13,7 @@ _WITH_TASKS = ("store", "journal", "damaged-*", "discard", "backup-staging", "ba
 
 def close_to_others(data_dir: str, umask: int) -> None:
     """Apply `umask` to the databases and their copies, if every user can enter them."""
-    for path in (path for pattern in _WITH_TASKS for path in Path(data_dir).glob(pattern)):
+    for path in (Path(data_dir, name) for each in _WITH_TASKS for name in glob(each, root_dir=data_dir)):
         with suppress(OSError):  # another user owns it, or the file system has no modes
             if (mode := path.stat().st_mode) & S_IRWXO:
                 path.chmod(mode & ~umask)
