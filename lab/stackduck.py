@@ -48,7 +48,7 @@ class StackDuckServer(Server):
 
 
 def start_broker_on_stores(directory: Path, redis: RedisServer, postgres: PostgresServer) -> Process:
-    """Start a broker with the StackDuck backend, without waiting for it."""
+    """Start a broker with the StackDuck backend that retries as StackDuck's server does, without waiting."""
     config = directory / "tq.yaml"
     config.write_text(f"backend: {{redis_url: '{redis.url}', database_url: '{postgres.url}'}}\n")
-    return start_broker(directory, "--config", str(config))
+    return start_broker(directory, "--config", str(config), "--stackduck-strict-retries", "false")

@@ -11,9 +11,10 @@ from tests.support.admin import Admin
 from tests.support.waiting import async_wait_until
 from tq import AsyncClient
 from tq.broker.main import main
-from tq.broker.storage.data_dir import FORMAT_MAX, Marker, pack_marker
+from tq.broker.storage.data_dir import Marker, pack_marker
 from tq.config import ConfigProblems
 from tq.errors import BadRequest
+from tq.version import CLUSTER_VERSION
 
 
 @pytest.fixture(autouse=True)
@@ -99,7 +100,7 @@ def test_validation_refuses_raft_certificates_that_a_broker_cannot_load(tmp_path
 
 def test_validation_reports_all_that_a_start_would_find_and_changes_nothing(tmp_path, capsys):
     (data := tmp_path / "data").mkdir()
-    (data / "node.json").write_bytes(pack_marker(Marker(FORMAT_MAX + 1, "node", 1, 0, is_new=False)))
+    (data / "node.json").write_bytes(pack_marker(Marker(CLUSTER_VERSION + 1, "node", 1, 0, is_new=False)))
     (junk := tmp_path / "junk").write_text("not PEM")
     tls = {"api.enable_tls": True, "api.tls_cert_path": str(junk), "api.tls_key_path": str(junk)}
 

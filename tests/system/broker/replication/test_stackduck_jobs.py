@@ -83,8 +83,9 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
 
 
 def test_job_is_ended_at_any_node(tmp_path: Path) -> None:
+    lenient = {"api": {"stackduck_strict_retries": False}}  # so that a job can have no retries
     with ExitStack() as stack:
-        brokers = start_cluster(tmp_path, stack, grpc=True)
+        brokers = start_cluster(tmp_path, stack, grpc=True, sections=lambda _: lenient)
         holders = [
             Holder(stack.enter_context(grpc.insecure_channel(brokers.api_address(name, "grpc"))), name)
             for name in brokers.processes
