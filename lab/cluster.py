@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.error import HTTPError
@@ -102,8 +103,18 @@ class Brokers:
             self.start(name)
         for name in self.founders:
             self.ready(name)
-            self.processes[name].wait_for_event("cluster_version_raised")
+            wait_until(
+                partial(self.has_newest_version, name), READY_SECONDS_MAX, what=self.processes[name].log_tail
+            )
         self.wait_for_leader()
+
+    def has_newest_version(self, name: str) -> bool:
+        lines = self.processes[name].events("cluster_version_raised")
+        return any(
+            each.get("version") == each.get("allowed")
+            for each in lines
+            if each.get("event") == "cluster_version_raised"
+        )
 
     def start(self, name: str, command: Sequence[str] = ()) -> Process:
         """Start the node without waiting for it. `command` replaces its program for this run."""

@@ -35,17 +35,15 @@ WORKER = """
 
 
 @pytest.mark.parametrize(
-    ("bug", "version", "reason"),
+    ("bug", "reason"),
     [
-        ("crash", 6, "parked: it crashed or lost its worker 3 times"),
-        ("hang", 6, "tq-admin retry"),
-        ("typo", 5, 'onExhausted: "park" needs cluster version 6'),
+        ("crash", "parked: it crashed or lost its worker 3 times"),
+        ("hang", "tq-admin retry"),
     ],
 )
-def test_the_task_is_parked_and_not_refunded(tmp_path, bug, version, reason):
+def test_the_task_is_parked_and_not_refunded(tmp_path, bug, reason):
     with ExitStack() as stack:
-        flags = (*TCP_ONLY, "--max-cluster-version", str(version))
-        broker = stack.enter_context(start_broker(tmp_path / "broker", *flags, grace_s=GRACE_S))
+        broker = stack.enter_context(start_broker(tmp_path / "broker", *TCP_ONLY, grace_s=GRACE_S))
         client = stack.enter_context(Client(broker_address(broker), timeout=DEADLINE_S))
         env = os.environ | {"TQ_BROKER_ADDR": broker_address(broker), "DIRECTORY": str(tmp_path)}
         workers = []
@@ -64,10 +62,7 @@ def test_the_task_is_parked_and_not_refunded(tmp_path, bug, version, reason):
         wait_until(lambda: reason in serve().state_reason, what=lambda: serve().state_reason)
 
         (tmp_path / "fixed").touch()
-        if version == 6:
-            client.retry_task(task_id, max_retries=10)
-        else:
-            workers[-1].wait_for_event("parking_unsupported")
+        client.retry_task(task_id, max_retries=10)
         wait_until(lambda: serve().succeeded)
 
     assert not (tmp_path / "refunded").exists()

@@ -13,6 +13,7 @@ import pytest
 from tests.static.sources import ROOT, name_of, nodes_of, sources, text_of, tree_of
 from tests.support.release import LAST_RELEASE, extract_release
 from tq.broker.machine import old_data, versions
+from tq.version import FLOOR_VERSION
 
 RULE_MODULES = [ROOT / "tq/broker/machine" / name for name in ("versions.py", "old_data.py")]
 NOT_A_RULE = ("BASE_VERSION", "FLOOR_VERSION", "SUPPORTED_VERSION", "CLUSTER_VERSION")
@@ -37,7 +38,6 @@ NOT_RULES = {
         "self._state.version != self._version",
         "each.machine.state.version < version",
     },
-    "tq/broker/engine/component.py": {"each.cluster_version > BASE_VERSION"},
     "tq/broker/engine/commit/group_commit.py": {"version < SUPPORTED_VERSION"},
     "tq/broker/engine/commit/proposer.py": {
         "self._version() < SUPPORTED_VERSION",
@@ -85,7 +85,7 @@ def unnamed_gates(tree: ast.AST, version: re.Pattern[str] = VERSION_IN_BROKER) -
 
 def is_named(gate: ast.expr) -> bool:
     text = ast.unparse(gate)
-    return text in RULES or COMMAND_VERSION.fullmatch(text) is not None
+    return text in (*RULES, "FLOOR_VERSION") or COMMAND_VERSION.fullmatch(text) is not None
 
 
 def modules_with_versions() -> list[Path]:
@@ -147,7 +147,7 @@ def test_each_rule_has_a_supported_version_and_states_the_old_rule():
     assert RULES.keys() - described == set(), "state the old rule in a docstring below the constant"
     for rule, version in RULES.items():
         assert versions.BASE_VERSION < version <= versions.SUPPORTED_VERSION, rule
-        assert hasattr(old_data, rule) == (version <= versions.FLOOR_VERSION), rule
+        assert hasattr(old_data, rule) == (version <= FLOOR_VERSION), rule
 
 
 def test_each_released_rule_keeps_its_version(tmp_path):
@@ -159,6 +159,14 @@ def test_each_released_rule_keeps_its_version(tmp_path):
 
     assert len(released) > 50
     assert {name for name in released if RULES.get(name) != released[name]} <= set(NOT_A_RULE)
+
+
+def test_only_the_code_that_replays_a_log_reads_the_rules_below_the_floor():
+    readers = {name_of(path) for path in sources("tq/*.py") if "machine.old_data" in text_of(path)}
+
+    assert {each for each in readers if not each.startswith("tq/broker/machine/")} == {
+        "tq/broker/engine/commit/applier.py"
+    }
 
 
 def test_each_rule_is_used():

@@ -11,12 +11,13 @@ from urllib.request import urlopen
 from lab.processes import program, start_worker
 from tests.support.admin import Admin
 from tests.support.brokers import NAMES, SHORT_ELECTION_MS, define_cluster
-from tests.support.release import extract_release
+from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.offline.digests import digest_directory
 from tq.broker.tables import Table
+from tq.version import FLOOR_VERSION
 
 CURRENT = (program("tq-broker"),)
 BATCHES_MAX = 10_000
@@ -59,7 +60,7 @@ def _events(brokers, name):
 
 
 def lose_and_restore(directory, url, env, outage, *, upgrades):
-    """Upgrade from 0.4.0 if asked to, fail over, and have an outage of the store; then lose every node.
+    """Upgrade if asked to, fail over, and have an outage of the store; then lose every node.
 
     env: the variables that a program needs for the store. outage(brokers): a context manager.
     """
@@ -70,7 +71,7 @@ def lose_and_restore(directory, url, env, outage, *, upgrades):
         brokers = define_cluster(
             directory, stack, election_ms=SHORT_ELECTION_MS, env=lambda _: env, sections=lambda _: sections
         )
-        old = extract_release(directory / "release", "0.4.0").command("tq.broker")
+        old = extract_release(directory / "release", LAST_RELEASE).command("tq.broker")
         for name in NAMES:
             brokers.start(name, old if upgrades else CURRENT)
         brokers.processes["n1"].wait_for_event("cluster_version_raised")
@@ -113,7 +114,9 @@ def _wait_for_writes(acknowledged):
 def _upgrade(brokers, acknowledged):
     for name in NAMES:
         brokers.stop(name)
-        brokers.restart(name, (*CURRENT, "--max-cluster-version", "4") if name == "n1" else CURRENT)
+        brokers.restart(
+            name, (*CURRENT, "--max-cluster-version", str(FLOOR_VERSION)) if name == "n1" else CURRENT
+        )
         _wait_for_writes(acknowledged)
     wait_until(lambda: _events(brokers, "backed_up"), every=0.1)  # at the old cluster version
     brokers.stop("n1")

@@ -11,9 +11,11 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 
@@ -48,6 +50,11 @@ def upgrades_since(version: str) -> list[object]:
         pytest.param(each, marks=() if each in (version, LAST_RELEASE) else pytest.mark.long("upgrades"))
         for each in releases_since(version)
     ]
+
+
+def accepting_any_broker() -> AbstractContextManager[object]:
+    """Let this process's clients talk to a broker below the floor, to give it data."""
+    return patch("tq.limits.PROTOCOL_FLOOR", 1)
 
 
 class Release(NamedTuple):

@@ -46,7 +46,7 @@ class LeaderInquiry:
 
     @classmethod
     def of(cls, own: Dial, welcome: Welcomed) -> LeaderInquiry | None:
-        """Return None if there is nobody to ask, or the node is a single broker or older than 0.9.0."""
+        """Return None if there is nobody to ask, or the node is a single broker."""
         return cls(own, welcome) if own.listed and welcome.is_cluster else None
 
     def patience_s(self, now_s: float) -> float:
@@ -71,7 +71,7 @@ class LeaderInquiry:
         if answer is None:
             return self._note_failure(dial)
         self._late_count = 0
-        if not answer.leader:  # an election has begun, or the node is cut off or older than 0.9.0
+        if not answer.leader:  # an election has begun, or the node is cut off
             self._move_on(dial)
             return self._next_pause_s()
         if answer.term > self._welcome.term and answer.leader != self._welcome.address:

@@ -1,4 +1,4 @@
-"""Rejects requests that an older broker would not understand, and adapts messages for older clients.
+"""Rejects requests that an older broker would not understand.
 
 A broker ignores trailing fields that it does not know, so only the sender can keep an option from being
 dropped silently.
@@ -12,31 +12,8 @@ from typing import Any, get_args, get_type_hints
 
 from tq.bounds import Since, marker_of
 from tq.errors import Unsupported
-from tq.messages import AwaitStep, Health, Reply, Request, SaveStep, SubmitWorkflow
-from tq.messages.workflows import NO_PROGRESS
+from tq.messages import Request
 from tq.protocol.operations import OPERATIONS
-
-READINESS_VERSION = 3
-"""It added `Health.is_ready`. Before it, `takes_tasks` had that meaning: a full broker did not clear it."""
-PROGRESS_VERSION = 3
-"""From it on, a new step resets a task's count of failures. Older workers count on `max_retries` alone."""
-
-
-def adapt_request(request: Request, version: int) -> Request:
-    """Give a request of protocol `version` the effect that it had there."""
-    if version < PROGRESS_VERSION:
-        if isinstance(request, SaveStep | AwaitStep):
-            return request._replace(step=request.step._replace(depth=NO_PROGRESS))
-        if isinstance(request, SubmitWorkflow) and request.caller is not None:
-            return request._replace(caller=request.caller._replace(depth=NO_PROGRESS))
-    return request
-
-
-def adapt_reply(reply: Reply, version: int) -> Reply:
-    """Give the reply's fields the meaning that they have in protocol `version`."""
-    if type(reply) is Health and version < READINESS_VERSION:
-        return reply._replace(takes_tasks=reply.takes_tasks or reply.is_ready)
-    return reply
 
 
 def check_supported(request: Request, version: int) -> None:

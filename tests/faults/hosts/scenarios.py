@@ -13,7 +13,7 @@ from lab.hosts.site import ONE_ADDRESS, Site
 from lab.hosts.workers import Worker
 from tests.faults.hosts.stored_sends import check_senders
 from tests.support.paths import ROOT
-from tests.support.release import RELEASES
+from tests.support.release import LAST_RELEASE, RELEASES
 
 BEFORE = "0.8.0"
 """The last release whose nodes do not say who leads, and whose clients do not ask."""
@@ -49,8 +49,8 @@ def one_address(directory, stack):
 
 def mixed_releases(directory, stack):
     """The nodes are upgraded one by one. With both versions present, a leader of each version is lost."""
-    old = {version: build_release(RELEASES[version], directory / version) for version in ("0.7.0", BEFORE)}
-    site = Site(directory, stack, 3, old[BEFORE])
+    old = {LAST_RELEASE: build_release(RELEASES[LAST_RELEASE], directory / LAST_RELEASE)}
+    site = Site(directory, stack, 3, old[LAST_RELEASE])
     first, second, third = site.hosts
     sending = [
         Sender(site, tree, kind, "steady", label=f"{version}-")

@@ -10,9 +10,15 @@ from msgpack import packb, unpackb
 
 from lab.processes import TCP_ONLY, Process, broker_address
 from tests.support.brokers import start_broker
-from tests.support.release import extract_release, releases_since, upgrades_since
+from tests.support.release import (
+    LAST_RELEASE,
+    accepting_any_broker,
+    extract_release,
+    releases_since,
+    upgrades_since,
+)
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import Client, Retry, ids
+from tq import Client, ids
 from tq.messages.workflows import CALL, SIGNAL, WAITING
 
 TURN = ["same", "inside", "same", "outside"]
@@ -84,7 +90,7 @@ def releases(tmp_path_factory):
 @pytest.mark.parametrize("version", upgrades_since("0.2.0"))
 def test_the_tasks_that_a_release_left_waiting_finish_after_an_upgrade(tmp_path, releases, version):
     release, has_streams = releases[version], version != "0.2.0"
-    with ExitStack() as stack:
+    with ExitStack() as stack, accepting_any_broker():
         old = Site(tmp_path, stack, release)
         stack.enter_context(old.worker(release))
         sequence, parent = old.start("sequence", ("note", "a"), ("note", "b")), old.start("parent")
@@ -124,23 +130,14 @@ def site(tmp_path_factory):
         yield Site(tmp_path_factory.mktemp("site"), stack)
 
 
-@pytest.mark.parametrize("version", upgrades_since("0.3.0"))
-def test_a_released_worker_resumes_the_tasks_that_this_one_suspended(site, releases, version):
+def test_a_worker_of_the_last_release_resumes_the_tasks_that_this_one_suspended(site, releases):
     with site.worker():
         sequence = site.start("sequence", ("note", "a"), ("go", "now"))
         streams = [site.start("stream"), site.start("stream", ("go", "one"))]
 
-    with site.worker(releases[version]):
+    with site.worker(releases[LAST_RELEASE]):
         assert site.result(site.send(sequence, ("note", "b"))) == SEQUENCE
         assert site.effects(sequence) == ["first", "second"]
         for sent, task_id in enumerate(streams):
             site.send(task_id, *(("go", "one"), ("go", "two"))[sent:])
             assert (site.stream(task_id), site.effects(task_id)) == (STREAM, ["book", "answer", "answer"])
-
-
-def test_steps_that_a_worker_of_0_2_0_names_after_the_attempt_do_not_renew_the_retries(site, releases):
-    with site.worker(releases["0.2.0"]):
-        task_id = site.start("notify", max_retries=2, retry=Retry("fixed", base=0.01))
-
-    task = site.client.get_task(task_id)
-    assert (task.status, len(task.attempts), site.effects(task_id)) == ("dead_letter", 3, ["notify"] * 3)

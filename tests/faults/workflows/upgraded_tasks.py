@@ -69,10 +69,3 @@ def stream():
         ctx.step("answer", answer)
         ctx.emit("outside")
         ctx.emit(ctx.wait_for_signal("go"))
-
-
-@app.task(name="notify")
-def notify():
-    ctx = current()
-    ctx.step(f"notify {ctx.attempt}", record, "notify")
-    raise ConnectionError

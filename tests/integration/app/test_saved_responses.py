@@ -138,11 +138,10 @@ def test_another_attribute_says_to_read_it_inside_the_step(types):
 
 
 @libraries
-def test_this_version_and_0_3_0_read_each_others_records(tmp_path, monkeypatch, types, make):
+def test_a_record_of_0_3_0_is_read(tmp_path, monkeypatch, types, make):
     monkeypatch.setitem(sys.modules, "tq.app.serialization", serialization)
     monkeypatch.setitem(sys.modules, "tq.app.value_types", classes)
     path = "tq/app/steps/exceptions.py"
     old = runpy.run_path(str(extract_release(tmp_path, "0.3.0", [path]).path / path))
 
-    assert status_of(old["unpack_exception"](pack_exception(make(HEADERS), types)[0], types)) == 429
     assert status_of(unpack_exception(old["pack_exception"](make(HEADERS), types)[0], types)) == 429

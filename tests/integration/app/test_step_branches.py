@@ -6,7 +6,6 @@ import threading
 import pytest
 
 from tq import Fatal, TaskFailed, current
-from tq.errors import Unsupported
 from tq.messages.workflows import AwaitStep
 
 
@@ -238,14 +237,13 @@ def test_an_uncaught_call_is_reported_only_beside_other_branches(tq_app, app, fl
     async def parent():
         ctx, call = current(), type(app.async_client).call
 
-        async def as_an_older_cluster(client, request, **options):
+        async def noting_reports(client, request, **options):
             if isinstance(request, AwaitStep) and request.is_uncaught:
                 reports.append(request)
-                raise Unsupported("needs cluster version 3")
             return await call(client, request, **options)
 
         if ctx.delivery.saved_steps:
-            monkeypatch.setattr(type(app.async_client), "call", as_an_older_cluster)
+            monkeypatch.setattr(type(app.async_client), "call", noting_reports)
         await asyncio.gather(ctx.acall("a", flaky.si("a")), *(ctx.astep("b", int) for _ in range(siblings)))
 
     with pytest.raises(TaskFailed, match="ConnectionError"):

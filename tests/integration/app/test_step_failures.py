@@ -17,9 +17,6 @@ import pydantic
 import pytest
 
 from tq import Fatal, RetryLater, Snooze, TaskFailed, current
-from tq.errors import Unsupported
-from tq.messages import SaveStep
-from tq.messages.workflows import FAILED
 
 
 def test_a_fallback_is_charged_once(tq_app, app, effects, warnings):
@@ -331,24 +328,3 @@ def test_a_class_that_is_not_loaded_parks_the_task_and_takes_no_branch(tq_app, a
 
     tq_app.finish(handle)
     assert effects == ["card", "Refused", "Refused"]
-
-
-def test_an_older_cluster_runs_the_step_again_with_a_warning(tq_app, app, effects, warnings, monkeypatch):
-    call = tq_app.client.call
-
-    def version_2(request, **options):
-        if isinstance(request, SaveStep) and request.state == FAILED:
-            raise Unsupported
-        return call(request, **options)
-
-    @app.task(replay="lenient")
-    def pay():
-        with suppress(ConnectionError):
-            current().step("card", effects.failing, "card")
-        current().sleep("pause", 1)
-
-    monkeypatch.setattr(tq_app.client, "call", version_2)
-    tq_app.finish(pay.send())
-
-    assert effects == ["card", "card"]
-    assert "step 'card' failed" in warnings("step_failure_not_saved")[0]

@@ -179,15 +179,15 @@ def test_a_step_that_a_task_group_cancelled_runs_in_the_retry(tq_app, app, effec
     assert (effects[:2], sorted(effects[2:])) == (["flaky", "tidy"], ["flaky", "slow"])
 
 
-def test_an_older_cluster_warns_that_a_cancelled_wait_stays_open(tq_app, app, chat, warnings, monkeypatch):
+def test_a_refused_cancellation_warns_that_the_wait_stays_open(tq_app, app, chat, warnings, monkeypatch):
     call = AsyncDrainingClient.call
 
-    async def version_3(client, request, **options):
+    async def refusing(client, request, **options):
         if isinstance(request, AwaitStep) and request.is_cancelled:
             raise Unsupported
         return await call(client, request, **options)
 
-    monkeypatch.setattr(AsyncDrainingClient, "call", version_3)
+    monkeypatch.setattr(AsyncDrainingClient, "call", refusing)
     handle = chat.send()
     handle.signal("user", "bye")
 

@@ -1,17 +1,13 @@
 """Due times, and schedules of chains and groups, on the in-memory broker's virtual clock."""
 
 from datetime import timedelta
-from functools import partial
 
 import pytest
 
 from tests.integration.worker.harness import working
 from tests.support.admin import Admin
-from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
-from tq import App, AsyncClient, BadRequest, PayloadTooLarge, Retry, Unsupported, chain, current, group
-from tq.broker.engine.backend import EngineSettings
-from tq.testing.memory_broker import MemoryBroker
+from tq import App, AsyncClient, BadRequest, PayloadTooLarge, Retry, chain, current, group
 
 app = App()
 HOUR = timedelta(hours=1)
@@ -137,14 +133,3 @@ async def test_worker_declares_workflows(tq_broker):
     async with AsyncClient(tq_broker.address) as client, working(tq_broker, declaring_app()):
         await async_wait_until(are_declared)
         assert await client.wait_for_result(await client.schedules.trigger("a"), 60) == b"\x92\x01\x01"
-
-
-async def test_cluster_version_2_refuses_new_workflows_clearly(monkeypatch):
-    monkeypatch.setattr(
-        "tq.testing.memory_broker.EngineSettings", partial(EngineSettings, max_cluster_version=2)
-    )
-    with MemoryBroker() as broker, logged() as log:
-        async with AsyncClient(broker.address) as client, working(broker, declaring_app()):
-            with pytest.raises(Unsupported, match="cluster version 3"):
-                await client.submit_workflow(group(due.s(), return_exceptions=True).to_node())
-            await async_wait_until(lambda: "the schedule 'b' does not run" in log.text)

@@ -2,13 +2,9 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import running_engine
 from tests.integration.worker.harness import worker_of_broker
 from tq import App, AsyncClient, current
-from tq.broker.engine.backend import EngineSettings
-from tq.errors import BadRequest, Unsupported
-from tq.ids import new_id
-from tq.messages import Register
+from tq.errors import BadRequest
 from tq.testing.memory_broker import MemoryBroker
 
 
@@ -39,9 +35,3 @@ async def test_the_fallback_runs_unknown_types_from_its_queues_only():
 def test_an_app_has_one_fallback():
     with pytest.raises(BadRequest, match="already registered"):
         fallback_app().fallback(lambda payload: b"")
-
-
-async def test_a_cluster_at_version_1_rejects_the_registration_by_name():
-    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
-        with pytest.raises(Unsupported, match="any_type needs cluster version 2"):
-            await engine.call(Register(new_id(), "w", ("default",), ("*",), 1, any_type=True))

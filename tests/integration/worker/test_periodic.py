@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 from datetime import datetime
-from functools import partial
 from itertools import pairwise
 from socket import socket
 
 from tests.support.waiting import async_wait_until
 from tq.app.app import App
-from tq.broker.engine.backend import EngineSettings
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
@@ -60,10 +58,8 @@ def due(task: TaskInfo) -> datetime:
     return task.schedule_at
 
 
-async def test_worker_submits_the_next_run_itself_at_cluster_version_1(monkeypatch) -> None:
-    monkeypatch.setattr(
-        "tq.testing.memory_broker.EngineSettings", partial(EngineSettings, max_cluster_version=1)
-    )
+async def test_worker_submits_the_next_run_itself_if_the_broker_has_no_schedules(monkeypatch) -> None:
+    monkeypatch.setattr("tq.broker.engine.schedules.service.ScheduleService.handlers", lambda _: {})
 
     shop = Shop()
     with MemoryBroker() as broker:

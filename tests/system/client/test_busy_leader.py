@@ -21,7 +21,6 @@ SENDS = (
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 async def test_a_busy_leader_is_left_only_when_it_freezes(tmp_path, has_tls):
-    releases = [extract_release(tmp_path / each, each) for each in ("0.1.0", LAST_RELEASE)]
-    pythons = [(sys.executable,), *(each.python for each in releases)]
+    pythons = [(sys.executable,), extract_release(tmp_path / "release", LAST_RELEASE).python]
     commands = [[*python, "-c", PRELUDE + send] for python in pythons for send in SENDS]
     await check_senders_stay_until_it_freezes(commands, tmp_path, has_tls=has_tls)

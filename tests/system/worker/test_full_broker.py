@@ -8,7 +8,6 @@ import pytest
 
 from lab.processes import TCP_ONLY, Process, broker_address
 from tests.support.brokers import start_broker, start_cluster
-from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, QueueFull
 
@@ -162,29 +161,3 @@ def test_one_task_that_sends_a_million_is_held_back_and_others_get_in(tmp_path, 
     wait_until(gets_in)
     wait_until(lambda: site.count("pending") == LIMIT)
     assert site.client.get_task(million).status == "in_progress"
-
-
-def test_a_released_broker_ignores_the_sender_and_the_worker_warns(tmp_path, stack):
-    release = extract_release(tmp_path / "release", LAST_RELEASE)
-    site = Site(tmp_path, stack, command=release.command("tq.broker"))
-    (million,) = site.send("million")
-    worker = site.start_worker()
-    wait_until(lambda: warnings_of(worker), what=worker.log_tail)
-    assert site.count("pending") == LIMIT
-
-    site.client.purge("pending", queue="unserved")
-
-    wait_until(lambda: site.count("pending") == LIMIT)
-    assert site.client.get_task(million).status == "in_progress"
-
-
-def test_a_released_worker_sends_as_before(tmp_path, stack):
-    site = Site(tmp_path, stack)
-    site.send("million")
-
-    site.start_worker(extract_release(tmp_path / "release", LAST_RELEASE).python)
-
-    wait_until(lambda: site.count("pending", "unserved") == LIMIT)
-    with pytest.raises(QueueFull):
-        site.client.submit_task("leaf", call_timeout=1.5)
-    assert site.count("pending") == LIMIT

@@ -7,23 +7,8 @@ from lab.processes import Process
 from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import wait_until
 from tq import ids
-from tq.errors import Unsupported
 from tq.messages import ReadStream
-from tq.task import Cause
 
-JOBS = """
-    import select
-
-    @app.task
-    def healthy():
-        open(current().task_id, "w").close()
-        while not os.path.exists("finish"):
-            select.select([], [], [], 0.02)
-
-    @app.task(kind="process")
-    def poison():
-        os._exit(7)
-"""
 DURABLE_JOB = """
     @app.task
     def durable():
@@ -70,23 +55,3 @@ def test_upgrading_from_0_4_0_parks_only_a_strict_task_that_raises(project, tmp_
 
     wait_until(lambda: project.client.get_task(task_id).status in ("dead_letter", "scheduled"))
     assert project.client.get_task(task_id).status == status
-
-
-def test_an_old_worker_gives_no_stack_and_runs_a_last_attempt_alone(project, tmp_path_factory):
-    project.write(JOBS)
-    client = project.client
-    with start_released_worker(project, tmp_path_factory.mktemp("release"), "0.2.0"):
-        healthy = project.send("healthy")
-        wait_until((project.directory / healthy).exists)
-        with pytest.raises(Unsupported, match="cannot report stacks"):
-            client.get_stack(healthy)
-
-        poison = project.send("poison")
-        wait_until(lambda: "alone" in client.get_task(poison).state_reason)
-        (project.directory / "finish").touch()
-
-        neighbour, attempts = project.finished(healthy), project.finished(poison).attempts
-        assert neighbour.status == "completed"
-        assert [each.cause for each in attempts] == [Cause.CRASH] * 3
-        assert attempts[2].ended_ms >= neighbour.attempts[0].ended_ms
-        assert project.finished(project.send("healthy")).status == "completed"

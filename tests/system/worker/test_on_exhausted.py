@@ -2,8 +2,6 @@
 
 from contextlib import ExitStack
 
-import pytest
-
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.brokers import start_broker
 from tests.support.waiting import wait_until
@@ -23,26 +21,22 @@ JOBS = """
 """
 
 
-@pytest.mark.parametrize(
-    ("version", "reason"),
-    [
-        (6, "parked: it crashed or lost its worker 3 times"),
-        (5, 'on_exhausted="park" needs cluster version 6'),
-    ],
-)
-def test_a_task_that_crashes_is_parked(tmp_path, version, reason):
+def test_a_task_that_crashes_is_parked(tmp_path):
     with ExitStack() as stack:
-        flags = (*TCP_ONLY, "--max-cluster-version", str(version))
-        broker = stack.enter_context(start_broker(tmp_path / "broker", *flags))
+        broker = stack.enter_context(start_broker(tmp_path / "broker", *TCP_ONLY))
         project = Project(tmp_path, broker_address(broker), stack)
         project.write(JOBS)
         task_id = project.send("order")
         project.start("--concurrency", "1")
-        wait_until(lambda: reason in project.client.get_task(task_id).state_reason)
+        wait_until(
+            lambda: (
+                "parked: it crashed or lost its worker 3 times"
+                in project.client.get_task(task_id).state_reason
+            )
+        )
 
         (tmp_path / "fixed").touch()
-        if version == 6:
-            project.client.retry_task(task_id)
+        project.client.retry_task(task_id)
 
         assert project.result(task_id) == "shipped"
         assert not (tmp_path / "refunded").exists()

@@ -5,12 +5,11 @@ from dataclasses import replace
 import pytest
 
 from tests.integration.worker.harness import prefetch, running_worker
-from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
-from tq import App, Snooze, Unsupported
+from tq import App, Snooze
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
-from tq.messages import Prefetch, Recall, Settle
+from tq.messages import Prefetch, Recall
 from tq.task import Cause
 from tq.worker.runtime import WorkerOptions
 
@@ -82,16 +81,3 @@ async def test_recall_returns_only_the_tasks_that_have_not_started(tmp_path):
         it.session.on_recall(Recall((running, waiting)))
 
         await it.broker.until(lambda: returned(it) == [waiting])
-
-
-async def test_task_still_snoozes_on_a_broker_that_cannot_pause(tmp_path):
-    def refuse(request):
-        return Unsupported("version 2") if isinstance(request, Settle) and request.items[0].pause else None
-
-    with logged("error") as log:
-        async with running_worker(app, options("thread"), clock=ManualClock()) as it:
-            it.broker.refuse = refuse
-            (key,) = prefetch(it, ("thread", str(tmp_path / "log")))
-
-            assert (await it.broker.settlement(key))[2:7] == (Cause.SNOOZED, b"", "", 20_000, "")
-            assert len(log.lines("pause_unsupported")) == 1

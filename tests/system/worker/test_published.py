@@ -2,15 +2,11 @@
 
 from contextlib import closing
 
-import pytest
-
-from lab.processes import TCP_ONLY, broker_address, start_worker
+from lab.processes import TCP_ONLY, broker_address
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
-from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
-from tests.support.workflow_jobs import APP
-from tq import App, Unsupported
+from tq import App
 
 JOBS = """
     import os
@@ -40,20 +36,3 @@ def test_values_outlive_a_crash_of_the_child_and_are_in_a_backup(project, addres
     admin.document("verify", str(home / "backup"))
     with start_broker(home, *TCP_ONLY) as broker, closing(App(broker_address(broker))) as app:
         assert [app.handle(handle.id).read(name) for name in ("stage", "attempt")] == ["checked", 2]
-
-
-def test_before_the_upgrade_a_task_goes_on_and_a_read_is_unsupported(tmp_path):
-    with (
-        start_broker(tmp_path, *TCP_ONLY, "--max-cluster-version", "6") as broker,
-        start_worker(tmp_path, address := broker_address(broker), APP, python_path=ROOT) as worker,
-        closing(App(address)) as app,
-    ):
-        for _ in range(2):
-            handle = app.handle(app.client.submit_task("reviewed", b"[]", queue="flows"))
-            handle.signal("verdict")
-            handle.result(DEADLINE_S)
-        with pytest.raises(Unsupported):
-            handle.read("stage", default="queued")
-        assert "published" not in Admin(address).document("status", handle.id)
-
-    assert [line.get("event") for line in worker.events()].count("publish_refused") == 1

@@ -8,25 +8,21 @@ import pytest
 
 from tests.unit.protocol.cases import CASES, A
 from tests.unit.protocol.pairs import Pair
+from tq import limits
 from tq.bounds import Since
 from tq.errors import Unsupported
+from tq.limits import PROTOCOL_FLOOR
 from tq.messages import (
     AwaitStep,
-    GetHealth,
-    Health,
-    SaveStep,
     StepRef,
     Submit,
-    SubmitWorkflow,
     UpdateTask,
-    WorkflowNode,
 )
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import Failed, RequestReceived, Welcomed
 from tq.protocol.operations import OPERATIONS
 from tq.protocol.versions import check_supported
-from tq.task import TaskSpec
 
 
 class Policy(NamedTuple):
@@ -55,15 +51,17 @@ def test_new_request_is_not_sent_to_an_old_broker(old: Pair) -> None:
     assert (old.peer.data_to_send(), old.peer.awaited_request_ids, old.peer.is_open) == (b"", [], True)
 
 
-def test_broker_that_ignores_the_namespace_is_not_used() -> None:
+def test_a_broker_below_the_floor_is_refused_with_the_upgrade_step() -> None:
+    limits.PROTOCOL_FLOOR = PROTOCOL_FLOOR  # `any_broker` has lowered it, and restores it
     peer = Connection(Role.PEER)
-    peer.start_hello("client", namespace="billing")
+    peer.start_hello("client")
 
-    (event,) = peer.receive(Encoder().welcome(Welcomed(2, "node1")))
+    (event,) = peer.receive(Encoder().welcome(Welcomed(PROTOCOL_FLOOR - 1, "node1")))
 
     assert isinstance(event, Failed) and isinstance(event.error, Unsupported)
-    assert "did not select the namespace 'billing'" in str(event.error)
+    assert "upgrade the brokers first" in str(event.error)
     assert not peer.is_open
+    assert connected(broker_version=PROTOCOL_FLOOR, peer_version=PROTOCOL_FLOOR + 1).peer.is_open
 
 
 def test_old_requests_are_sent_to_an_old_broker(old: Pair) -> None:
@@ -92,22 +90,6 @@ def test_new_field_is_rejected_only_when_set(
         check_supported(Batch((*defaults, row)), since - 1)
 
 
-@pytest.mark.parametrize(
-    ("version", "is_ready", "expected"),
-    [(1, True, True), (2, True, True), (2, False, False), (3, True, False)],
-)
-def test_a_full_broker_takes_tasks_for_a_client_before_version_3(version, is_ready, expected) -> None:
-    pair = connected(peer_version=version)
-    request_id = pair.peer.send_request(GetHealth())
-    pair.to_broker()
-
-    full = Health("healthy", True, "node1", 0, 1, "strict", takes_tasks=False, is_ready=is_ready)
-    pair.broker.send_reply(request_id, full)
-
-    (received,) = pair.to_peer()
-    assert received.reply == full._replace(takes_tasks=expected)
-
-
 def connected(*, broker_version=4, peer_version=4) -> Pair:
     pair = Pair(Connection(Role.BROKER, version=broker_version), Connection(Role.PEER, version=peer_version))
     pair.peer.start_hello("client")
@@ -115,19 +97,6 @@ def connected(*, broker_version=4, peer_version=4) -> Pair:
     pair.broker.accept_hello("node1")
     pair.to_peer()
     return pair
-
-
-@pytest.mark.parametrize(("version", "depth"), [(2, -1), (3, 0)])
-def test_the_steps_of_a_worker_before_version_3_are_marked_as_no_progress(version, depth) -> None:
-    pair, ref = connected(peer_version=version), StepRef(A, 7, "s")
-    workflow = SubmitWorkflow(A, (WorkflowNode(TaskSpec(A, "t")),), 0, 1)
-    for request in (SaveStep(ref), AwaitStep(ref, 1), workflow._replace(caller=ref), workflow):
-        pair.peer.send_request(request)
-
-    saved, awaited, called, submitted = (event.request for event in pair.to_broker())
-
-    assert {saved.step, awaited.step, called.caller} == {ref._replace(depth=depth)}
-    assert submitted == workflow
 
 
 def test_a_broker_of_version_3_is_sent_positions_but_no_select() -> None:

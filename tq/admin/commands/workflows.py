@@ -133,7 +133,7 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
         root = tree.nodes[0]
         steps = client.list_steps(ids.to_text(task_id)) if root.steps else []
         rows = list(_rows(client, _nested(tree), "", "")) if root.members else []
-    except (Unsupported, TaskNotFound):  # an older broker or StackDuck, or the task has just been deleted
+    except (Unsupported, TaskNotFound):  # StackDuck's stores, or the task has just been deleted
         return task
     document, parts = dict(task.document), list[Part]()
     if tree.parent_id or root.role != TASK or root.members:

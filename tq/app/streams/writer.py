@@ -7,14 +7,13 @@ marker. So does a run whose pass turns out to differ from the stream, as when a 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from tq.app.handle import ClientProvider
 from tq.app.steps.exchanges import BestEffort, Exchange, request
 from tq.app.streams.buffer import EmitBuffer
 from tq.app.streams.references import Checkpoint, ItemReader, Reference, read_pass
 from tq.app.streams.segments import Pass, Segment
-from tq.errors import Unsupported
 from tq.messages import Delivery
 
 
@@ -34,7 +33,6 @@ class Writer:
         app: ClientProvider,
         pass_: Pass,
         lock: threading.Lock,
-        warn: Callable[[str, str], None],
     ) -> None:
         self.reader = ItemReader(delivery.task_id)
         self.queue: list[Segment] = []
@@ -46,7 +44,6 @@ class Writer:
         self._app = app
         self._pass = pass_
         self._lock = lock
-        self._warn = warn
         self._buffer: EmitBuffer | None = None
         self._markers = 0
         self._outside: list[int] = []
@@ -124,13 +121,7 @@ class Writer:
             checkpoint = Checkpoint(waits, self.continued + buffer.numbers(self._outside)).pack()
         follows = tuple((segment.child_id, segment.copied) for segment in streaming)
         if checkpoint or follows:
-            try:
-                yield request(buffer.request()._replace(checkpoint=checkpoint, follows=follows))
-            except Unsupported:
-                self._warn(
-                    "child_not_followed",
-                    "a call's values appear only once it has ended: stream=True needs cluster version 4",
-                )
+            yield request(buffer.request()._replace(checkpoint=checkpoint, follows=follows))
 
     def _write_segment(self) -> Exchange[None]:
         with self._lock:
@@ -165,15 +156,7 @@ class Writer:
             markers = self._markers
             buffer = self._buffer or EmitBuffer(self._app, self._delivery, drops_checkpoint=True)
             self._buffer = buffer
-        try:
-            acknowledge = yield from buffer.send_marker()
-        except Unsupported:
-            self.needs_marker = False
-            self._warn(
-                "values_not_taken_back",
-                "readers keep the values of a step that has failed, because that needs cluster version 4",
-            )
-            return
+        acknowledge = yield from buffer.send_marker()
         with self._lock:
             if markers != self._markers:
                 return  # another branch was faster

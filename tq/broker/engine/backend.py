@@ -34,6 +34,7 @@ from tq.clock import Clock
 from tq.messages import Request
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.task import TaskSpec
+from tq.version import FLOOR_VERSION
 
 SYNC_SECONDS = 5.0
 """The longest interval between store syncs while entries are being applied."""
@@ -100,6 +101,8 @@ class NativeBackend:
         self.checkpoint = applier.checkpoint
         self._jobs = PeriodicJobs(loop)
         self._is_stopped = self._is_started = self._is_leader = False
+        self._is_below_floor = False
+        """Whether it was elected below the floor, and so takes over only once the version has risen."""
         self._shared = self._build_shared_parts(disk, cluster or Standalone(settings.node_id), disk_space)
         self._directory = self._table.by_name
         """The one that the engines match."""
@@ -122,7 +125,6 @@ class NativeBackend:
             limit=settings.max_cluster_version,
             node_id=settings.node_id,
             peers=lambda: status.peer_versions,
-            unmet_peers=lambda: status.unmet_peers,
         )
         components = [
             NamespaceHandlers(applier, proposer, broker_depth_max=settings.queue_depth_threshold),
@@ -135,9 +137,7 @@ class NativeBackend:
                 on_corruption=self._on_corruption,
             ),
         ]
-        self._components = Components(
-            [*components, self.versions] if self._is_clustered else components, proposer
-        )
+        self._components = Components([*components, self.versions] if self._is_clustered else components)
         read_turns = ReadTurns(disk, applier.flush, has_replicas=self._is_clustered)
         self._reads = ReadBatcher(read_turns, self._clock.monotonic_ns)
         return SharedParts(
@@ -196,11 +196,11 @@ class NativeBackend:
         for backend in self.namespaces.values():
             backend.finish_replay()
         self._is_started = True
+        await self.versions.start(is_standalone=not self._is_clustered)
         self.on_leadership_change(self._log.is_leader)
         self._jobs.every(SYNC_SECONDS, self._applier.sync)
         if self._is_clustered:
             self._jobs.every(DIGEST_INTERVAL_MS / 1000, self.versions.digest_if_idle)
-        await self.versions.start(is_standalone=not self._is_clustered)
 
     async def stop(self) -> None:
         if self._is_stopped:
@@ -243,6 +243,10 @@ class NativeBackend:
         """Call when this node is elected or steps down."""
         if not self._is_started or self._is_stopped or is_leader == self._is_leader:
             return
+        if self._state.version < FLOOR_VERSION:
+            self._is_below_floor = True
+            self.versions.raise_to(FLOOR_VERSION)
+            return
         self._is_leader = is_leader
         if is_leader:
             self._entry_clock = EntryClock(self._clock, self._state.clock_ms)
@@ -281,6 +285,9 @@ class NativeBackend:
             if not outcome.is_empty:  # `default` also applies the entries of other namespaces
                 self._by_number[number].on_applied(outcome)
         self._components.on_applied(outcomes[DEFAULT_NUMBER])
+        if self._is_below_floor and self._state.version >= FLOOR_VERSION:
+            self._is_below_floor = False
+            self.on_leadership_change(self._log.is_leader)
 
     def _match_directory(self) -> None:
         """Drop, reconfigure and add engines. A name may have been deleted and reused in one entry."""

@@ -3,21 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
-from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
-from tq.broker.engine.commit.proposer import Proposer
+from tq.broker.backend import HandlerTable, Peer
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.versions import BASE_VERSION
-from tq.messages import Request
 
 
 class Component:
     """A part of the engine. It overrides the hooks that it needs, which all run on the event loop."""
-
-    cluster_version = BASE_VERSION
-    """Below this version its requests are rejected, reads too: the next leader might not know them."""
 
     def handlers(self) -> HandlerTable:
         return {}
@@ -53,7 +46,7 @@ class Component:
 class Components:
     """The hooks of some components, in their order. A hook that is not overridden costs nothing."""
 
-    def __init__(self, components: Sequence[Component], proposer: Proposer) -> None:
+    def __init__(self, components: Sequence[Component]) -> None:
         def overriding(name: str) -> list[Callable[..., Any]]:
             default = getattr(Component, name)
             return [getattr(each, name) for each in components if getattr(type(each), name) is not default]
@@ -67,12 +60,9 @@ class Components:
         self.disconnected = overriding("disconnected")
         self.stop = overriding("stop")
         self.close = overriding("close")
-        self.handlers: HandlerTable = {}
-        for each in components:
-            for request, handler in each.handlers().items():
-                if each.cluster_version > BASE_VERSION:
-                    handler = partial(_handle_from_version, proposer, each.cluster_version, handler)
-                self.handlers[request] = handler
+        self.handlers: HandlerTable = {
+            request: handler for each in components for request, handler in each.handlers().items()
+        }
 
     def on_applied(self, outcome: ApplyResult) -> None:
         if outcome.effects:
@@ -83,12 +73,3 @@ class Components:
                 hook(outcome)
         for hook in self._on_applied:
             hook(outcome)
-
-
-def _handle_from_version(
-    proposer: Proposer, version: int, handler: Handler, peer: Peer, request: Request, on_reply: ReplyCallback
-) -> None:
-    if error := proposer.check_version(version, type(request).__name__):
-        on_reply(error)
-    else:
-        handler(peer, request, on_reply)

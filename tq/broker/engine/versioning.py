@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import TypeVar
@@ -45,12 +45,10 @@ class VersionManager(Component):
         limit: int,
         node_id: str,
         peers: Callable[[], Mapping[str, tuple[int, int] | None]],
-        unmet_peers: Callable[[], Collection[str]],
     ) -> None:
-        """limit: the operator's cap on the version; 0 for none. peers, unmet_peers: see `ClusterStatus`."""
+        """limit: the operator's cap on the version; 0 for none. peers: see `ClusterStatus`."""
         self._node_id = node_id
         self._peers = peers
-        self._unmet_peers = unmet_peers
         self.supported = SUPPORTED_VERSION
         self.allowed = min(limit or SUPPORTED_VERSION, SUPPORTED_VERSION)
         self._state = applier.default.machine.state
@@ -80,11 +78,7 @@ class VersionManager(Component):
     def find_obstacles(self, version: int) -> list[str]:
         """Describe each member that keeps the cluster below `version`, and what to do about it."""
         members = {self._node_id: (self.supported, self.allowed), **self._peers()}
-        unmet = self._unmet_peers()
-        found = (
-            _describe_obstacle(node, members[node], version, is_unmet=node in unmet)
-            for node in sorted(members)
-        )
+        found = (_describe_obstacle(node, members[node], version) for node in sorted(members))
         return [text for text in found if text]
 
     def problems(self) -> tuple[str, ...]:
@@ -95,7 +89,10 @@ class VersionManager(Component):
         )
 
     def raise_to(self, version: int) -> None:
-        """Propose a version that every member allows. Leader only; repeat until `current` reaches it."""
+        """Propose the floor, or a version that every member allows.
+
+        Leader only; repeat until `current` reaches it.
+        """
         if self.current < version <= self.allowed and not self._is_raising:
             self._is_raising = True
             self._proposer.add(RaiseVersion(version), self._on_raise_reply)
@@ -129,14 +126,9 @@ class VersionManager(Component):
             del self._digests[next(iter(self._digests))]
 
 
-def _describe_obstacle(node: str, versions: tuple[int, int] | None, wanted: int, *, is_unmet: bool) -> str:
-    if versions is None and is_unmet:
-        return (
-            f"{node} is unreachable and may hold data that this cluster lacks, so start it and keep its disk;"
-            " see 'Form a cluster' in docs/operations/cluster.md"
-        )
+def _describe_obstacle(node: str, versions: tuple[int, int] | None, wanted: int) -> str:
     if versions is None:
-        return f"{node} is unreachable, so start it or run `tq-admin remove-node {node}`"
+        return f"{node} is unreachable, and the version rises only while every member is up"
     supported, allowed = versions
     if supported < wanted:
         return f"{node} runs an older release that supports up to version {supported}, so upgrade it"

@@ -5,8 +5,8 @@ A row holds one of three labels:
 - The name of a namespace.
 - `key:` and a digest, if only an API key selects the namespace and the broker could not be asked which.
   It is for a relay that selects its namespace with the same key.
-- Nothing, in Django's rows from 0.2.0 and in those that a relay from 0.2.0 must be able to submit. It is for
-  `default`, or for a relay that selects its namespace by key, which is all that 0.2.0 could do.
+- Nothing, in some rows that Django's outbox has stored. It is for `default`, or for a relay that selects its
+  namespace by key.
 """
 
 from __future__ import annotations
@@ -104,5 +104,5 @@ def describe(label: str) -> str:
             "address"
         )
     if not label:
-        return f"{DEFAULT_NAMESPACE!r} or from tq 0.2.0; run a relay with no namespace in its address"
+        return f"{DEFAULT_NAMESPACE!r}, or name none; run a relay with no namespace in its address"
     return f"the namespace {label!r}; run a relay there"

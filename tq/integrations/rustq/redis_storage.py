@@ -210,9 +210,6 @@ class RedisStorage:
     async def note_served(self, queue: str) -> None:
         await self._call(self._redis.set(f"tq:rustq:served:{queue}", 1))
 
-    async def was_served(self, queue: str) -> bool:
-        return bool(await self._call(self._redis.exists(f"tq:rustq:served:{queue}")))
-
     async def take_lost(
         self, queue: str, lease_ms: int, job_types: Collection[str] | None = None
     ) -> Collection[str] | None:

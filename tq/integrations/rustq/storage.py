@@ -180,10 +180,6 @@ class JobStorage(Protocol):
         """Record that a tq worker has declared its queues and that any recovery is complete."""
         return
 
-    async def was_served(self, queue: str) -> bool:
-        """Whether `note_served` was ever called. Both are optional, and only older workers ask."""
-        return True
-
     async def take_lost(
         self, queue: str, lease_ms: int, job_types: Collection[str] | None = None
     ) -> Collection[str] | None:

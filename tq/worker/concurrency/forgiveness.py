@@ -36,6 +36,6 @@ def forgive(attempt: RunningAttempt, result: AttemptResult) -> AttemptResult | N
 
 
 def _count_free_attempts(delivery: Delivery) -> int:
-    if delivery.failures < 0:  # an older broker does not say, so only a first attempt is certain
+    if delivery.failures < 0:  # StackDuck's stores do not say, so only a first attempt is certain
         return 0 if delivery.attempt == 1 else FORGIVEN_MAX
     return max(delivery.attempt - 1 - delivery.failures, 0)

@@ -121,11 +121,6 @@ class PeriodicSubmitter:
             async with self._connect() as client:
                 reply = await client.call(request, call_timeout=RETRY_S)
         except (Unsupported, BadRequest, PayloadTooLarge) as error:
-            # A 0.2.0 broker cannot be sent a workflow, but it does fire the periodic tasks.
-            tasks = [spec for spec in specs if not spec.workflow]
-            if isinstance(error, Unsupported) and len(tasks) < len(specs):
-                workflows = {spec.name: error.text for spec in specs if spec.workflow}
-                return workflows | await self._send(session_id, tasks)
             return {spec.name: error.text for spec in specs}
         assert isinstance(reply, Declared)
         self._last_error_code = ""

@@ -17,7 +17,7 @@ from typing import Protocol
 
 from tq import ids
 from tq.client.routing import back_off_s
-from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError, Unsupported
+from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError
 from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import SETTLED_OK, SETTLED_UNKNOWN_LIMIT, Extend, Reply, Request, Settle, Settled, SettleItem
 from tq.telemetry.logs import get_logger
@@ -86,7 +86,7 @@ class ResultSender:
         self._abandoned: Counter[LeaseKey] = Counter()
         """How many abandoned handlers still run under each lease. A batch's item can have several."""
         self._reported_abandoned: set[LeaseKey] = set()
-        self._logged_pause = "", ""
+        self._logged_pause = ""
         self.settled = 0
         self.lost = 0
 
@@ -238,7 +238,7 @@ class ResultSender:
         if codes.count(SETTLED_OK) != len(batch):
             for item, code in zip(batch, codes, strict=True):
                 if code == SETTLED_UNKNOWN_LIMIT:
-                    self._log_pause(item, "unknown_limit", describe_unknown_limit(item.pause))
+                    self._log_unknown_limit(item)
                 elif code != SETTLED_OK:
                     lost += 1
                     self._log_lost(item)
@@ -269,9 +269,6 @@ class ResultSender:
             connection, self._connection = self._connection, None
             if connection is not None:
                 connection.close()
-        elif isinstance(error, Unsupported) and (pausing := [item for item in batch if item.pause]):
-            self._log_pause(pausing[0], "pause_unsupported", f"only this task waits, because {error.text}")
-            self._waiting.extendleft(item._replace(pause="") for item in reversed(batch))
         elif len(batch) > 1:
             self._send_singly = len(batch)
             self._waiting.extendleft(reversed(batch))
@@ -287,11 +284,11 @@ class ResultSender:
                 code=error.code,
             )
 
-    def _log_pause(self, item: SettleItem, event: str, text: str) -> None:
+    def _log_unknown_limit(self, item: SettleItem) -> None:
         """A rate-limited service answers many tasks alike, so a repeat is not logged."""
-        if self._logged_pause != (event, item.pause):
-            self._logged_pause = event, item.pause
-            log.error(event, text, task_id=ids.to_text(item.task_id))
+        if self._logged_pause != item.pause:
+            self._logged_pause = item.pause
+            log.error("unknown_limit", describe_unknown_limit(item.pause), task_id=ids.to_text(item.task_id))
 
     def _log_lost(self, item: SettleItem) -> None:
         if item.cause in (CANCELLED, LEASE_LOST) or (item.task_id, item.token) in self._unconfirmed:

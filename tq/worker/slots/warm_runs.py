@@ -12,7 +12,6 @@ from contextlib import suppress
 from tq.app.context import TaskContext
 from tq.clock import Clock
 from tq.messages import HoldWait
-from tq.protocol.operations import OPERATIONS
 from tq.worker.link.worker_session import WorkerSession
 from tq.worker.slots.scheduler import SlotScheduler
 
@@ -51,7 +50,7 @@ class WarmRuns:
 
     def may_keep(self, executor: str) -> bool:
         """Whether the runs of this executor may keep their slots while they wait. Thread-safe."""
-        if self._is_closed or self.session.connection.protocol_version < OPERATIONS[HoldWait].since:
+        if self._is_closed:
             return False
         return self._scheduler.has_spare_slot(executor, [run.executor for run in list(self.leaving)])
 

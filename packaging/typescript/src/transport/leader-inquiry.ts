@@ -38,7 +38,7 @@ export class LeaderInquiry {
     this.#routes = others.length ? others : own.listed; // the only address may lead to other nodes too
   }
 
-  /** Return nothing if there is nobody to ask, or the node is a single broker or older than 0.9.0. */
+  /** Return nothing if there is nobody to ask, or the node is a single broker. */
   static of(own: Dial, welcome: Leadership): LeaderInquiry | undefined {
     return own.listed.length && welcome.address ? new LeaderInquiry(own, welcome) : undefined;
   }
@@ -67,7 +67,7 @@ export class LeaderInquiry {
     if (!answer) return this.#noteFailure(dial);
     this.#lateCount = 0;
     if (!answer.leader) {
-      // An election has begun, or the node is cut off or older than 0.9.0.
+      // An election has begun, or the node is cut off.
       this.#moveOn(dial);
       return this.#nextPauseMs();
     }

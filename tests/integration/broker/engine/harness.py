@@ -20,6 +20,7 @@ from tq.errors import TqError
 from tq.ids import new_id
 from tq.messages import Deliver, Delivery, Push, Register, Reply, Request, Submit
 from tq.task import TaskSpec
+from tq.version import FLOOR_VERSION
 
 FEED_EVENTS = 1_000
 
@@ -140,6 +141,8 @@ async def running_engine(
     )
     try:
         await engine.backend.start()
+        while engine.log.is_leader and engine.backend.versions.current < FLOOR_VERSION:  # noqa: ASYNC110
+            await asyncio.sleep(0)
         yield engine
     finally:
         await engine.stop()

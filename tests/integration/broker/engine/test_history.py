@@ -244,14 +244,6 @@ async def test_a_full_disk_postpones_saving():
         assert await completed_by_type(engine, WEEK) == {"echo": 1}
 
 
-async def test_cluster_version_2_keeps_history_in_memory_and_stores_no_release():
-    async with running_engine(settings=EngineSettings(max_cluster_version=2)) as engine:
-        await run_once(engine, "v1", Cause.DONE, Cause.ERROR)
-        assert await save(engine) == 0
-        assert await completed_by_type(engine, WEEK) == {"echo": 1}
-        assert (await engine.call(ListReleases())).releases == ()
-
-
 # ---------------------------------------------------------------- releases
 
 

@@ -4,13 +4,12 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tests.integration.broker.engine.harness import FakePeer, spec
 from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tests.support.logged import logged
 from tq import messages as m
-from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.queries import filters
-from tq.errors import BadRequest, LeaseLost, Unsupported
+from tq.errors import BadRequest, LeaseLost
 from tq.ids import new_id
 from tq.limits import WARM_MS_MAX
 from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, TIMED_OUT, WAITING
@@ -222,9 +221,3 @@ async def test_a_hold_needs_the_lease_and_a_wait(engine, task):
         await engine.call(hold(task))
     with pytest.raises(LeaseLost):
         await engine.call(hold(task._replace(token=task.token + 1)))
-
-
-async def test_a_hold_needs_cluster_version_7():
-    async with running_engine(settings=EngineSettings(max_cluster_version=6)) as engine:
-        with pytest.raises(Unsupported, match="HoldWait needs cluster version 7"):
-            await engine.call(m.HoldWait(m.StepRef(new_id(), 1, "go"), SIGNAL, 1))

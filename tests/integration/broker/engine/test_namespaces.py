@@ -27,7 +27,6 @@ from tq.errors import (
     RateLimited,
     StoreDamaged,
     TaskNotFound,
-    Unsupported,
 )
 from tq.ids import new_id
 from tq.limits import NAMESPACES_MAX
@@ -204,12 +203,6 @@ async def test_number_of_namespaces_is_limited(engine):
 
     with pytest.raises(BadRequest, match="100 namespaces, which is the limit"):
         await create(engine, "one-more")
-
-
-async def test_namespaces_wait_for_cluster_version_3():
-    async with running_engine(settings=EngineSettings(max_cluster_version=2)) as engine:
-        with pytest.raises(Unsupported, match="needs cluster version 3"):
-            await create(engine, "shop")
 
 
 async def test_namespace_without_rows_is_reported_as_damage():

@@ -6,8 +6,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tests.support.waiting import async_wait_until
-from tq.broker.engine.backend import EngineSettings
-from tq.errors import InvalidStatus, Unsupported
+from tq.errors import InvalidStatus
 from tq.messages import Cancel, GetTask, Prefetch, SetCapacity, Settle, SettleItem, UpdateTask
 from tq.task import CANCELLED, CRASH_LIMIT, PENDING
 
@@ -103,9 +102,3 @@ async def test_prefetched_tasks_that_cannot_be_sent_in_time_are_returned():
             return (await engine.call(GetTask(second))).state == PENDING
 
         await async_wait_until(is_pending)
-
-
-async def test_a_cluster_at_version_1_rejects_prefetch_by_name():
-    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
-        with pytest.raises(Unsupported, match="Prefetch needs cluster version 2"):
-            await engine.call(Prefetch(1), await engine.worker())

@@ -2,30 +2,18 @@
 
 import asyncio
 
-import pytest
-
-from tests.integration.broker.engine.harness import FakePeer, running_engine
-from tests.support.samples import SAMPLES
+from tests.integration.broker.engine.harness import FakePeer
 from tests.support.waiting import async_wait_until
-from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.handlers import topics
 from tq.broker.engine.kv.watches import SLICE_NOTICES
 from tq.broker.engine.subscriptions import Subscriptions
 from tq.broker.tables import KV_TABLE
-from tq.errors import BadRequest, BrokerUnavailable, NotLeader, RateLimited, Unsupported
-from tq.messages import KvChanged, KvDelete, KvGet, KvPut, KvUnwatch, KvWatch, Publish, Subscribe, Unsubscribe
+from tq.errors import BadRequest, BrokerUnavailable, NotLeader, RateLimited
+from tq.messages import KvChanged, KvDelete, KvGet, KvPut, KvUnwatch, KvWatch, Publish, Subscribe
 
 
 def samples(engine):
     return engine.backend.measures().primitives
-
-
-async def test_every_request_waits_for_cluster_version_2():
-    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
-        for kind in (KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe):
-            with pytest.raises(Unsupported, match=f"{kind.__name__} needs cluster version 2"):
-                await engine.call(SAMPLES[kind].request)
-        assert list(engine.store.scan(KV_TABLE)) == []
 
 
 async def test_fields_expire_by_themselves_in_steps_and_leave_only_the_totals(engine):

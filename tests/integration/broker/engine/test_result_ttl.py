@@ -1,7 +1,5 @@
 """Per-task result TTLs, and the retention pass that applies them and frees unused names."""
 
-import pytest
-
 from tests.integration.broker.engine.harness import running_engine, spec
 from tests.integration.broker.engine.retention import (
     DAY_MS,
@@ -12,12 +10,9 @@ from tests.integration.broker.engine.retention import (
     until_kept,
 )
 from tq.broker.engine.admin import retention
-from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
-from tq.errors import Unsupported
 from tq.messages import Cancel, GetStats, GetTask, Purge, Settle, SettleItem, Submit
-from tq.protocol.versions import check_supported
 from tq.task import CANCELLED, COMPLETED
 
 
@@ -107,26 +102,13 @@ async def test_result_ttl_spares_tasks_that_did_not_complete_and_does_not_stop_a
     assert (await engine.call(Purge(COMPLETED, 0))).purged == 1
 
 
-async def test_result_ttl_is_refused_by_name_below_version_2():
-    submit = Submit((spec(), spec(result_ttl_ms=1)))
-
-    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
-        with pytest.raises(Unsupported, match="result_ttl needs cluster version 2"):
-            await engine.call(submit)
-        await engine.submit(spec())
-        assert (await engine.call(GetStats())).pending_count == 1
-    with pytest.raises(Unsupported, match=r"tasks\[1\].result_ttl_ms requires protocol version 2"):
-        check_supported(submit, 1)
-
-
-@pytest.mark.parametrize(("version", "left"), [(1, ["a", "b", "c", "kept"]), (2, ["kept"])])
-async def test_retention_frees_unused_names_from_version_2(version, left, monkeypatch):
+async def test_retention_frees_unused_names(monkeypatch):
     monkeypatch.setattr(retention, "RETENTION_CHUNK", 1)
 
-    async with running_engine(settings=EngineSettings(max_cluster_version=version)) as engine:
+    async with running_engine() as engine:
         for task_id in await engine.submit(*[spec(queue=queue) for queue in "abc"]):
             await engine.call(Cancel(task_id))
         await engine.submit(spec(queue="kept"))
         await engine.call(Purge(CANCELLED, 0))
         await pass_time(engine, MINUTE_MS)
-        assert [queue.queue for queue in (await engine.call(GetStats())).queues] == left
+        assert [queue.queue for queue in (await engine.call(GetStats())).queues] == ["kept"]

@@ -1,13 +1,9 @@
 """Dead letters of workflows across a restart, and below the cluster version that finds root causes."""
 
-import pytest
-
 from tests.integration.broker.engine.harness import running_engine, spec
 from tests.integration.broker.engine.workflows import call, ref, send, settle
-from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
-from tq.errors import Unsupported
 from tq.messages import AwaitStep, GetStats, GetTask, GroupDeadLetters, ListFailures, RetryMany
 from tq.messages.workflows import CALL, CHAIN, GROUP
 from tq.task import DEAD_LETTER, Cause
@@ -36,15 +32,6 @@ async def test_root_causes_are_still_counted_after_a_restart():
         await engine.call(RetryMany(fingerprint=found.groups[0].fingerprint))
         stats = await engine.call(GetStats())
         assert (stats.dead_letter_count, stats.propagated_count) == (0, 0)
-
-
-async def test_at_cluster_version_2_every_level_counts_and_a_bulk_restart_is_unsupported():
-    async with running_engine(settings=EngineSettings(max_cluster_version=2)) as engine:
-        await fail_nested_member(engine)
-        assert (await engine.call(GroupDeadLetters())).total == 3
-        with pytest.raises(Unsupported, match="restart needs cluster version 3"):
-            await engine.call(RetryMany(restart=True))
-        assert (await engine.call(RetryMany(root_causes=True))).done == 3
 
 
 async def test_left_work_does_not_split_a_group_of_dead_letters():

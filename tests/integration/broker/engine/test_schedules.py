@@ -8,7 +8,7 @@ from tests.support.waiting import async_wait_until
 from tests.unit.broker.machine.schedules import workflow_spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.schedules.firing import RETIRED_MS
-from tq.errors import BadRequest, LeaseLost, QueueFull, Unsupported
+from tq.errors import BadRequest, LeaseLost, QueueFull
 from tq.ids import new_id
 from tq.messages import (
     Cancel,
@@ -24,13 +24,6 @@ async def listed(engine):
     return {
         each.name: (each.every_ms, each.declared) for each in (await engine.call(ListSchedules())).schedules
     }
-
-
-async def test_cluster_version_1_answers_unsupported():
-    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
-        for request in (SetSchedule(SPEC), ListSchedules(), DeclareSchedules(new_id(), 1, ())):
-            with pytest.raises(Unsupported, match="cluster version 2"):
-                await engine.call(request)
 
 
 async def test_broker_validates_what_other_clients_send(engine):
@@ -88,10 +81,9 @@ async def test_declaration_needs_an_open_session(engine):
     assert await listed(engine) == {}
 
 
-@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("is_concurrent", [False, True])
-async def test_declaration_leaves_a_run_time_schedule_alone(version, is_concurrent):
-    async with running_engine(settings=EngineSettings(max_cluster_version=version)) as engine:
+async def test_declaration_leaves_a_run_time_schedule_alone(is_concurrent):
+    async with running_engine() as engine:
         specs = (SPEC._replace(every_ms=5_000), SPEC._replace(name="free"))
         request = DeclareSchedules(await open_session(engine), 1, specs, allows_partial=True)
         stored = start_request(engine.backend, engine.peer, SetSchedule(SPEC))
@@ -123,16 +115,6 @@ async def test_schedule_over_the_limit_is_rejected_alone(engine, monkeypatch):
     specs = (SPEC, SPEC._replace(name="second"))
     reply = await engine.call(DeclareSchedules(await open_session(engine), 1, specs, allows_partial=True))
     assert [(name, "limit" in reason) for name, reason in reply.rejected] == [("second", True)]
-
-
-async def test_workflow_needs_cluster_version_3_and_other_declarations_do_not():
-    async with running_engine(settings=EngineSettings(max_cluster_version=2)) as engine:
-        with pytest.raises(Unsupported, match="chain or group needs cluster version 3"):
-            await engine.call(SetSchedule(workflow_spec()))
-        specs = (workflow_spec(), SPEC._replace(name="plain"))
-        reply = await engine.call(DeclareSchedules(await open_session(engine), 1, specs, allows_partial=True))
-        assert [name for name, _ in reply.rejected] == ["s"]
-        assert (await listed(engine)).keys() == {"plain"}
 
 
 async def test_workflow_runs_only_when_all_its_tasks_fit():

@@ -2,21 +2,26 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, running_engine, spec
+from tests.integration.broker.engine.harness import Engine, running_engine, spec, start_request
+from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.commit.codec import unpack_entry
 from tq.broker.engine.reporting.health import Standalone
 from tq.broker.engine.versioning import DIGESTS_MAX
 from tq.broker.machine import finalize
+from tq.broker.machine.commands import COMMANDS, ChangeTask, RaiseVersion
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
+from tq.clock import ManualClock
 from tq.errors import BadRequest, BrokerUnavailable, Unsupported
-from tq.messages import Cancel, Done, GetHealth, GetTask, ListSchedules, UpdateTask
+from tq.messages import Cancel, Done, GetHealth, GetTask, Submit, UpdateTask
 from tq.protocol.operations import OPERATIONS
 from tq.task import CANCELLED, PENDING
+from tq.version import FLOOR_VERSION
 
-HELD = EngineSettings(max_cluster_version=1)
+HELD = EngineSettings(max_cluster_version=FLOOR_VERSION)
 MEMBER = Standalone("node1")
 """Passing any cluster status makes the engine behave as a cluster member."""
 
@@ -45,8 +50,8 @@ async def test_single_node_raises_the_version_once_unless_held_and_never_lowers_
         async with running_engine(store=store, log=log, settings=settings) as engine:
             versions.append(await current_version(engine))
 
-    assert versions == [1, *[SUPPORTED_VERSION] * 3]
-    assert len(log.entries) == 1
+    assert versions == [FLOOR_VERSION, *[SUPPORTED_VERSION] * 3]
+    assert len(log.entries) == 2
 
 
 async def test_new_version_is_reported_before_replay_stores_it_and_again_on_recovery() -> None:
@@ -64,30 +69,50 @@ async def test_new_version_is_reported_before_replay_stores_it_and_again_on_reco
     assert seen == [(1, 0), (SUPPORTED_VERSION, 0), (SUPPORTED_VERSION, 1)]
 
 
-async def test_held_version_rejects_update_task_by_name_without_logging_it() -> None:
+@pytest.fixture
+def new_command(monkeypatch):
+    """Pretend that the command of `UpdateTask` came with the newest version."""
+    monkeypatch.setitem(COMMANDS, ChangeTask, COMMANDS[ChangeTask]._replace(version=SUPPORTED_VERSION))
+
+
+async def test_a_held_version_rejects_a_new_command_by_name_without_logging_it(new_command) -> None:
     async with running_engine(settings=HELD) as engine:
-        engine.backend.versions.raise_to(2)
+        engine.backend.versions.raise_to(SUPPORTED_VERSION)
         (task_id,) = await engine.submit(spec())
-        with pytest.raises(Unsupported, match="UpdateTask needs cluster version 2"):
+        with pytest.raises(
+            Unsupported, match="UpdateTask needs cluster version .* node1 has max_cluster_version"
+        ):
             await engine.call(UpdateTask(task_id, 7))
-        assert len(engine.log.entries) == 1
+        assert len(engine.log.entries) == 2
 
 
-async def test_member_raises_the_version_only_when_asked() -> None:
-    async with running_engine(cluster=MEMBER) as engine:
-        assert engine.backend.versions.current == 1
-        engine.backend.versions.raise_to(2)
-        await engine.submit(spec())
-        assert engine.backend.versions.current == 2
+async def test_a_leader_rises_to_the_floor_before_anything_else_and_without_its_peers() -> None:
+    cluster = MEMBER._replace(peer_versions={"n2": None})
+    engine = Engine(MemoryStore(), MemoryLog(), ManualClock(), EngineSettings(), cluster=cluster)
+    await engine.backend.start()
+    early = start_request(engine.backend, engine.peer, Submit((spec(),)))
+    health = start_request(engine.backend, engine.peer, GetHealth())
+
+    with pytest.raises(BrokerUnavailable, match="about to rise"):
+        await early
+    assert not (await health).is_ready
+    await async_wait_until(lambda: engine.backend.versions.current == FLOOR_VERSION)
+    worker = await engine.worker()  # only a node that has taken over serves it
+    await engine.submit(spec())
+    await worker.delivered(1)
+    await engine.stop()
+
+    assert list(unpack_entry(engine.log.entries[0])[1]) == [RaiseVersion(FLOOR_VERSION)]
+    assert engine.backend.versions.current == FLOOR_VERSION
 
 
-async def test_a_request_is_retriable_while_the_version_is_about_to_rise() -> None:
+async def test_a_request_is_retriable_while_the_version_is_about_to_rise(new_command) -> None:
     async with running_engine(cluster=MEMBER) as engine:
         (task_id,) = await engine.submit(spec())
         with pytest.raises(BrokerUnavailable, match="about to rise"):
             await engine.call(UpdateTask(task_id, 7))
 
-        engine.backend.versions.raise_to(2)
+        engine.backend.versions.raise_to(SUPPORTED_VERSION)
         await engine.submit(spec())
 
         await engine.call(UpdateTask(task_id, 7))
@@ -149,32 +174,17 @@ async def test_health_includes_the_cluster_problems() -> None:
     ("versions", "cause"),
     [
         (None, "n3 is unreachable"),
-        ((1, 1), "n3 runs an older release"),
-        ((SUPPORTED_VERSION, 1), "n3 has max_cluster_version"),
+        ((FLOOR_VERSION, FLOOR_VERSION), "n3 runs an older release"),
+        ((SUPPORTED_VERSION, FLOOR_VERSION), "n3 has max_cluster_version"),
     ],
 )
-async def test_errors_and_health_name_the_member_that_holds_the_version(versions, cause) -> None:
+async def test_errors_and_health_name_the_member_that_holds_the_version(versions, cause, new_command) -> None:
     cluster = MEMBER._replace(peer_versions={"n2": (SUPPORTED_VERSION, SUPPORTED_VERSION), "n3": versions})
     async with running_engine(cluster=cluster) as engine:
         (task_id,) = await engine.submit(spec())
-        for request in (UpdateTask(task_id, priority=1), ListSchedules()):
-            with pytest.raises(Unsupported, match=cause) as refused:
-                await engine.call(request)
-            assert "n2" not in refused.value.text
+        with pytest.raises(Unsupported, match=cause) as refused:
+            await engine.call(UpdateTask(task_id, priority=1))
+        assert "n2" not in refused.value.text
         health = await engine.call(GetHealth())
     (problem,) = health.problems
     assert cause in problem and health.passes
-
-
-async def test_health_advises_removing_only_a_member_that_has_shared_the_log() -> None:
-    cluster = MEMBER._replace(peer_versions={"n2": None, "n3": None}, unmet_peers=["n3"])
-    async with running_engine(cluster=cluster) as engine:
-        met, unmet = (await engine.call(GetHealth())).problems
-    assert "remove-node n2" in met
-    assert "n3 is unreachable" in unmet and "remove-node" not in unmet
-
-
-async def test_single_broker_names_its_own_limit() -> None:
-    async with running_engine(settings=HELD) as engine:
-        with pytest.raises(Unsupported, match="node1 has max_cluster_version set to 1"):
-            await engine.call(ListSchedules())

@@ -11,7 +11,7 @@ from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.workflows import reader, stopping
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
-from tq.errors import BadRequest, LeaseLost, QueueFull, TaskNotFound, Unsupported
+from tq.errors import BadRequest, LeaseLost, QueueFull, TaskNotFound
 from tq.ids import new_id
 from tq.messages import (
     AwaitStep,
@@ -177,12 +177,6 @@ async def test_a_full_queue_refuses_a_workflow():
             await send(engine, Composite(GROUP, (call(),) * 2))
 
 
-async def test_workflows_wait_for_cluster_version_2():
-    with pytest.raises(Unsupported, match="a workflow needs cluster version 2"):
-        async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
-            await send(engine, call())
-
-
 async def test_a_compensation_starts_although_the_cancelled_attempt_is_never_settled(monkeypatch):
     monkeypatch.setattr(stopping, "STOPPING_MS_MAX", 0)
     async with running_engine() as engine:
@@ -221,18 +215,6 @@ async def test_an_older_worker_is_not_given_a_saved_failure_as_a_result(engine):
 
     assert (older.occurrence, older.value) == (0, None)
     assert (newer.occurrence, newer.state, newer.value) == (1, FAILED, b"exception")
-
-
-async def test_the_leader_drops_the_hints_that_its_followers_do_not_get():
-    async with running_engine(settings=EngineSettings(max_cluster_version=3)) as engine:
-        worker = await engine.worker()
-        await engine.submit(spec())
-        (task,) = await worker.delivered(1)
-
-        await engine.call(SaveStep(StepRef(*task[:2], "step", 1, 5, b"note"), position=3))
-
-        page = await engine.call(LoadSteps(*task[:2]))
-        assert (page.depth, page.steps[0].position, page.steps[0].emitted_before) == (1, 0, b"")
 
 
 async def test_a_replay_gets_the_depth_and_notes_in_bounded_pages(engine, monkeypatch):

@@ -1,4 +1,4 @@
-"""Rolling upgrades from each release, rollbacks and divergence, with real broker processes."""
+"""A rolling upgrade from the last release, rollbacks and divergence, with real broker processes."""
 
 import sys
 from collections.abc import Iterator, Sequence
@@ -12,25 +12,14 @@ import pytest
 from lab.cluster import Brokers
 from lab.processes import program, start_worker
 from tests.support.brokers import NAMES, define_cluster, start_cluster
-from tests.support.release import extract_release, upgrades_since
+from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
 from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.errors import Unsupported
-from tq.version import VERSION
+from tq.version import FLOOR_VERSION, VERSION
 
 BATCHES_MAX = 5_000
 CURRENT = (program("tq-broker"),)
-CLUSTER_VERSIONS = {
-    "0.1.0": 1,
-    "0.2.0": 2,
-    "0.3.0": 3,
-    "0.4.0": 4,
-    "0.5.0": 5,
-    "0.6.0": 6,
-    "0.7.0": 7,
-    "0.8.0": 7,
-}
 DIFFERENT_RULE = (
     sys.executable,
     "-c",
@@ -83,13 +72,10 @@ def logged(brokers: Brokers, event: str) -> set[str]:
     }
 
 
-@pytest.mark.parametrize("release", upgrades_since("0.1.0"))
-def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp_path: Path) -> None:
-    old = extract_release(tmp_path / "release", release).command("tq.broker")
-    old_version = CLUSTER_VERSIONS[release]
-    held = (*CURRENT, "--max-cluster-version", str(old_version))
+def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(tmp_path: Path) -> None:
+    old = extract_release(tmp_path / "release", LAST_RELEASE).command("tq.broker")
+    held = (*CURRENT, "--max-cluster-version", str(FLOOR_VERSION))
     with ExitStack() as stack:
-        # 0.1.0 has no cluster version to wait for.
         brokers = define_cluster(tmp_path, stack)
         for name in NAMES:
             brokers.start(name, old)
@@ -101,22 +87,17 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
         def versions(field: str) -> set[object]:
             return {member.get(field) for member in brokers.members("n1").values()}
 
-        if old_version > 1:
-            wait_until(lambda: versions("cluster_version") == {old_version}, every=0.2)
+        wait_until(lambda: versions("cluster_version") == {FLOOR_VERSION}, every=0.2)
         with steady_load(brokers) as acknowledged:
             for name, command in (("n1", CURRENT), ("n2", held), ("n3", CURRENT), ("n2", old)):
                 replace(brokers, name, command)
                 # At least two seconds of writes: time enough for a wrong raise, and for a digest.
                 target = len(acknowledged) + 60
                 wait_until(lambda target=target: len(acknowledged) >= target)
-                if old_version == 1:
-                    with pytest.raises(Unsupported, match="UpdateTask"):
-                        client.run_now(scheduled)
-                else:
-                    client.kv.put("leaders", field=str(target), value=name.encode())
+                client.kv.put("leaders", field=str(target), value=name.encode())
                 assert all(broker.is_running for broker in brokers.processes.values())
                 assert not logged(brokers, "peer_refused")
-                assert versions("cluster_version") <= {0, None, old_version}  # 0.1.0 reports none
+                assert versions("cluster_version") <= {0, FLOOR_VERSION}  # 0: it has not replied
             replace(brokers, "n2", CURRENT)
             wait_until(lambda: versions("cluster_version") == {SUPPORTED_VERSION}, every=0.2)
 
@@ -124,12 +105,11 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
         client.run_now(scheduled)
         acknowledged[scheduled] = b"early"
         assert client.wait_for_results(list(acknowledged), timeout=DEADLINE_S) == list(acknowledged.values())
-        assert client.kv.count("leaders") == (0 if old_version == 1 else 4)
+        assert client.kv.count("leaders") == 4
         assert not logged(brokers, "state_diverged")
-        if old_version < SUPPORTED_VERSION:
-            # Each node reports the new version at once, but logs it only at its next poll.
-            wait_until(lambda: logged(brokers, "cluster_version_raised") == set(NAMES))
-            assert_cannot_return(brokers, old)
+        # Each node reports the new version at once, but acts on it only at its next poll.
+        wait_until(lambda: all(map(brokers.has_newest_version, NAMES)))
+        assert_cannot_return(brokers, old)
 
 
 def assert_cannot_return(brokers: Brokers, old: Sequence[str]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from operator import methodcaller
 from typing import Any
 from uuid import UUID
@@ -27,7 +26,7 @@ from tq.app.steps.saved import digests
 from tq.app.steps.saved.fingerprints import StepFingerprint
 from tq.app.values.classes import ValueTypes
 from tq.app.workflows import Composition, Workflow, converting
-from tq.errors import BadRequest, TaskFailed, Unsupported
+from tq.errors import BadRequest, TaskFailed
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
 from tq.payloads import OFFLOADED_PREFIX
 from tq.task import IN_PROGRESS
@@ -238,8 +237,7 @@ class Children:
                 continue
             handlers = tracker.catchers(raised) if key in passed else tracker.handlers(raised, handler)
             if (first := next(handlers, None)) is None and tracker.branches > 1:
-                with suppress(Unsupported):
-                    yield request(AwaitStep(self._replay.ref(key), CALL, is_uncaught=True))
+                yield request(AwaitStep(self._replay.ref(key), CALL, is_uncaught=True))
             elif first and self._parks and raised.is_in(error) and not is_intended(raised.error, None):
                 self._replay.warn(
                     "call_failure_kept",

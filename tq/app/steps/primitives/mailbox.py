@@ -27,7 +27,7 @@ from tq.app.steps.saved.exceptions import safe_text, summary
 from tq.app.steps.saved.fingerprints import RECEIVES
 from tq.app.values.classes import ValueTypes
 from tq.app.values.typed import check_hint, with_class_of
-from tq.errors import BadRequest, TqError, Unsupported
+from tq.errors import BadRequest, TqError
 from tq.messages.answers import REJECTED, REPLIED, NewAnswer
 from tq.messages.workflows import DONE, STEP
 
@@ -79,11 +79,7 @@ class Mailbox:
         accepted = Accepted(_hints_of(op.key, signals), is_select=True, is_receive=True, closes=bool(closes))
         if (received := await self._steps.waits.next_signal(op, accepted, timeout)) is None:
             return None
-        signal_id = received.step.signal_id
-        if signal_id is None and self._steps.checker.is_dry:  # an earlier release has saved this history
-            signal_id = bytes(ids.ID_BYTES)
-        if signal_id is None:
-            raise refusal(op.key, Unsupported("ctx.receive needs a broker of tq 0.6.0 or later"))
+        signal_id = received.step.signal_id or bytes(ids.ID_BYTES)  # a history file may lack it
         return Message(ids.to_text(signal_id), received.name, received.value, _Answerer(self, received))
 
     def _check_not_in_step(self, call: str) -> None:

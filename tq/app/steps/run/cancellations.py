@@ -61,6 +61,6 @@ class Cancellations:
             elif key.kind == SIGNAL and not self._context.cancelled:
                 self._replay.warn(
                     "wait_not_cancelled",
-                    f"the broker did not accept that the wait for {key} was cancelled, which needs cluster"
-                    " version 4, so that wait may still take a signal",
+                    f"the broker did not accept that the wait for {key} was cancelled, so"
+                    " that wait may still take a signal",
                 )

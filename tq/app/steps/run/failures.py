@@ -25,7 +25,7 @@ from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.values.classes import ValueTypes
 from tq.app.values.encryption import encrypt
-from tq.errors import TqError, Unsupported
+from tq.errors import TqError
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
 
@@ -178,10 +178,7 @@ class Failures:
     def _save_all(self, failures: list[_Failure]) -> Exchange[None]:
         for failure in failures:
             if not failure.problem:
-                try:
-                    yield from self._save(failure)
-                except Unsupported:
-                    failure.problem = "saving a failure needs cluster version 3"
+                yield from self._save(failure)
             self.unsaved.pop(failure.key, None)
             if failure.problem:
                 self._replay.warn(

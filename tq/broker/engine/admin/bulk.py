@@ -25,13 +25,6 @@ from tq.broker.engine.queries.pagination import IndexPage, PageSearch
 from tq.broker.engine.queries.parked import page_of_parked
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, ReplayTask, RetryTask
 from tq.broker.machine.exhaustion import exhaustion_of
-from tq.broker.machine.old_data import (
-    EXHAUSTION_VERSION,
-    RESTART_VERSION,
-    RUN_SUSPENDED_VERSION,
-    UNCOMPENSATED_CANCEL_VERSION,
-    UNSTARTED_VERSION,
-)
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.exhausted_retries import RESTART_CHILDREN_MAX
@@ -100,17 +93,7 @@ class BulkOperations:
             }
             self._propose(commands, count, on_reply)
 
-        if error := self._check_cancel(request):
-            on_reply(error)
-        else:
-            self._select(peer, request, LIVE_STATES, change, on_reply)
-
-    def _check_cancel(self, request: CancelMany) -> TqError | None:
-        if not request.compensate:
-            return self._proposer.check_version(UNCOMPENSATED_CANCEL_VERSION, "compensate")
-        if request.unstarted:
-            return self._proposer.check_version(UNSTARTED_VERSION, "emptying a queue")
-        return None
+        self._select(peer, request, LIVE_STATES, change, on_reply)
 
     def replay(self, peer: Peer, request: ReplayMany, on_reply: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
@@ -122,10 +105,7 @@ class BulkOperations:
 
             self._propose(commands, count, on_reply)
 
-        if error := self._proposer.check_version(RUN_SUSPENDED_VERSION, "ReplayMany"):
-            on_reply(error)
-        else:
-            self._select(peer, request, (SCHEDULED, BLOCKED), change, on_reply)
+        self._select(peer, request, (SCHEDULED, BLOCKED), change, on_reply)
 
     def _may_be_replayed(self, task_id: bytes) -> bool:
         """Ordinary delayed tasks, chains and groups cost no command, and do not count as skipped."""
@@ -144,18 +124,13 @@ class BulkOperations:
                 tasks, next_cursor = self._up_to_end(request, tasks, next_cursor)
             self._retry_selected(request, tasks, next_cursor, on_reply)
 
-        if request.restart and (error := self._proposer.check_version(RESTART_VERSION, "restart")):
-            on_reply(error)
-        elif request.parked:
+        if request.parked:
             self._retry_parked(request, on_reply)
         else:
             self._select_ended(peer, request, RETRIABLE_STATES, change, on_reply)
 
     def _retry_parked(self, request: RetryMany, on_reply: ReplyCallback) -> None:
         """These tasks already count as waiting, so they need no room in their queues."""
-        if error := self._proposer.check_version(EXHAUSTION_VERSION, "retrying parked tasks"):
-            on_reply(error)
-            return
         task_ids, next_cursor = list(request.task_ids), 0
         if not task_ids:
             wanted = ListTasks(request.state, request.task_type, request.queue, request.limit)

@@ -6,12 +6,13 @@ from collections.abc import Callable
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.commit.group_commit import GroupCommit, deleted_error
-from tq.broker.machine.commands import COMMANDS, Command
+from tq.broker.machine.commands import COMMANDS, Command, RaiseVersion
 from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import BrokerUnavailable, TqError, Unsupported
 from tq.messages import Reply
+from tq.version import FLOOR_VERSION
 
 
 class Proposer:
@@ -78,6 +79,9 @@ class Proposer:
         return size
 
     def _check_command(self, command: Command) -> TqError | None:
+        if self._version() < FLOOR_VERSION and not isinstance(command, RaiseVersion):
+            # So that command has an entry of its own. Other namespaces rise only at the end of that entry.
+            return BrokerUnavailable("the cluster version is about to rise; try again", retry_after_ms=20)
         if error := self.check_version(*COMMANDS[type(command)][1:]):
             return error
         gate = find_gated_field(command, self._version())
@@ -86,7 +90,8 @@ class Proposer:
     def check_version(self, required: int, feature: str) -> TqError | None:
         """Return the error that keeps a feature out of the log while an older member could fail on it.
 
-        If no member holds the version back, as in a new cluster's first second, clients retry the error.
+        If no member holds the version back, as just after the last one has been upgraded, clients
+        retry the error.
         """
         if self._version() >= required:
             return None

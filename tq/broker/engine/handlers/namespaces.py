@@ -8,7 +8,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.applier import Applier
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.machine.commands import COMMANDS, AddNamespace, ChangeNamespace, RemoveNamespace
+from tq.broker.machine.commands import AddNamespace, ChangeNamespace, RemoveNamespace
 from tq.broker.machine.namespaces import Namespace, not_found
 from tq.errors import TqError
 from tq.messages import (
@@ -28,8 +28,6 @@ _log = get_logger("broker")
 
 
 class NamespaceHandlers(Component):
-    cluster_version = COMMANDS[AddNamespace].version
-
     def __init__(self, applier: Applier, proposer: Proposer, *, broker_depth_max: int) -> None:
         """proposer: that of `default`, whose machine keeps the directory. broker_depth_max: 0 for none."""
         self._broker_depth_max = broker_depth_max

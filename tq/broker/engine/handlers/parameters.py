@@ -9,7 +9,7 @@ from typing import TypeAlias
 from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.machine.commands import COMMANDS, DeclareParameters, TypeParameters
+from tq.broker.machine.commands import DeclareParameters, TypeParameters
 from tq.broker.machine.parameters import read_periods
 from tq.broker.machine.state import MachineState
 from tq.errors import TqError
@@ -49,12 +49,7 @@ class ParameterDeclarations(Component):
                 self._check()
             on_reply(reply)
 
-        self._register(peer, request, on_reply if self._omits_declaration(request) else registered)
-
-    def _omits_declaration(self, request: Register) -> bool:
-        """The lease keeper of 0.3.0 resumes its worker's session without repeating the parameter names."""
-        is_keeper = request.reports_stacks and not request.capacity
-        return is_keeper and not request.parameters and request.session_id in self._state.sessions
+        self._register(peer, request, registered)
 
     def on_step_down(self) -> None:
         self._sessions, self._known, self._in_use, self._unchecked = {}, set(), {}, set()
@@ -90,7 +85,7 @@ class ParameterDeclarations(Component):
 
     def _check(self) -> None:
         """Propose the differences between the stored periods and those in use."""
-        if not self._unchecked or self._state.version < COMMANDS[DeclareParameters].version:
+        if not self._unchecked:
             return
         is_complete = self._state.sessions.keys() <= self._known
         unchecked, self._unchecked, changed = sorted(self._unchecked), set(), []

@@ -77,9 +77,7 @@ class StackHandlers(Component):
         if presence is None or presence.peer is None:
             return InvalidStatus(f"worker {worker_id} is disconnected, so it cannot be asked for a stack")
         if not presence.reports_stacks:
-            return Unsupported(
-                f"worker {worker_id} cannot report stacks: it is not tq-worker, or is from 0.2.0 or earlier"
-            )
+            return Unsupported(f"worker {worker_id} cannot report stacks: it is not tq-worker")
         if self._callers >= STACK_REQUESTS_MAX:
             return QueueFull(f"{STACK_REQUESTS_MAX:,} requests for stacks are waiting; try again shortly")
         return None

@@ -14,7 +14,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
 from tq.broker.engine.waiting_reads import WaitingReads
-from tq.broker.machine.commands import COMMANDS, AppendValues
+from tq.broker.machine.commands import AppendValues
 from tq.broker.machine.effects import ApplyResult, StreamExtended
 from tq.broker.machine.progress import read_progress
 from tq.broker.machine.records import EndedRecord
@@ -34,8 +34,6 @@ VALUES_PER_TASK = 100
 
 
 class Streams(Component):
-    cluster_version = COMMANDS[AppendValues].version
-
     def __init__(
         self,
         loop: AbstractEventLoop,

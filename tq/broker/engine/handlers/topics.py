@@ -16,7 +16,6 @@ from math import inf
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback, is_behind, read_progress
 from tq.broker.engine.component import Component
 from tq.broker.engine.subscriptions import Subscriptions
-from tq.broker.machine.old_data import TOPICS_VERSION
 from tq.broker.output.budget import CONGESTED_UNREAD_MS, output_of, take_room
 from tq.broker.sessions.registry import stepped_down_error
 from tq.errors import BrokerUnavailable
@@ -81,8 +80,6 @@ class Topics(Component):
 
     `delivered` and `dropped` count one per message and subscriber.
     """
-
-    cluster_version = TOPICS_VERSION
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self.subscriptions = Subscriptions(

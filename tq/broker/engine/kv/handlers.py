@@ -14,7 +14,7 @@ from tq.broker.engine.kv.collector import Collector
 from tq.broker.engine.kv.reader import list_keys, read_page
 from tq.broker.engine.kv.watches import KeyWatches
 from tq.broker.engine.queries.batcher import ReadBatcher, as_reply
-from tq.broker.machine.commands import COMMANDS, DeleteField, PutField
+from tq.broker.machine.commands import DeleteField, PutField
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.metrics.samples import PrimitiveSamples
@@ -24,8 +24,6 @@ from tq.messages import Done, KvDelete, KvGet, KvList, KvPage, KvPut, KvUnwatch,
 
 
 class KvHandlers(Component):
-    cluster_version = COMMANDS[PutField].version
-
     def __init__(
         self,
         loop: AbstractEventLoop,

@@ -9,7 +9,7 @@ from typing import Protocol
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
 from tq.broker.engine.limits.usage import ClusterUsage
-from tq.broker.machine.commands import COMMANDS, NO_LEASE_LIMIT, LimitLeases
+from tq.broker.machine.commands import NO_LEASE_LIMIT, LimitLeases
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.wait_reason import describe_lease_limit
@@ -93,7 +93,7 @@ class LeaseLimiter(Component):
         return 1 << max(0, leases.bit_length() - 1) if room_bytes else 0
 
     def _propose(self, limit: int) -> None:
-        if not self._is_proposing and self._state.version >= COMMANDS[LimitLeases].version:
+        if not self._is_proposing:
             self._is_proposing = True
             self._proposer.add(LimitLeases(limit), self._on_reply)
 

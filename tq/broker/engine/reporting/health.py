@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
@@ -24,7 +24,7 @@ from tq.messages import (
     RemoveNode,
     TransferLeadership,
 )
-from tq.version import VERSION
+from tq.version import FLOOR_VERSION, VERSION
 
 
 class ClusterStatus(Protocol):
@@ -53,10 +53,6 @@ class ClusterStatus(Protocol):
     def peer_versions(self) -> Mapping[str, tuple[int, int] | None]:
         """Each other member's (supported, allowed) cluster versions, or None if it is unreachable."""
 
-    @property
-    def unmet_peers(self) -> Collection[str]:
-        """The members that may never have shared this node's log, and so may hold data that it lacks."""
-
 
 class Standalone(NamedTuple):
     """The ClusterStatus of a single node, which is its own leader."""
@@ -67,7 +63,6 @@ class Standalone(NamedTuple):
     missing_nodes: tuple[str, ...] = ()
     is_catching_up: bool = False
     peer_versions: Mapping[str, tuple[int, int] | None] = MappingProxyType({})
-    unmet_peers: Collection[str] = ()
 
 
 class HealthReporter(Component):
@@ -107,7 +102,7 @@ class HealthReporter(Component):
             waits = "no leader: writes are unavailable until one is elected"
             health = health.degraded(waits, *self._cluster.no_leader_reasons)
             health = health._replace(takes_tasks=False, is_ready=False)
-        elif self._cluster.is_catching_up:
+        elif self._cluster.is_catching_up or self._state.version < FLOOR_VERSION:
             health = health.degraded("this node is catching up with the leader")._replace(is_ready=False)
         if missing := self._cluster.missing_nodes:
             health = health.degraded(*missing)._replace(is_only_missing_nodes=health.passes)

@@ -16,7 +16,6 @@ from tq.broker.engine.schedules.declarations import Declarations
 from tq.broker.engine.schedules.firing import ScheduleTimers
 from tq.broker.engine.schedules.planning import next_due_ms, run_bytes, run_counts
 from tq.broker.machine.commands import (
-    COMMANDS,
     PutSchedule,
     RemoveSchedule,
     RunSchedule,
@@ -24,7 +23,6 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
-from tq.broker.machine.old_data import SCHEDULED_WORKFLOW_VERSION
 from tq.broker.machine.schedules import Schedule, declared_in_code, not_found, run_size
 from tq.broker.metrics.samples import ScheduleSamples
 from tq.errors import BadRequest, TqError
@@ -47,8 +45,6 @@ from tq.telemetry.logs import Logger
 
 
 class ScheduleService(Component):
-    cluster_version = COMMANDS[PutSchedule].version
-
     def __init__(
         self,
         loop: AbstractEventLoop,
@@ -109,12 +105,8 @@ class ScheduleService(Component):
         )
 
     def _check(self, spec: ScheduleSpec) -> ScheduleSpec:
-        """Return the schedule to store. Raises BadRequest, PayloadTooLarge or Unsupported."""
+        """Return the schedule to store. Raises BadRequest or PayloadTooLarge."""
         spec = check_schedule(spec)
-        if spec.workflow and (
-            refusal := self._proposer.check_version(SCHEDULED_WORKFLOW_VERSION, "scheduling a chain or group")
-        ):
-            raise refusal
         for queue, count in run_counts(spec).items():
             if count > self._limits.limit(queue):
                 raise self._limits.too_large_error(queue, count, "a workflow")

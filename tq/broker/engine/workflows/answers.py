@@ -8,7 +8,6 @@ from collections.abc import Callable
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.waiting_reads import WaitingReads
-from tq.broker.machine.commands import COMMANDS, RecordAnswer
 from tq.broker.machine.effects import AnswerDecided, ApplyResult
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import MachineState
@@ -26,8 +25,6 @@ FULL_RETRY_MS = 500
 
 
 class Answers(Component):
-    cluster_version = COMMANDS[RecordAnswer].version
-
     def __init__(
         self,
         loop: AbstractEventLoop,

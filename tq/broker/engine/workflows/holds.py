@@ -15,7 +15,7 @@ from functools import partial
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.machine.commands import COMMANDS, ResumeRun
+from tq.broker.machine.commands import ResumeRun
 from tq.broker.machine.effects import ApplyResult, RevokeLease, WaitDecided
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows
@@ -46,8 +46,6 @@ class _Hold:
 
 class Holds(Component):
     """Handles `HoldWait`, and contains the ids of the tasks that are in a warm wait. Each has one hold."""
-
-    cluster_version = COMMANDS[ResumeRun].version
 
     def __init__(
         self, loop: AbstractEventLoop, state: MachineState, proposer: Proposer, now_ms: Callable[[], int]

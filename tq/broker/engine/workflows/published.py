@@ -9,7 +9,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
 from tq.broker.engine.waiting_reads import WaitingReads
-from tq.broker.machine.commands import COMMANDS, SetPublished
+from tq.broker.machine.commands import SetPublished
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import published_key
 from tq.broker.sessions.registry import stepped_down_error
@@ -25,8 +25,6 @@ TASKS_PER_WRITE = 10
 
 
 class PublishedHandlers(Component):
-    cluster_version = COMMANDS[SetPublished].version
-
     def __init__(
         self,
         loop: AbstractEventLoop,

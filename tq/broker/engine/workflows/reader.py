@@ -10,7 +10,6 @@ from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.answers import read_answer
 from tq.broker.engine.workflows.listing import listed_steps
 from tq.broker.machine.machine import Machine
-from tq.broker.machine.old_data import CODE_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.inboxes import names_bytes
@@ -145,7 +144,7 @@ class WorkflowReader(Component):
         if not isinstance(owner, Durable):
             return page
         steps = tuple([_for_replay(step, replays_failures) for step in page.steps])
-        has_code_changed = self._state.version >= CODE_VERSION and not (code and code == owner.code)
+        has_code_changed = not (code and code == owner.code)
         return StepPage(
             steps, page.total, owner.highest_depth, owner.failed_steps, has_code_changed, bool(owner.code)
         )

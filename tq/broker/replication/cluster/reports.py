@@ -11,9 +11,6 @@ from tq.broker.replication.disk_watch import DiskCondition
 from tq.broker.replication.raft.membership import Configuration
 from tq.broker.replication.raft.messages import NodeReport
 
-REPORT_VERSION = 5
-"""A peer that supports no such cluster version would close the connection on a `NodeReport`."""
-
 _PROBLEMS = {
     DiskCondition.SLOW: "the disk of node {node} is slow, so that node avoids leading",
     DiskCondition.STALLED: "the disk of node {node} is not responding; {quorum}",

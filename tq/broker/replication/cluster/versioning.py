@@ -8,9 +8,9 @@ from typing import Protocol
 
 from tq.broker.replication.cluster.raft_log import RaftLog
 from tq.broker.replication.raft.messages import StateDigest
-from tq.broker.replication.transport.handshake import UNVERSIONED
 from tq.broker.replication.transport.peers import PeerTransport
 from tq.telemetry.logs import get_logger
+from tq.version import FLOOR_VERSION
 
 POLL_SECONDS = 0.25
 DIGEST_POLLS = 8
@@ -73,9 +73,12 @@ class VersionCoordinator:
         peers = self._log.configuration.nodes_except(self._transport.node_id)
         if self._state.current != self._version:
             self._version = self._state.current
-            _log.info("cluster_version_raised", f"the cluster version is now {self._version}")
+            text = f"the cluster version is now {self._version}"
+            _log.info("cluster_version_raised", text, version=self._version, allowed=self._state.allowed)
             self._transport.recheck()
-        if self._log.is_leader and self._state.allowed > self._version:
+        if self._log.is_leader and self._version < FLOOR_VERSION:
+            self._state.raise_to(FLOOR_VERSION)  # again, in case the first proposal has failed
+        elif self._log.is_leader and self._state.allowed > self._version:
             self._raise_if_agreed(peers)
         self._compare_digests(peers)
         self._polls += 1
@@ -92,9 +95,7 @@ class VersionCoordinator:
         if digests := self._state.digests():
             index = max(digests)
             for peer in peers:
-                # Release 0.1.0 closes the connection on a message that it does not know.
-                if self._transport.peer_versions.get(peer, UNVERSIONED) != UNVERSIONED:
-                    self._transport.send(peer, StateDigest(0, index, digests[index]))
+                self._transport.send(peer, StateDigest(0, index, digests[index]))
 
     def _compare_digests(self, peers: list[str]) -> None:
         self.diverged = {peer: text for peer, text in self.diverged.items() if peer in peers}

@@ -149,7 +149,7 @@ class WallTime(NamedTuple):
 
 
 class StateDigest(NamedTuple):
-    """The digest of the sender's state machine after an entry. `term` is always 0. Unknown to 0.1.0."""
+    """The digest of the sender's state machine after an entry. `term` is always 0."""
 
     term: int
     log_index: int

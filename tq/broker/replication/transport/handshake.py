@@ -21,6 +21,7 @@ from typing import NamedTuple
 import msgpack
 
 from tq.errors import AuthenticationFailed, ProtocolError
+from tq.version import FLOOR_VERSION
 
 MAGIC = "tq-raft"
 VERSION = 1
@@ -39,8 +40,7 @@ class PeerVersions(NamedTuple):
     allowed: int
 
 
-UNVERSIONED = PeerVersions(1, 1)
-"""Release 0.1.0, which advertises nothing."""
+AT_FLOOR = PeerVersions(FLOOR_VERSION, FLOOR_VERSION)
 
 
 class ConnectionPurpose(IntEnum):
@@ -69,13 +69,13 @@ class PeerHello(NamedTuple):
 
 
 def make_nonce(versions: PeerVersions) -> bytes:
-    """Return the versions and 20 random bytes. Release 0.1.0 rejects new fields but accepts any nonce."""
+    """Return the versions and 20 random bytes."""
     return _VERSIONS.pack(_VERSIONS_TAG, *versions) + secrets.token_bytes(NONCE_BYTES - _VERSIONS.size)
 
 
 def advertised_versions(hello: PeerHello) -> PeerVersions:
     tag, supported, allowed = _VERSIONS.unpack_from(hello.nonce)
-    return PeerVersions(supported, allowed) if tag == _VERSIONS_TAG else UNVERSIONED
+    return PeerVersions(supported, allowed) if tag == _VERSIONS_TAG else PeerVersions(1, 1)
 
 
 def pack_hello(hello: PeerHello) -> bytes:

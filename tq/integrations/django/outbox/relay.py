@@ -21,32 +21,11 @@ from tq.integrations.django.outbox.models import OutboxTask
 from tq.integrations.django.project import project_app
 from tq.integrations.outbox.ordering import Scan
 from tq.integrations.outbox.relay import (
-    BATCH_BYTES_MAX,
     BATCH_ROWS_MAX,
-    ERROR_CHARS_MAX,
-    FIRST_TIMEOUT_S,
-    PAUSE_S,
-    RETRY_FIRST_S,
-    RETRY_MAX_S,
-    SECOND_TIMEOUT_S,
     BaseRelay,
     Pauses,
     submit_rows,
 )
-
-# The constants were defined here until 0.2.0.
-__all__ = [
-    "BATCH_BYTES_MAX",
-    "BATCH_ROWS_MAX",
-    "ERROR_CHARS_MAX",
-    "FIRST_TIMEOUT_S",
-    "PAUSE_S",
-    "RETRY_FIRST_S",
-    "RETRY_MAX_S",
-    "SECOND_TIMEOUT_S",
-    "Relay",
-    "log",
-]
 
 log = logging.getLogger("tq.django.relay")
 

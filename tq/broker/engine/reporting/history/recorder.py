@@ -14,7 +14,7 @@ from tq.broker.engine.reporting.history.activity import Activity, Outcomes
 from tq.broker.engine.reporting.history.deploys import DeployLog
 from tq.broker.engine.reporting.history.rings import HOUR, Ring, Rows
 from tq.broker.engine.reporting.history.unsaved import Unsaved
-from tq.broker.machine.commands import COMMANDS, SaveHistory
+from tq.broker.machine.commands import SaveHistory
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import ProcessKey, Session
@@ -201,7 +201,7 @@ class HistoryRecorder(Component):
 
     def collect_unsaved(self) -> Unsaved | None:
         """Return the rows that the log lacks, or None if they may not be stored now."""
-        if not self._is_counting or self._state.version < COMMANDS[SaveHistory].version:
+        if not self._is_counting:
             return None
         self._end_activity()
         return None if self._is_disk_low() else Unsaved(self._state.index, self._rows.unsaved.copy())
