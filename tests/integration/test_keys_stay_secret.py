@@ -468,7 +468,7 @@ def error_of_worker(site, key):
         (f"{VALID}\r", "carriage return"),
         (f"{VALID}\r\n", "carriage return"),
         (f"{VALID}\n", "line feed"),
-        (f"\udcff\udcfe{VALID}\r", "UTF-16"),
+        (f"\udcff\udcfe{VALID}\r", "not valid UTF-8"),
         (f"\udce9{VALID}", "not valid UTF-8"),
         (f"a\t{VALID}", "U+0009"),
     ],
@@ -489,16 +489,16 @@ def test_a_byte_order_mark_before_a_key_is_skipped(site):
 
 
 @pytest.mark.parametrize("line_end", ["", "\n", " \r\n", "\r\n\r\n"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_hash_key_reads_a_file_with_a_byte_order_mark(encoding, line_end):
-    done = Admin().run("hash-key", "--cost", "4", stdin=f"\ufeff{VALID}{line_end}".encode(encoding))
+def test_hash_key_reads_a_file_with_a_byte_order_mark(line_end):
+    done = Admin().run("hash-key", "--cost", "4", stdin=f"\ufeff{VALID}{line_end}".encode())
 
     assert bcrypt.checkpw(VALID.encode(), done.out.strip().encode()), done.errors
 
 
-def test_utf_16_is_named_where_it_cannot_be_read(site):
-    assert "UTF-16" in Admin().run("hash-key", stdin=VALID.encode("utf-16-le")).errors
+def test_a_key_file_that_is_not_utf_8_is_refused(site):
+    for encoding in ("utf-16", "utf-16-le"):
+        assert "as UTF-8" in Admin().run("hash-key", stdin=VALID.encode(encoding)).errors
     root = site.directory / "utf-16"
     Admin().run("init", str(root), "--nodes", "b1")
     (root / "secrets" / "prometheus.key").write_text(VALID, "utf-16")
-    assert "prometheus.key looks like UTF-16" in Admin().run("init", str(root)).errors
+    assert "prometheus.key is not UTF-8" in Admin().run("init", str(root)).errors

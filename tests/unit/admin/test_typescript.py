@@ -184,7 +184,7 @@ def test_an_app_that_encrypts_is_refused():
         render(app, print)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_check_passes_however_the_file_was_saved_until_the_app_changes(tmp_path, monkeypatch, encoding):
     def run(queue, *options):
         (tmp_path / f"shop_{queue}.py").write_text(SOURCE.format(queue=queue))

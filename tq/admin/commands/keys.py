@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 import sys
 from typing import Annotated
@@ -14,7 +13,7 @@ from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import local_options
-from tq.credentials import BYTE_ORDER_MARK, damage_of, decode_key_file
+from tq.credentials import BYTE_ORDER_MARK, damage_of
 from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.parsing import namespace_in
 
@@ -93,7 +92,7 @@ def hash_key(
 
 def _key(given: str | None) -> bytes:
     if given is None:
-        given = _prompt() if sys.stdin.isatty() else _first_line(sys.stdin.buffer.readline(KEY_BYTES_MAX * 8))
+        given = _prompt() if sys.stdin.isatty() else _first_line()
     given = given.removeprefix(BYTE_ORDER_MARK)
     if damage := damage_of(given):
         raise typer.BadParameter(f"the key {damage}")
@@ -111,10 +110,10 @@ def _key(given: str | None) -> bytes:
     return content
 
 
-def _first_line(content: bytes) -> str:
-    """In little-endian UTF-16, `readline` stops before the second byte of the line feed."""
-    is_cut = content.startswith(codecs.BOM_UTF16_LE) and len(content) % 2
-    return decode_key_file(content + b"\x00" if is_cut else content).rstrip(" \t\r\n")
+def _first_line() -> str:
+    return (
+        sys.stdin.buffer.readline(KEY_BYTES_MAX * 8).decode("utf-8-sig", "surrogateescape").rstrip(" \t\r\n")
+    )
 
 
 def _prompt() -> str:

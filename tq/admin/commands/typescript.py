@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import sys
 from contextlib import redirect_stdout
@@ -42,13 +41,12 @@ def typescript(
 
 
 def _lines_of(path: Path) -> list[str]:
-    """Git may have changed its line ends, and PowerShell redirects to UTF-16."""
     try:
-        data = path.read_bytes()
+        return path.read_text(encoding="utf-8-sig").rstrip().splitlines()
     except OSError as error:
         raise failure(f"cannot read {path}: {error.strerror}") from None
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace").rstrip().splitlines()
+    except UnicodeDecodeError:
+        raise failure(f"{path} is not UTF-8 text; save it as UTF-8") from None
 
 
 COMMANDS = (

@@ -23,7 +23,6 @@ from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, install_script, template
 from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.config import BrokerConfig
-from tq.credentials import UTF_16_MARKS
 
 RAFT_SECRET = "raft"
 SECOND_RAFT_SECRET = "secrets/raft-second.key"
@@ -117,7 +116,7 @@ def _present_hosts(root: Path) -> list[str]:
 
 def _read_proxies(root: Path) -> list[str]:
     path = root / PROXIES
-    text = path.read_text(encoding="utf-8-sig", errors="replace") if path.exists() else ""
+    text = _read_text(path) if path.exists() else ""
     try:
         return sorted(parse_proxies(text))
     except InitFailed as error:
@@ -152,13 +151,17 @@ def _hash_of(key: str) -> str:
     return key_hashes.hash_of(key.encode(), roles.RANDOM_KEY_HASH_COST)
 
 
+def _read_text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8-sig")
+    except UnicodeDecodeError:
+        raise InitFailed(f"{path} is not UTF-8 text; save it as UTF-8") from None
+
+
 def _read_secret(path: Path) -> str:
     if not path.exists():
         raise InitFailed(f"{path} is missing; restore it. init never replaces a secret that may be in use")
-    content = path.read_bytes()
-    if content.startswith(UTF_16_MARKS) or b"\x00" in content:
-        raise InitFailed(f"{path} looks like UTF-16 text; save it as UTF-8")
-    secret = content.decode("utf-8-sig", "replace").strip()
+    secret = _read_text(path).strip()
     if not _SECRET.fullmatch(secret):
         raise InitFailed(f"{path} must hold one line of 16 to 72 letters, digits or ._+/=- in UTF-8")
     if path.stat().st_mode & 0o077:
@@ -168,7 +171,7 @@ def _read_secret(path: Path) -> str:
 
 def _update_founders(writer: Writer, hosts: Sequence[str]) -> list[str]:
     """Forget dropped founders: if one returns, it must join like any new node."""
-    listed = (writer.root / FOUNDERS).read_text(encoding="utf-8-sig", errors="replace")
+    listed = _read_text(writer.root / FOUNDERS)
     founders = [host for host in hosts if host in listed.replace(",", " ").lower().split()]
     if not founders and not _present_hosts(writer.root):  # all nodes are new, so there is no cluster to join
         founders = list(hosts)
