@@ -39,6 +39,8 @@ class RawClient:
         self._received = b""
         self._streams = 0
         self._pings = 0
+        self.goaway = b""
+        """The debug data of the server's GOAWAY."""
         self._ends: dict[int, bytes] = {}
         self._window = WINDOW_BYTES
         self._granted: Counter[int] = Counter()
@@ -128,6 +130,8 @@ class RawClient:
                 if frame.kind == SETTINGS and not frame.flags & ACK:
                     self._window = _settings(frame.body).get(WINDOW_SETTING, self._window)
                     self._socket.sendall(_frame(SETTINGS, ACK, 0, b""))
+                if frame.kind == GOAWAY:
+                    self.goaway = frame.body[8:]
                 if frame.kind == WINDOW_UPDATE:
                     self._granted[frame.stream] += int.from_bytes(frame.body)
                 if frame.kind == RESET or (frame.kind == HEADERS and frame.flags & END_STREAM):

@@ -1,9 +1,7 @@
 """How each port treats clients that ping often."""
 
 import asyncio
-from contextlib import closing, suppress
-
-import pytest
+from contextlib import closing
 
 from tests.integration.broker.api.grpc.raw import RawClient
 from tests.integration.broker.api.grpc.serving import serving
@@ -12,16 +10,23 @@ from tq.broker.api.grpc.server import LENIENT_PINGS, STRICT_PINGS
 PINGS = 20
 
 
-def count_answered_pings(address: str) -> int:
+def ping_often(address: str) -> tuple[int, bytes]:
+    """Return the number of answers, and the reason for which the server has dismissed the client.
+
+    After its GOAWAY, gRPC closes only once it has nothing to write. Until then it answers further pings.
+    """
     answered = 0
-    with closing(RawClient(address)) as client, suppress(ConnectionError):
-        while answered < PINGS and client.settled():
+    with closing(RawClient(address)) as client:
+        while answered < PINGS and not client.goaway and client.settled():
             answered += 1
-    return answered
+        return answered, client.goaway
 
 
-@pytest.mark.parametrize(("pings", "is_kept"), [(STRICT_PINGS, False), (LENIENT_PINGS, True)])
-async def test_only_the_lenient_port_keeps_a_client_that_pings_often(pings, is_kept) -> None:
+async def test_only_the_lenient_port_keeps_a_client_that_pings_often() -> None:
     async with serving() as api:
-        host, port = await api.server.open("127.0.0.1", 0, pings=pings)
-        assert (await asyncio.to_thread(count_answered_pings, f"{host}:{port}") == PINGS) is is_kept
+        strict, lenient = [
+            await api.server.open("127.0.0.1", 0, pings=each) for each in (STRICT_PINGS, LENIENT_PINGS)
+        ]
+
+        assert (await asyncio.to_thread(ping_often, "{}:{}".format(*strict)))[1] == b"too_many_pings"
+        assert await asyncio.to_thread(ping_often, "{}:{}".format(*lenient)) == (PINGS, b"")
