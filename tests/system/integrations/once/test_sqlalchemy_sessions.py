@@ -1,6 +1,7 @@
 """`Once` with the sessions that applications have: routing, scoped, and bound to several databases."""
 
 import asyncio
+import gc
 from contextlib import suppress
 
 import pytest
@@ -23,7 +24,6 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from tests.support.logged import logged
 from tests.system.integrations.once.contract import CONFLICTS, fail
 from tests.system.integrations.once.databases import query, with_driver
 from tq import App, TaskFailed
@@ -270,20 +270,110 @@ def test_a_step_returns_its_connection_and_leaves_no_stale_object(program, url, 
     assert program.stages() == [6]
 
 
-@pytest.mark.parametrize("keeps_objects", [False, True])
-def test_steps_warn_once_if_they_detach_the_tasks_objects(program, keeps_objects):
+def commit(program, db, order):
+    db.commit()
+
+
+def commit_beside_a_fresh_copy(program, db, order):
+    fresh = db.get(Order, 1)
+    db.commit()
+    assert fresh.stage == 7
+    db.commit()
+
+
+def commit_in_a_step_that_has_a_conflict(program, db, order):
+    conflicts = [text(CONFLICTS["postgresql"])]
+
+    def conflict(db, _):
+        if conflicts:
+            db.connection().execute(conflicts.pop())
+
+    event.listen(db, "after_flush", conflict)
+    program.step("shipped", lambda db: None)
+    assert not conflicts
+
+
+def merge_and_change(program, db, order):
+    order.stage = 6
+    db.merge(order).stage = 7
+    db.flush()
+    db.commit()
+
+
+@pytest.mark.parametrize("expires", [False, True])
+@pytest.mark.parametrize(
+    "save", [commit, commit_beside_a_fresh_copy, commit_in_a_step_that_has_a_conflict, merge_and_change]
+)
+def test_the_next_commit_saves_a_change_to_an_object_that_a_step_has_detached(program, save, expires):
+    program.use(bind=program.engine(), expire_on_commit=expires)
+
     def fulfil(db):
-        orders = []
-        for name in ("paid", "shipped"):
-            if keeps_objects:
-                orders.append(load(db))
-            program.step(name, advance)
+        order = load(db)
+        program.step("paid", advance)
+        order.stage = 7
+        save(program, db, order)
+        program.step("packed", advance)
+        db.commit()  # it does not save the change again
 
-    with logged() as log:
+    program.run(fulfil)
+
+    assert program.stages() == [8]
+
+
+def test_a_detached_object_is_saved_even_if_the_task_has_dropped_it(program):
+    def change(db):
+        order = load(db)
+        program.step("paid", advance)
+        order.stage = 7
+
+    program.run(lambda db: (change(db), gc.collect(), db.commit())[0])
+
+    assert program.stages() == [7]
+
+
+@pytest.mark.parametrize("end", ["rollback", "close"])
+def test_a_rollback_discards_a_change_to_a_detached_object(program, end):
+    def fulfil(db):
+        order = load(db)
+        program.step("paid", advance)
+        order.stage = 7
+        getattr(db, end)()
+        db.commit()
+
+    program.run(fulfil)
+
+    assert program.stages() == [1]
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("has_read", [False, True])
+def test_a_step_that_leaves_writes_in_another_session_is_refused(program, url, write, has_read):
+    program.once = Once(program.sessions.session_factory, Base.metadata)
+
+    def fulfil(db):
+        if has_read:
+            db.get(Order, 1)
+        try:
+            program.step("new", lambda _: WRITES[write](db, 5) and None)
+        finally:
+            db.commit()
+
+    with pytest.raises(TaskFailed, match="BadRequest.*writes in another session.*first argument"):
         program.run(fulfil)
+    assert (program.stages(), query(url, "SELECT step FROM tq_once")) == ([0], [])
 
-    assert log.text.count("detaches the Order objects") == int(keeps_objects)
-    assert program.stages() == [2]
+
+def test_a_step_may_read_through_another_session_that_has_earlier_writes(program):
+    program.once = Once(program.sessions.session_factory, Base.metadata)
+
+    def fulfil(db):
+        WRITES["text"](db, 5)
+        program.step("paid", lambda own: setattr(own.get(Order, 1), "stage", db.get(Order, 2).stage + 1))
+        db.commit()
+
+    program.run(fulfil)
+
+    assert sorted(program.stages()) == [5, 6]
 
 
 def test_the_try_after_a_conflict_still_has_the_tasks_objects(program):

@@ -1,0 +1,68 @@
+"""A failed attempt leaves no write in a scoped SQLAlchemy session for its retry or the next task."""
+
+import pytest
+
+JOBS = """
+    from sqlalchemy import create_engine, insert, orm, select, text
+
+    class Base(orm.DeclarativeBase): ...
+
+    class Debit(Base):
+        __tablename__ = "debits"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        cents: orm.Mapped[int]
+
+    engine = create_engine("sqlite:///shop.db")
+    db = orm.scoped_session(orm.sessionmaker(engine, expire_on_commit=False))
+    cache = []
+
+    @app.task
+    def prepare():
+        Base.metadata.create_all(engine)
+        db.add(row := Debit(cents=1))
+        db.commit()
+        cache.append(row)
+
+    WRITES = {
+        "add": lambda: db.add(Debit(cents=5)),
+        "flush": lambda: (db.add(Debit(cents=5)), db.flush()),
+        "assign": lambda: setattr(db.get(Debit, 1), "cents", 5),
+        "delete": lambda: db.delete(db.get(Debit, 1)),
+        "statement": lambda: db.execute(insert(Debit).values(cents=5)),
+        "text": lambda: db.execute(text("update debits set cents = 5")),
+        "connection": lambda: db.connection().exec_driver_sql("INSERT INTO debits VALUES (7, 5)"),
+        "read": lambda: db.scalars(select(Debit)).all(),
+    }
+
+    @app.task
+    def fail(write):
+        WRITES[write]()
+        raise ValueError
+
+    @app.batch(size=1, wait=0.01)
+    def fail_in_batch(items):
+        WRITES["add"]()
+        raise ValueError
+
+    @app.task
+    def commit():
+        is_cached = "cents" in vars(cache[0])
+        db.commit()
+        return is_cached, db.scalars(select(Debit.cents)).all()
+"""
+
+
+@pytest.mark.parametrize("kind", ["thread", "process"])
+def test_writes_are_rolled_back_and_cached_rows_are_kept_otherwise(project, kind):
+    project.write(JOBS)
+    project.start("--kind", kind, "--concurrency", "1")
+    project.result(project.send("prepare"))
+
+    def commit_after(*task):
+        assert project.finished(project.send(*task)).error.startswith("ValueError")
+        return project.result(project.send("commit"))
+
+    assert commit_after("fail", "read") == [True, [1]]
+    for write in ("add", "flush", "assign", "delete", "statement", "text", "connection"):
+        assert commit_after("fail", write)[1] == [1], write
+    assert commit_after("fail_in_batch", 1)[1] == [1]
