@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import threading
 import time
+from functools import partial
 from typing import Protocol
+
+monotonic_s = partial(time.monotonic)
+"""The clock of network deadlines. freezegun replaces the function in every module, but not in a `partial`."""
 
 
 class Clock(Protocol):

@@ -10,6 +10,7 @@ from tq import App, BadRequest
 from tq.app.idempotency import derive_id, derive_key
 from tq.app.values.serialization import pack_result, unpack_result
 from tq.ids import to_text
+from tq.masked_urls import mask_urls
 from tq.parsing import duration_ms
 
 
@@ -55,3 +56,10 @@ def test_keys(vector):
     key = task.prepare(**vector["input"]).task.spec_with(b"").flow.fair_key
 
     assert key == vector["key"] if vector["key"] is not None else "#" in key
+
+
+@vectors("masked_urls")
+def test_masked_urls(vector):
+    masked = vector.get("masked", vector["text"])
+
+    assert mask_urls(vector["text"]) == mask_urls(masked) == masked

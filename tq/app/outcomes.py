@@ -6,11 +6,22 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from tq.app.control import INTENDED_ATTRIBUTE, Fatal, RetryLater, Snooze, Stopped, is_final, marked_outcome
+from tq.app.control import (
+    INTENDED_ATTRIBUTE,
+    Fatal,
+    RetryLater,
+    Snooze,
+    Stopped,
+    is_final,
+    is_refused_worker,
+    marked_outcome,
+)
 from tq.task import PAUSE_ALL
 
 if TYPE_CHECKING:
     from tq.app.definition import Definition
+
+REFUSED_KEY_DELAY_S = 5
 
 
 class Meaning(IntEnum):
@@ -114,6 +125,8 @@ def _members(error: BaseException, definition: Definition | None) -> Iterator[tu
         outcome = marked_outcome(each)
         if outcome is not None and (isinstance(outcome, Fatal) or is_retryable is not False):
             each = outcome
+        elif is_refused_worker(each):
+            each = Snooze(REFUSED_KEY_DELAY_S)
         if isinstance(each, BaseExceptionGroup):
             pending += [(member, is_retryable) for member in reversed(each.exceptions)]
         else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import ssl
-import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -13,6 +12,7 @@ from itertools import combinations
 from typing import cast
 
 from tq.client.transport.sync_connection import ClientConnection
+from tq.clock import monotonic_s
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import Cluster, GetCluster
 from tq.parsing import Address
@@ -45,7 +45,7 @@ def _nodes_at(address: Address, api_key: str, tls: ssl.SSLContext | None) -> set
     try:
         connection = ClientConnection.open(address, token=api_key, tls=tls, timeout_s=PROBE_SECONDS)
         with closing(connection):
-            members = cast(Cluster, connection.call(GetCluster(), time.monotonic() + PROBE_SECONDS)).members
+            members = cast(Cluster, connection.call(GetCluster(), monotonic_s() + PROBE_SECONDS)).members
         if any(member.address for member in members):
             return {(member.node_id, member.address) for member in members}
         # A single broker has no peer address, and usually the default node id.

@@ -6,7 +6,6 @@ import _thread
 import asyncio
 import socket
 import ssl
-import time
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
@@ -14,6 +13,7 @@ from math import inf
 from types import BuiltinFunctionType
 from typing import TypeVar
 
+from tq.clock import monotonic_s
 from tq.dialling.lookups import literal, look_up_in_background, record_answer
 from tq.dialling.routes import REPEAT_S, STAGGER_S, Dial, Endpoint, Failure, Route
 from tq.host import socket_error
@@ -91,7 +91,7 @@ def _join_lookup(route: Route) -> Awaitable[Sequence[Endpoint]]:
 
 
 async def _look_up_on_loop(route: Route) -> Sequence[Endpoint]:
-    began_s = time.monotonic()
+    began_s = monotonic_s()
     if kept := route.kept(began_s):
         return kept
     rows = await asyncio.get_running_loop().getaddrinfo(*route.address, type=socket.SOCK_STREAM)

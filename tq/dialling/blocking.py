@@ -5,10 +5,10 @@ from __future__ import annotations
 import selectors
 import socket
 import ssl
-import time
 from collections import deque
 from typing import cast
 
+from tq.clock import monotonic_s
 from tq.dialling.lookups import literal, look_up
 from tq.dialling.routes import REPEAT_S, SLOW_LOOKUP_S, STAGGER_S, Dial, Endpoint, Failure
 from tq.host import socket_error
@@ -23,11 +23,11 @@ def connect(
     """Return a connected socket, and the deadline for the caller's own handshake. Raises OSError.
 
     timeout_s: for TCP, TLS and that handshake. It starts after the lookup.
-    deadline: for everything, on time.monotonic. A lookup may overrun it.
+    deadline: for everything, on monotonic_s. A lookup may overrun it.
     """
-    began_s = time.monotonic()
+    began_s = monotonic_s()
     found = literal(dial.address) or look_up(dial.route)
-    now_s = time.monotonic()
+    now_s = monotonic_s()
     dial.found(found, now_s - began_s)
     if now_s >= deadline and dial.lookup_s >= SLOW_LOOKUP_S:
         raise dial.lookup_timed_out()
@@ -46,7 +46,7 @@ def connect(
 
 
 def _start_tls(dial: Dial, sock: socket.socket, tls: ssl.SSLContext, deadline: float) -> ssl.SSLSocket:
-    sock.settimeout(max(deadline - time.monotonic(), TIMEOUT_S_MIN))
+    sock.settimeout(max(deadline - monotonic_s(), TIMEOUT_S_MIN))
     try:
         return tls.wrap_socket(sock, server_hostname=dial.address.host)
     except TimeoutError:
@@ -61,7 +61,7 @@ def _open_single(dial: Dial, timeout_s: float) -> tuple[socket.socket, Endpoint]
     (endpoint,) = dial.endpoints
     if not dial.is_repeated or timeout_s <= REPEAT_S:
         return _open(endpoint, timeout_s)
-    began_s = time.monotonic()
+    began_s = monotonic_s()
     sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
     try:
         sock.settimeout(REPEAT_S)
@@ -70,7 +70,7 @@ def _open_single(dial: Dial, timeout_s: float) -> tuple[socket.socket, Endpoint]
         return _race(dial, timeout_s - REPEAT_S, begun=sock)
     except BaseException as error:
         sock.close()
-        if not isinstance(error, OSError) or time.monotonic() - began_s < REPEAT_S:
+        if not isinstance(error, OSError) or monotonic_s() - began_s < REPEAT_S:
             raise
         # A socket class that tunnels, such as that of PySocks, gives up for good at its timeout.
         return _open(endpoint, timeout_s - REPEAT_S)
@@ -95,7 +95,7 @@ def _race(dial: Dial, timeout_s: float, begun: socket.socket | None = None) -> t
 
     begun: a socket that is still connecting to the first endpoint.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic_s() + timeout_s
     waiting = deque(dial.endpoints)
     repeats = dial.repeats()
     with selectors.DefaultSelector() as opening:
@@ -103,7 +103,7 @@ def _race(dial: Dial, timeout_s: float, begun: socket.socket | None = None) -> t
             if begun is not None:
                 opening.register(begun, selectors.EVENT_WRITE, waiting.popleft())
             while waiting or opening.get_map():
-                if (left_s := deadline - time.monotonic()) <= 0:
+                if (left_s := deadline - monotonic_s()) <= 0:
                     raise TimeoutError
                 if endpoint := waiting.popleft() if waiting else next(repeats, None):
                     try:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Any
 
+from tq.clock import monotonic_s
 from tq.dialling.routes import LOOKUP_S_MAX, SLOW_LOOKUP_S, Endpoint, Route
 from tq.parsing import Address
 
@@ -26,13 +26,13 @@ def literal(address: Address) -> Sequence[Endpoint]:
 
 def look_up(route: Route) -> Sequence[Endpoint]:
     """Return the route's endpoints. Nothing can interrupt it. Raises OSError."""
-    began_s = time.monotonic()
+    began_s = monotonic_s()
     if kept := route.kept(began_s):
         return kept
     try:
         rows = socket.getaddrinfo(route.address.host, route.address.port, 0, socket.SOCK_STREAM)
     except OSError as error:
-        route.looked_up(error, began_s, time.monotonic())
+        route.looked_up(error, began_s, monotonic_s())
         raise
     return record_answer(route, rows, began_s)
 
@@ -40,7 +40,7 @@ def look_up(route: Route) -> Sequence[Endpoint]:
 def record_answer(route: Route, rows: Sequence[tuple[Any, ...]], began_s: float) -> Sequence[Endpoint]:
     """Tell the route what `getaddrinfo` has just returned, and return those endpoints."""
     found = list(dict.fromkeys(Endpoint(row[0], row[4]) for row in rows))
-    route.looked_up(found, began_s, time.monotonic())
+    route.looked_up(found, began_s, monotonic_s())
     return found
 
 
@@ -71,8 +71,8 @@ def look_up_in_background(route: Route) -> Future[Sequence[Endpoint]]:
 
 def look_up_ahead(first: Route, *others: Route) -> None:
     """Wait for a slow name server now, so that the next attempts on these routes need not."""
-    began_s = time.monotonic()
+    began_s = monotonic_s()
     with suppress(OSError):  # the attempt reports it
         look_up(first)
-    if time.monotonic() - began_s >= SLOW_LOOKUP_S:
+    if monotonic_s() - began_s >= SLOW_LOOKUP_S:
         wait(list(map(look_up_in_background, others)), LOOKUP_S_MAX)

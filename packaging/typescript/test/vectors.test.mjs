@@ -9,7 +9,9 @@ import { FrameReader } from "../dist/transport/frames.js";
 import { unpackCall } from "../dist/values/calls.js";
 import { pack } from "../dist/values/pack.js";
 import { unpack } from "../dist/values/unpack.js";
+import { describe } from "../dist/working/error-text.js";
 import { deriveId, deriveKey } from "../dist/working/idempotency.js";
+import { maskUrls } from "../dist/working/masked-urls.js";
 
 const BAD_REQUEST = { name: "BadRequest" };
 
@@ -38,6 +40,22 @@ for (const { typescript, msgpack, isOneWay } of vectors("values")) {
     if (!isOneWay && !(value instanceof Date))
       assert.equal(Buffer.from(pack(value, "it", Infinity)).toString("hex"), msgpack);
     assert.throws(() => unpack(packed.subarray(0, -1), "it"), BAD_REQUEST);
+  });
+}
+
+for (const { text, masked = text } of vectors("masked_urls")) {
+  test(`the URLs in ${text}`, () => {
+    assert.equal(maskUrls(text), masked);
+    assert.ok(describe(new Error("failed", { cause: new Error(text) })).includes(masked));
+  });
+}
+
+for (const unit of ["a", "/", "?", "=", "=)", ":", "1", "://", "://a:", "://a:b/", "/?a=", "@", " "]) {
+  test(`a megabyte of "${unit}" is masked in linear time`, () => {
+    for (const start of ["", "x://u:", "/?a="]) {
+      const line = `${start}${unit.repeat(1_000_000 / unit.length)} x://u:SECRET@h/?k=SECRET`;
+      assert.ok(maskUrls(line).endsWith(" x://u:***@h/?k=***"));
+    }
   });
 }
 

@@ -514,12 +514,16 @@ def test_a_task_that_has_saved_only_a_compensation_waits_while_its_key_is_refuse
     assert effects == ["charged", "charged"]
 
 
-def test_a_first_step_does_not_repeat_for_ever_if_the_apps_key_is_wrong(tq_app, app, effects, monkeypatch):
-    app.task(name="charge")(lambda: current().step("charge", effects, "charged")).send()
-    monkeypatch.setattr(tq_app.client, "call", refuse_the_key)
+def test_a_refused_key_at_the_first_save_uses_no_retry(tq_app, app, effects, monkeypatch):
+    handle = app.task(name="charge", max_retries=0)(
+        lambda: current().step("charge", effects, "charged")
+    ).send()
+    with monkeypatch.context() as refusals:
+        refusals.setattr(tq_app.client, "call", refuse_the_key)
+        tq_app.drain()
 
-    assert [sent.status for sent in tq_app.drain()] == ["dead_letter"]
-    assert effects == ["charged"]
+    tq_app.finish(handle)
+    assert effects == ["charged", "charged"]
 
 
 def test_a_parent_frees_its_slot_while_the_queue_is_full(tq_app, app, double, monkeypatch):

@@ -5,11 +5,10 @@ from __future__ import annotations
 import concurrent.futures
 import os
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
-from tq.clock import sleep_interruptibly
+from tq.clock import monotonic_s, sleep_interruptibly
 
 
 class Signal:
@@ -41,7 +40,7 @@ class Signal:
 
 def clock() -> Callable[[], float]:
     """Return the clock that deadlines use, in seconds."""
-    return time.monotonic
+    return monotonic_s
 
 
 def pause(seconds: float) -> None:

@@ -5,6 +5,7 @@
 
 import { ERROR_CHARS_MAX } from "../generated/constants.js";
 import { shorten, show } from "../text.js";
+import { maskUrls } from "./masked-urls.js";
 
 const ORIGINS_MAX = 1_000;
 const DESCRIBED_MAX = 10;
@@ -29,7 +30,7 @@ export function describe(error: unknown): string {
   try {
     const texts = [...originsOf(error)].slice(0, DESCRIBED_MAX).map((each) => headline(each) + frames(each));
     const prefix = isErrorLike(error) ? "" : "the handler threw ";
-    return shorten(prefix + texts.join("\nCaused by: "), ERROR_CHARS_MAX);
+    return shorten(maskUrls(prefix + texts.join("\nCaused by: ")), ERROR_CHARS_MAX);
   } catch {
     return "the handler threw a value whose properties cannot be read";
   }

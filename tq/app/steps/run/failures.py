@@ -27,6 +27,7 @@ from tq.app.values.classes import ValueTypes
 from tq.app.values.encryption import encrypt
 from tq.errors import TqError
 from tq.limits import STEP_BYTES_MAX
+from tq.masked_urls import mask_urls
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
 
 _UNSAVED_RESULT = "_tq_is_unsaved_result"
@@ -89,7 +90,8 @@ class Failures:
         failure = _Failure(key, self._tracker.raised(error), function=function, began_s=began_s)
         failure.position, failure.emitted_count = position, emitted_count
         encryption = self._replay.values.encryption
-        message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
+        # The message repeats the exception's arguments.
+        message = mask_urls(safe_text(replay_as)) if encryption is None else ""
         failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
         try:
             # Serialized now, because the handler may change the exception.

@@ -1,6 +1,6 @@
 /** The requests of one run. They are fenced by its lease and idempotent, so they are repeated through an outage. */
 
-import { LeaseLost, QueueFull, TqError } from "../../errors.js";
+import { AuthenticationFailed, LeaseLost, QueueFull, TqError } from "../../errors.js";
 import { Cause, STEP_BYTES_MAX } from "../../generated/constants.js";
 import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
@@ -88,9 +88,11 @@ export class Link {
           attempt.stop("its lease was lost");
           throw attempt.stopped ?? new Stopped("its lease was lost");
         }
-        if (!(error instanceof TqError) || error.outcome === "rejected") throw error;
+        // A refused key, as during a change of keys, says nothing about the task.
+        const needsAnotherKey = error instanceof AuthenticationFailed;
+        if (!(error instanceof TqError) || (error.outcome === "rejected" && !needsAnotherKey)) throw error;
         // A full queue may need this slot in order to shrink.
-        if (tries === TRIES_MAX || error instanceof QueueFull) {
+        if (tries === TRIES_MAX || error instanceof QueueFull || needsAnotherKey) {
           attempt.warn("step_postponed", error.message);
           throw new EndRun({ cause: Cause.SNOOZED, delayMs: POSTPONE_MS });
         }

@@ -1,0 +1,90 @@
+"""A broker's refusal of the worker's own key requeues a task, without using a retry."""
+
+import json
+import signal
+from contextlib import ExitStack
+
+import bcrypt
+import pytest
+
+from lab.processes import TCP_ONLY, broker_address
+from tests.support.brokers import start_broker
+from tests.support.waiting import wait_until
+from tests.system.worker.conftest import Project
+
+JOBS = """
+    import pathlib
+    from tq import Client
+
+    def pause():
+        pathlib.Path(current().task_id).touch()
+        while not pathlib.Path("refused").exists():
+            time.sleep(0.01)
+
+    @app.task(queue=QUEUE)
+    def child(): ...
+
+    @app.task
+    def first_step():
+        current().step("charge", pause)
+
+    @app.task
+    async def first_call():
+        await asyncio.to_thread(pause)
+        await current().acall("child", child.s())
+
+    @app.task
+    def first_wait():
+        pause()
+        current().sleep("nap", 0.01)
+
+    @app.task(retry_on=KeyError)
+    def plain_send():
+        pause()
+        child.send()
+
+    @app.task
+    def own_client():
+        Client(os.environ["ADDRESS"], api_key="wrong").stats()
+"""
+TASKS = ("first_step", "first_call", "first_wait", "plain_send")
+
+
+def write_keys(config, *keys):
+    listed = [
+        {
+            "name": key,
+            "key_hash": bcrypt.hashpw(key.encode(), bcrypt.gensalt(4)).decode(),
+            "permissions": ["admin"],
+        }
+        for key in keys
+    ]
+    config.write_text(json.dumps({"auth": {"enabled": True, "api_keys": listed}}))
+
+
+@pytest.mark.parametrize("kind", ["thread", "process"])
+def test_tasks_outlast_a_change_of_keys(tmp_path, kind):
+    write_keys(config := tmp_path / "broker.yaml", "operator", "worker")
+    with (
+        start_broker(tmp_path / "broker", *TCP_ONLY, "--config", str(config)) as broker,
+        ExitStack() as stack,
+    ):
+        project = Project(tmp_path, address := broker_address(broker), stack)
+        project.connect(address, api_key="operator")
+        project.write(JOBS)
+        worker = project.start("--api-key", "worker", "--kind", kind, env={"ADDRESS": address})
+        assert project.finished(project.send("own_client")).error.startswith("tq.errors.AuthenticationFailed")
+        task_ids = [project.send(name) for name in TASKS]
+        wait_until(lambda: all((tmp_path / each).exists() for each in task_ids), what=worker.log_tail)
+
+        write_keys(config, "operator")
+        broker.send(signal.SIGHUP)
+        broker.wait_for_event("reloaded")
+        (tmp_path / "refused").touch()
+        wait_until(
+            lambda: worker.log_path.read_text().count("step_postponed") >= len(TASKS), what=worker.log_tail
+        )
+        write_keys(config, "operator", "worker")
+        broker.send(signal.SIGHUP)
+
+        assert [project.finished(each).error for each in task_ids] == [""] * len(TASKS)
