@@ -12,13 +12,14 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
 
 from tq.app.address_hints import cure_for, warn_if_module_name
+from tq.app.control import mark_refused_worker
 from tq.app.hints import warn_once
 from tq.app.namespace_checks import Destination
 from tq.app.send_hooks import SendHooks
 from tq.app.shared_locks import new_shared_lock
 from tq.app.values.encrypted_text import AnyClient, give_keys
 from tq.credentials import mask_address, optional_key
-from tq.errors import BadRequest, BrokerUnavailable, TqError
+from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, TqError
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Address, Duration, Location, duration_s, parse_location
 
@@ -203,7 +204,9 @@ class AppConnection:
         self._is_connected = True
         _CONNECTED.add(self)
         on_outage = partial(_warn_of_outage, self._broker_addr, client._options.addresses)
-        client._options = replace(client._options, on_outage=on_outage)
+        worker = self._followed_worker()
+        on_refusal = _note_refused_worker if worker and worker["api_key"] == self._key() else None
+        client._options = replace(client._options, on_outage=on_outage, on_refusal=on_refusal)
         return give_keys(client, self._encryption)
 
     def submit_workflow(self, root: Node) -> str:
@@ -244,7 +247,7 @@ class AppConnection:
         Other Apps in the process follow if they have no address, or the namespace that the worker replaces.
         """
         own, worker = _location(self._addresses()), _location(dialing["addresses"])
-        # Without namespaces, an App that has an address keeps it, as in earlier releases.
+        # Without namespaces, an App that has an address keeps it.
         is_moved = own != worker and bool(own.namespace or worker.namespace)
         AppConnection._replaced = _Replaced(own, self._key()) if is_moved else None
         AppConnection._worker_settings = dialing
@@ -329,6 +332,11 @@ class AppConnection:
 
     def _mark_has_tasks(self) -> None:
         _WITH_TASKS[self] = None
+
+
+def _note_refused_worker(error: AuthenticationFailed) -> None:
+    mark_refused_worker(error)
+    warn_once(f"the broker refuses the worker's key, so tasks that need it wait and run again: {error.text}")
 
 
 def _warn_of_outage(broker_addr: object, addresses: Sequence[Address], error: TqError) -> None:

@@ -1,9 +1,9 @@
-"""A SQLModel row is sent as it is, with warnings."""
+"""A SQLModel row is sent only if all its columns are loaded."""
 
 import pytest
 from sqlmodel import Field, Session, SQLModel, create_engine
 
-from tq import App
+from tq import App, BadRequest
 from tq.app.hints import warn_once
 
 app = App()
@@ -32,13 +32,13 @@ def session():
     engine.dispose()
 
 
-def test_unloaded_columns_are_named_and_not_loaded(tq_app, session, caplog):
+def test_unloaded_columns_are_refused_and_not_loaded(tq_app, session):
     session.add(row := Export(format="pdf"))
     session.commit()
 
-    format_of.send(row)
+    with pytest.raises(BadRequest, match=r"format, id; call session.refresh\(row\)"):
+        format_of.send(row)
 
-    assert "format, id; they arrive as defaults" in caplog.text
     assert not session.in_transaction()
 
 

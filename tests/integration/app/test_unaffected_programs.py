@@ -6,8 +6,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppres
 
 import pytest
 
-from tq.app.context import TaskContext
-
 # Steps beside a failure
 
 
@@ -379,11 +377,3 @@ def test_probing_for_an_idempotency_key_between_steps_finds_none(tq_app, deploys
         return getattr(ctx, "idempotency_key", "none")
 
     assert tq_app.finish(deploys.start(code)) == "none"
-
-
-def test_a_subclass_of_the_context_can_have_its_own_idempotency_key():
-    class Fake(TaskContext):
-        def __init__(self):
-            self.idempotency_key = "mine"
-
-    assert Fake().idempotency_key == "mine"

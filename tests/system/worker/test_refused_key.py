@@ -82,7 +82,7 @@ def test_tasks_outlast_a_change_of_keys(tmp_path, kind):
         broker.wait_for_event("reloaded")
         (tmp_path / "refused").touch()
         wait_until(
-            lambda: worker.log_path.read_text().count("step_postponed") >= len(TASKS), what=worker.log_tail
+            lambda: all(project.client.get_task(each).attempts for each in task_ids), what=worker.log_tail
         )
         write_keys(config, "operator", "worker")
         broker.send(signal.SIGHUP)

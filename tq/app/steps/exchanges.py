@@ -87,10 +87,9 @@ class Exchanges:
     With `is_save`, an exchange records something that has already happened, so a cancel does not end it.
     """
 
-    def __init__(self, context: RunningTask, app: StepApp, has_saved_steps: Callable[[], bool]) -> None:
+    def __init__(self, context: RunningTask, app: StepApp) -> None:
         self._context = context
         self._app = app
-        self._has_saved_steps = has_saved_steps
 
     def run(self, key: Key, exchange: Exchange[T], *, is_save: bool = False) -> T:
         try:
@@ -146,9 +145,8 @@ class Exchanges:
             raise Stopped("its lease was lost") from None
         if isinstance(call, BestEffort) and (not call.is_repeated or error.outcome is Outcome.REJECTED):
             return exchange.send(None), 0
-        # During a change of keys, failing would compensate the task. Without a saved step there is nothing to
-        # compensate, and a later run would call the first step again before it noticed the refusal.
-        needs_another_key = isinstance(error, AuthenticationFailed) and self._has_saved_steps()
+        # A refused key, as during a change of keys, says nothing about the task.
+        needs_another_key = isinstance(error, AuthenticationFailed)
         if error.outcome is Outcome.REJECTED and not needs_another_key:
             rejection = refusal(key, error)
             rejection.__suppress_context__ = True

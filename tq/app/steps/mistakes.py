@@ -45,7 +45,7 @@ class Mistakes:
         replay = self._replay
         new_undo_tasks = {replay.fingerprint(key).function for key in new if key.kind == COMPENSATION}
         if new_undo_tasks:
-            new_undo_tasks.add("")  # the task of a compensation that 0.4.0 saved is unknown
+            new_undo_tasks.add("")  # the task of a compensation without a fingerprint is unknown
 
         def may_be_repeated(key: Key) -> bool:
             if key.kind == COMPENSATION:  # it stays registered, so only a new one of its task repeats it

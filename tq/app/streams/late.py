@@ -26,7 +26,7 @@ from tq.app.streams.references import Reference
 
 GRACE_S_MAX = 3.0
 UNKNOWN_PAUSE_MS = 1_000
-"""Assumed for values that no saved step refers to: the last of a run, and those from release 0.3.0."""
+"""Assumed for values that no saved step refers to: the last of a run, and those of old steps."""
 PAUSE_FACTOR, PAUSE_SLACK_MS = 1.5, 50
 """How much longer than before a pause may take."""
 STALL_S = 0.02

@@ -19,7 +19,7 @@ class Reference(NamedTuple):
     """Identifies values in a task's stream.
 
     numbers: their item numbers, which `unpack` sorts.
-    pauses: the items of `LateValues.pauses`. Release 0.3.0 cannot read a reference that has them.
+    pauses: the items of `LateValues.pauses`.
     """
 
     numbers: list[int]

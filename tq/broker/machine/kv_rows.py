@@ -1,7 +1,7 @@
 """The rows of the key-value store. They are read on demand and never held in memory.
 
 They share KV_TABLE with task metadata, behind a first byte that no sequence number has. A column family of
-their own would keep tq 0.1.0 from opening a directory that is still at cluster version 1.
+their own would change the format of stored directories.
 
     t                                      -> Totals
     k | key                                -> KeyRecord

@@ -18,7 +18,7 @@ from tq import BadRequest, Client, Outcome, RateLimited, TqError
 from tq.integrations.celery.settings import PREFIX_OPTIONS
 
 KEY = "celery:application"
-"""It has a sealed field `SETTING QUEUE` for each pair. The fields without a queue are those of tq 0.3.0."""
+"""It has a sealed field `SETTING QUEUE` for each pair. Old fields without a queue are ignored."""
 SETTINGS = (*PREFIX_OPTIONS, "broker_vhost")
 USERS = ("first-user", "second-user")
 """With a queue, these name the fields that hold all the settings of an application that uses it."""
@@ -64,7 +64,7 @@ class SharedQueueCheck:
 
     def _other_users(self, queue: str) -> Iterator[str]:
         with _unless_refused():
-            for name in (*USERS, *SETTINGS):  # tq 0.4.0 records only the latter
+            for name in (*USERS, *SETTINGS):  # an old record has only the latter
                 value = self._client.kv.get(KEY, field=f"{name} {queue}", call_timeout=CALL_SECONDS)
                 if value is not None and name in USERS:
                     yield value.decode("utf-8", "replace")

@@ -42,7 +42,7 @@ class GivenAnswer:
         """That of its last request or end marker in `saved`."""
         self._is_judged = bool(requests) and runs.step_name(f"{agent}__{REPEATED_RUN}") not in saved
         self.is_whole_run = False
-        """Whether it is known that the saved requests are those of one run. Release 0.5.0 did not say."""
+        """Whether it is known that the saved requests are those of one run. Old steps do not say."""
         if self._is_judged:
             self._read_history(set(requests))
 
@@ -81,7 +81,7 @@ class GivenAnswer:
         return runs.step_name(f"{self._agent}__end.{number}.{requests}")
 
     def _has_ended_with_rejection(self) -> bool:
-        """Whether the last saved answer failed the task. Release 0.5.0 saved no end marker after that."""
+        """Whether the last saved answer failed the task. Old histories have no end marker after that."""
         rejected, retried = (
             runs.step_name(f"{self._agent}__{each} turn {self._expected}") for each in ("rejected", "retry")
         )

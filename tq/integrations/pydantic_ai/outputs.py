@@ -28,7 +28,7 @@ async def save_output(
     )
     with runs.naming(place):
         step, unsaved_step = (runs.step_name(f"{run.agent}__{each}") for each in ("output", "unsaved_output"))
-    # In 0.4.0 it was no step, so any steps inside it were saved under other names.
+    # In an old history it is no step, so any steps inside it have other names.
     if run.names and step not in run.names and not await task.apatched(step):
         call.warn("was not saved by the code that first called it")
         return await process()

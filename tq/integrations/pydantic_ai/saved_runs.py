@@ -1,6 +1,6 @@
 """Finds the steps that earlier runs of the task saved for an agent run.
 
-A request's name has its mode and model, as in 0.4.0, so that both releases can serve one task. A replay
+A request's name has its mode and model. A replay
 ignores those: it takes the agent run's requests in the order in which they were saved.
 """
 
@@ -73,7 +73,7 @@ class SavedRun:
         return any(name.startswith(f"{self.agent}__") and name.endswith(ending) for name in names)
 
     def on_first_response(self, digest: str, saved_digest: str | None) -> None:
-        """Compare the prompt with that of the saved request. Release 0.5.0 saved no digest."""
+        """Compare the prompt with that of the saved request. An old one has no digest."""
         self.answer.is_whole_run = self.numbered is not None or saved_digest is not None
         if self.numbered is not None and saved_digest not in (None, digest):
             self.numbered.on_changed_prompt()

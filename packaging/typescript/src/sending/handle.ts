@@ -90,9 +90,6 @@ export class Handle<Result = unknown> {
    * With `compensate: false`, neither the task's compensations nor those of its unfinished children run.
    * Rejects with InvalidStatus if the task has ended, or if it is running and `force` is not set.
    */
-  cancel(options?: Abortable & { force?: boolean }): Promise<void>;
-  // eslint-disable-next-line @typescript-eslint/unified-signatures -- the released signature is pinned as text
-  cancel(options?: Abortable & { force?: boolean; compensate?: boolean }): Promise<void>;
   async cancel(options: Abortable & { force?: boolean; compensate?: boolean } = {}): Promise<void> {
     checkOptions(options, ["force", "compensate", "signal"], "cancel");
     const { force, compensate, signal } = options;

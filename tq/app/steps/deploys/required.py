@@ -32,6 +32,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from tq.app.steps.deploys import old_data
 from tq.app.steps.keys import Key
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved.fingerprints import IN_BRANCH, IN_HANDLER, OPTIONAL, StepFingerprint
@@ -112,7 +113,7 @@ def _required_keys(replay: Replay) -> Iterator[Key]:
             is_after_retries = history.has_code_changed and fingerprint.last_retry_index == last_retry_index
             is_before_retry = index < last_retry_index and not is_after_retries
             may_have_handled = is_in_handler and (is_before_retry or anywhere.covers(index, step))
-        elif is_in_handler or _is_branch_step_of_0_4_0(step):
+        elif is_in_handler or old_data.is_unmarked_branch_step(step):
             may_have_handled = anywhere.covers(index, step)
         else:
             may_have_handled = not is_in_branch and in_function.covers(index, step)
@@ -134,7 +135,7 @@ def _window_of(step: Step, fingerprint: StepFingerprint) -> _RetryWindow:
         return _RetryWindow(fingerprint.retried_at_index, step.ended_ms)
     if fingerprint.retried_at_index:
         return _RetryWindow(fingerprint.retried_at_index)
-    return _window_of_0_4_0(step)
+    return _RetryWindow(until_ms=old_data.retried_until_ms(step))
 
 
 def find_last_retry_index(replay: Replay) -> int:
@@ -151,20 +152,4 @@ def saved_ms(step: Step) -> int:
 
 
 def _is_in_branch(step: Step, fingerprint: StepFingerprint) -> bool:
-    return bool(fingerprint.flags & IN_BRANCH) or _is_branch_step_of_0_4_0(step)
-
-
-# Release 0.4.0 saved no fingerprints, so these two go by positions and times.
-
-
-def _is_branch_step_of_0_4_0(step: Step) -> bool:
-    """Return whether 0.4.0 saved this step in a branch.
-
-    Only the outcomes of branches have positions. Any such step may have been in a handler.
-    """
-    return not step.signature and step.position > 0
-
-
-def _window_of_0_4_0(step: Step) -> _RetryWindow:
-    """A step was retried if a row after it was saved earlier than it was."""
-    return _RetryWindow(until_ms=step.ended_ms - 1)
+    return bool(fingerprint.flags & IN_BRANCH) or old_data.is_unmarked_branch_step(step)

@@ -31,7 +31,7 @@ from tq.app.steps.saved.values import may_be_offloaded, unreadable
 from tq.app.values.encryption import MissingKey
 from tq.app.values.serialization import is_msgpack, unpack_result
 from tq.app.values.typed import Unpack, unpacker_for
-from tq.errors import BadRequest, Unsupported
+from tq.errors import BadRequest
 from tq.limits import SELECT_SIGNALS_MAX
 from tq.messages.workflows import (
     CALL,
@@ -326,11 +326,7 @@ class Waits:
                     self.checker.check_unreadable_signal(key, step, error, self._app._running_since_ms)
                 await self._wait_for_newer_worker(op, step, error)
         reason = "its value is not msgpack" if is_junk else summary(error.text)
-        try:
-            await op.run(ask(AwaitStep(self._replay.ref(key), SIGNAL, rejection=reason)))
-        except Unsupported:
-            if not is_junk:  # without a saved rejection, a newer worker would take another branch
-                raise unreadable(key, error) from None
+        await op.run(ask(AwaitStep(self._replay.ref(key), SIGNAL, rejection=reason)))
         text = f"{key} is ignored, and the task waits for the next: {reason}"
         self._replay.warn("signal_rejected", text + f" (it was sent as {step.signal!r})" * bool(step.signal))
 

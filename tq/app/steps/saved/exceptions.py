@@ -2,7 +2,7 @@
 
 The saved form is a msgpack map with `type`, `args` and `attributes`, and `cause`, `members`, `details`
 or `headers` where they apply. Each argument and attribute is a pair of a form and its contents, so one that
-cannot be serialized does not affect the others. Older workers ignore unknown keys, but not unknown forms.
+cannot be serialized does not affect the others. A reader ignores unknown keys, but not unknown forms.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class StepFingerprint:
     task: about the task's own call, in the first step only; see `TaskFacts`.
     last_retry_index: for a signal that is awaited in an exception handler, the highest `retried_at_index` of
     any step by then.
-    after_wait: in an asyncio branch, a checksum of `Replay.last_wait` when it began. 0.6.0 did not save it.
+    after_wait: in an asyncio branch, a checksum of `Replay.last_wait` when it began. Old steps lack it.
     """
 
     flags: int = 0

@@ -18,7 +18,7 @@ class SavedHistory:
     """Holds the saved steps of a task, and indexes of them. They do not change once `fill` has returned.
 
     rows: the steps and the unread signals, oldest first. steps: only the steps, by their keys.
-    fingerprints: those of the steps that have one. Steps of 0.4.0 and of other SDKs have none.
+    fingerprints: those of the steps that have one. Old steps and those of other SDKs have none.
     confirmed_patches: the true answers of `ctx.patched` after which a step was saved.
     patch_answers: the steps that are answers of `ctx.patched`.
     has_inner_steps: whether any step has others inside it, or has aliases.

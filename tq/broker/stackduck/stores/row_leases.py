@@ -3,7 +3,7 @@
 The table has no column for a lease, so a running row encodes one:
 
 - `started_at` is the dispatch time in whole milliseconds, plus a tag in the microseconds that says where the
-  job was taken from. Other rows were marked by a StackDuck server or by tq 0.2.0, which renew nothing.
+  job was taken from. Other rows were marked by a StackDuck server or by an old broker, which renew nothing.
 - `updated_at`, which StackDuck's trigger sets from PostgreSQL's clock, is the holder's last renewal.
 
 Methods raise StoreUnavailable; the operation may then have taken effect.

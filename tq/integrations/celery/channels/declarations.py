@@ -15,7 +15,7 @@ DELETED_SECONDS = 30 * 86_400
 
 
 class Declarations:
-    """A queue without a record exists if it shows any use: up to 0.3.0, declaring it left no record."""
+    """A queue without a record exists if it shows any use: an old queue may have none."""
 
     def __init__(self, client: Client, exchanges: Exchanges) -> None:
         self._client = client

@@ -1,7 +1,7 @@
 """Which queues run the highest priority first, as on RabbitMQ. The others run 0 first, as on Redis.
 
 The order belongs to the queue, and a publisher need not have declared the queue that an exchange chooses. So
-it is stored beside the bindings, under a key of its own that tq 0.2.0 does not read.
+it is stored beside the bindings, under a key of its own.
 """
 
 from __future__ import annotations

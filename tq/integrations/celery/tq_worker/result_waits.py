@@ -1,6 +1,6 @@
 """Warns of a task that waits for another's result in a child process, which can deadlock the children.
 
-Celery's prefork pool refuses such a wait. Release 0.3.0 allowed it, so it still works here.
+Celery's prefork pool refuses such a wait. It works here.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ export class Compensations {
     const isRegistered =
       saved.hasCompensation ||
       replay.has({ kind: StepKind.COMPENSATION, name: `${op.name}/compensation`, occurrence: op.occurrence });
-    const isKnown = saved.signature.length > 0 || replay.hasCodeChanged; // an older broker does not say
+    const isKnown = saved.signature.length > 0 || replay.hasCodeChanged; // an old step does not say
     if (!replay.unclaimed.delete(saved) && !isRegistered && isKnown)
       this.#deferred.push({ op, undo, child, identity: identityOf(undo, "the compensation") });
   }
@@ -115,7 +115,7 @@ export class Compensations {
  */
 function standsFor(saved: Step, { op, identity, previous }: Wanted): boolean {
   const { undo, after } = fingerprintOf(saved);
-  // Release 0.4.0 saved no signature. It matched by name, and added no compensation to a saved call.
+  // An old step has no signature. It matches by name, and its call gains no compensation.
   if (!undo) return op.kind === StepKind.CALL || saved.name === op.name;
   const hasSameTask = undo[0] === identity[0];
   if (op.kind === StepKind.CALL) return hasSameTask && after === checksumOfCall(op);

@@ -7,7 +7,7 @@ import type { Step } from "../../generated/messages.js";
 import { callsOf, rootOf } from "../../sending/workflows.js";
 import { unpack } from "../../values/unpack.js";
 
-/** A step of release 0.4.0 has none of these. */
+/** An old step has none of these. */
 export interface Fingerprint {
   /** It began as soon as the handler started or got an outcome, so a replay needs no time to come to it. */
   isDirect?: boolean;
@@ -15,7 +15,7 @@ export interface Fingerprint {
   isOptional?: boolean;
   /** How many failures were saved before it. Once there are fewer, it may have handled one that was retried. */
   failures?: number;
-  /** Checksums of the last few of those. Release 0.5.0 saved only their number. */
+  /** Checksums of the last few of those. An old step has only their number. */
   lastFailures?: string[];
   /** How many incomplete failures its run had replayed. It had caught up, so their losses did no harm. */
   replayed?: number;

@@ -1,7 +1,7 @@
 /** `ctx.receive`: waits for one of several signals, and passes over those whose values the code cannot use. */
 
 import { checkOptions, isPlainObject } from "../../arguments.js";
-import { BadRequest, DecryptionFailed, InvalidInput, Unsupported } from "../../errors.js";
+import { BadRequest, DecryptionFailed, InvalidInput, ProtocolError } from "../../errors.js";
 import * as constants from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
 import { decodeResult } from "../../sending/handle.js";
@@ -120,7 +120,7 @@ async function outcomeOf(
   if (step.state === StepState.TIMED_OUT) return null;
   if (step.state === StepState.FAILED) return new Skipped(step.dueMs);
   const [{ signalId, isAsked }, name] = [step, step.signal || step.name];
-  if (!signalId) throw new Unsupported("ctx.receive needs a broker of tq 0.6.0 or later");
+  if (!signalId) throw new ProtocolError(`the ${op.toString()} has received a signal without an id`);
   if (!schemas.has(name))
     run.checker.refuse(
       "replay_mismatch",

@@ -52,7 +52,7 @@ export class Replay {
   /** The saved operations by each scope that they are in. */
   readonly #inside = new Map<string, Step[]>();
   readonly #uses = new Map<string, number>();
-  /** The latest end of a step so far. In the steps of release 0.4.0, only one that is out of order shows a retry. */
+  /** The latest end of a step so far. In steps without a fingerprint, only one that is out of order shows a retry. */
   #retriedUntilMs = 0;
   #highestPosition = 0;
   #highestDepth = 0;

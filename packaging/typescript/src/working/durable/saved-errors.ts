@@ -31,7 +31,7 @@ export interface ErrorKind {
   isIntended?: boolean;
 }
 
-/** An Error has `fields`, and any other thrown value has `value`. Release 0.5.0 saved no `losses` or `errors`. */
+/** An Error has `fields`, and any other thrown value has `value`. An old record has no `losses` or `errors`. */
 export interface SavedError extends ErrorKind {
   value?: unknown;
   fields?: Record<string, unknown>;
@@ -88,7 +88,7 @@ export function lossesOf(saved: SavedError, prefix: Path = []): string[] {
   return saved.cause ? [...names, ...lossesOf(saved.cause, [...prefix, "cause"])] : names;
 }
 
-/** In a failure of release 0.5.0, only the error's name can show that it had another class. */
+/** In a record without `losses`, only the error's name can show that it had another class. */
 export function recordedLosses({ losses, fields, class: savedClass }: SavedError): Loss[] {
   if (losses) return losses;
   return fields && fields.name !== savedClass ? [{ path: [], class: String(fields.name) }] : [];
