@@ -101,8 +101,8 @@ INTERNAL = {
     "Subscription": "deliver request",
     "AppUnderTest": "async_client_of client_of schedules_of",
     "Worker": "is_namespace_missing is_recycling totals",
-    "Session": """before_register held_leases load on_abort on_cancel on_deliver on_disconnected on_drain
-        on_lost on_recall on_received on_registered on_session_open on_settled send_heartbeat""",
+    "Session": """before_register load on_cancel on_deliver on_drain on_lost on_recall on_received
+        on_session_open on_settled""",
 }
 """Members that only other parts of tq call. Give a new one an underscore."""
 INTRODUCTION = """\

@@ -5,8 +5,7 @@ from __future__ import annotations
 import msgpack
 
 from tq.messages.workflows import AS_ARGUMENT
-from tq.payloads import FAILURE_CLASS as FAILURE_CLASS
-from tq.payloads import Tag
+from tq.payloads import FAILURE_CLASS, Tag
 
 _PAIR = 0x92
 _FIXARRAY, _ARRAY_16, _ARRAY_32 = 0x90, 0xDC, 0xDD

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 from tq.app.context import NullReporter
 from tq.broker.engine.workflows.holds import Holds
-from tq.limits import PROTOCOL_VERSION
 from tq.messages import Step
 from tq.messages.workflows import WAITING
 from tq.worker.slots.warm_runs import WarmRun, WarmRuns
@@ -32,7 +31,7 @@ class WarmWorker:
         self._warm_ms = warm_ms
         self._session = SimpleNamespace(
             identity=SimpleNamespace(heartbeat_ms=0),
-            connection=SimpleNamespace(grace_ms=0, protocol_version=PROTOCOL_VERSION),
+            connection=SimpleNamespace(grace_ms=0),
             heartbeats=NullReporter(),
             send=partial(loop.call_later, LATENCY_S, self._send),
         )

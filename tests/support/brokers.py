@@ -7,6 +7,8 @@ import json
 import os
 from contextlib import closing
 
+import bcrypt
+
 from lab import processes
 from lab.cluster import Brokers
 from lab.network import Direct
@@ -73,6 +75,13 @@ def start_cluster(directory, stack, **options):
     brokers = define_cluster(directory, stack, **options)
     brokers.form()
     return brokers
+
+
+def write_admin_keys(config, *keys):
+    """Write a configuration file with which a broker accepts only these API keys."""
+    hashes = {key: bcrypt.hashpw(key.encode(), bcrypt.gensalt(4)).decode() for key in keys}
+    listed = [{"name": key, "key_hash": each, "permissions": ["admin"]} for key, each in hashes.items()]
+    config.write_text(json.dumps({"auth": {"enabled": True, "api_keys": listed}}))
 
 
 def _may_fork():

@@ -18,6 +18,7 @@ from tq.app.namespace_checks import Destination
 from tq.app.send_hooks import SendHooks
 from tq.app.shared_locks import new_shared_lock
 from tq.app.values.encrypted_text import AnyClient, give_keys
+from tq.client.environment import address_of_environment, key_of_environment
 from tq.credentials import mask_address, optional_key
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, TqError
 from tq.namespaces import DEFAULT_NAMESPACE
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from tq.client.sync import Client
     from tq.workflow import Node
 
-DEFAULT_BROKER = "127.0.0.1:6379"
 LOCATIONS_REMEMBERED_MAX = 256
 CONNECTION_ARGUMENTS = ("broker_addr", "api_key", "tls", "send_timeout")
 
@@ -290,7 +290,7 @@ class AppConnection:
     def _addresses(self) -> str | Sequence[str]:
         if (worker := self._followed_worker()) is not None:
             return worker["addresses"]
-        return self._broker_addr or mask_address(os.environ.get("TQ_BROKER_ADDR", "")) or DEFAULT_BROKER
+        return self._broker_addr or address_of_environment(os.environ)
 
     def _key(self) -> str | None:
         if (worker := self._followed_worker()) is None:
@@ -300,7 +300,7 @@ class AppConnection:
         return worker["api_key"] if is_replaced else self._api_key or worker["api_key"]
 
     def _own_key(self) -> str | None:
-        return self._api_key or optional_key(os.environ.get("TQ_API_KEY"), "TQ_API_KEY")
+        return self._api_key or key_of_environment(os.environ)
 
     def _followed_worker(self) -> ConnectionSettings | None:
         """Return the connection of this process's worker, if the App uses that one."""

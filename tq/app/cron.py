@@ -7,7 +7,6 @@ from datetime import tzinfo
 from tq.app.hints import warn_once
 from tq.errors import BadRequest
 from tq.schedules import timing
-from tq.schedules.timing import FIELDS as FIELDS
 
 
 class Cron(timing.Cron):

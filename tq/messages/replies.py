@@ -281,7 +281,7 @@ class Registered(NamedTuple):
 
     lost: entries of `holds` whose lease was lost; stop those tasks and discard their results.
     grace_ms: how long a disconnected worker keeps its leases.
-    parks: the request had `parking_types`, and the broker follows them. That needs cluster version 6.
+    parks: the request had `parking_types`, and the broker follows them.
     """
 
     lost: tuple[LeaseRef, ...]

@@ -43,7 +43,6 @@ from tq.messages.workflows import COMPENSATION, TASK, WAITING
 from tq.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
 from tq.task import BLOCKED, COMPLETED, PENDING, Cause
 from tq.testing.claims import Claimer
-from tq.testing.finished_tasks import PAGE as PAGE
 from tq.testing.finished_tasks import FinishedTasks
 from tq.testing.finished_tasks import Sent as Sent
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext, ProgressReports

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tq.app.connection import DEFAULT_BROKER, AppConnection
+from tq.app.connection import AppConnection
 from tq.app.context import CURRENT
 from tq.app.hints import warn_once
+from tq.client.environment import DEFAULT_BROKER
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import namespace_in
 

@@ -21,13 +21,13 @@ from tq.clock import SystemClock
 from tq.errors import BrokerUnavailable, TqError
 from tq.host import new_worker_loop
 from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
-from tq.messages import Abort, Delivery, Drain, QueueOrder, Reply
+from tq.messages import Delivery, Drain, QueueOrder
 from tq.version import VERSION
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.cli.settings import connect_options
 from tq.worker.link.claims import ClaimSender
 from tq.worker.link.connection import WorkerIdentity
-from tq.worker.link.result_sender import LeaseKey, Requester
+from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.session_prefetch import SessionPrefetch
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
 
@@ -214,23 +214,6 @@ class Session:
 
     def on_drain(self, push: Drain) -> None:
         self._listener.on_drain()
-
-    # 0.2.0 exposed its ConnectionListener methods
-
-    def held_leases(self) -> list[LeaseKey]:
-        return self._session.held_leases()
-
-    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None:
-        self._session.on_registered(connection, lost)
-
-    def on_disconnected(self) -> None:
-        self._session.on_disconnected()
-
-    def on_abort(self, push: Abort) -> None:
-        self._session.on_abort(push)
-
-    def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
-        return self._session.send_heartbeat(connection, deadline)
 
     # Internals
 

@@ -1,14 +1,12 @@
 """A broker's refusal of the worker's own key requeues a task, without using a retry."""
 
-import json
 import signal
 from contextlib import ExitStack
 
-import bcrypt
 import pytest
 
 from lab.processes import TCP_ONLY, broker_address
-from tests.support.brokers import start_broker
+from tests.support.brokers import start_broker, write_admin_keys
 from tests.support.waiting import wait_until
 from tests.system.worker.conftest import Project
 
@@ -50,21 +48,9 @@ JOBS = """
 TASKS = ("first_step", "first_call", "first_wait", "plain_send")
 
 
-def write_keys(config, *keys):
-    listed = [
-        {
-            "name": key,
-            "key_hash": bcrypt.hashpw(key.encode(), bcrypt.gensalt(4)).decode(),
-            "permissions": ["admin"],
-        }
-        for key in keys
-    ]
-    config.write_text(json.dumps({"auth": {"enabled": True, "api_keys": listed}}))
-
-
 @pytest.mark.parametrize("kind", ["thread", "process"])
 def test_tasks_outlast_a_change_of_keys(tmp_path, kind):
-    write_keys(config := tmp_path / "broker.yaml", "operator", "worker")
+    write_admin_keys(config := tmp_path / "broker.yaml", "operator", "worker")
     with (
         start_broker(tmp_path / "broker", *TCP_ONLY, "--config", str(config)) as broker,
         ExitStack() as stack,
@@ -77,14 +63,14 @@ def test_tasks_outlast_a_change_of_keys(tmp_path, kind):
         task_ids = [project.send(name) for name in TASKS]
         wait_until(lambda: all((tmp_path / each).exists() for each in task_ids), what=worker.log_tail)
 
-        write_keys(config, "operator")
+        write_admin_keys(config, "operator")
         broker.send(signal.SIGHUP)
         broker.wait_for_event("reloaded")
         (tmp_path / "refused").touch()
         wait_until(
             lambda: all(project.client.get_task(each).attempts for each in task_ids), what=worker.log_tail
         )
-        write_keys(config, "operator", "worker")
+        write_admin_keys(config, "operator", "worker")
         broker.send(signal.SIGHUP)
 
         assert [project.finished(each).error for each in task_ids] == [""] * len(TASKS)

@@ -33,7 +33,7 @@ from tq.admin.session import (
     print_message,
 )
 from tq.clock import SystemClock
-from tq.errors import OutcomeUnknown, TqError, Unsupported
+from tq.errors import OutcomeUnknown, TqError
 from tq.json_views.tasks import STACK, SUBMITTED_TASK, TASK, TASK_PAGE
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.task import (
@@ -148,10 +148,7 @@ def list_tasks(
         if parked:
             page = call(client, request._replace(with_arguments=True), messages.TaskPage)
             return Result(TASK_PAGE.encode(page), parked_tables.of_page(page, SystemClock().now_ms()))
-        try:
-            return _page(_fill_page(client, request._replace(with_arguments=True)))
-        except Unsupported:  # a broker of release 0.1.0
-            return _page(_fill_page(client, request))
+        return _page(_fill_page(client, request._replace(with_arguments=True)))
 
     run_query(options_of(context), query, lambda client: check_names(client, queue, task_type))
 

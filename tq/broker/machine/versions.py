@@ -11,8 +11,6 @@ from tq.version import CLUSTER_VERSION
 
 BASE_VERSION = 1
 """The version of a log that has not raised it."""
-FLOOR_VERSION = 7
-"""The lowest version at which a broker serves requests. The rules up to it are in `old_data.py`."""
 SUPPORTED_VERSION = CLUSTER_VERSION
 """The highest version that this release can apply."""
 

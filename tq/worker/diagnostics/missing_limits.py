@@ -14,9 +14,6 @@ from tq.task import Limit
 from tq.task_metadata import LIMITS_OFF
 from tq.telemetry.logs import get_logger
 
-REPORTED_SINCE_VERSION = 3
-"""The protocol version from which a delivery lists its limits."""
-
 log = get_logger("worker")
 
 

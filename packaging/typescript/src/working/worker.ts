@@ -47,7 +47,6 @@ export class Worker implements AttemptOwner {
   readonly hasRelease: boolean;
   readonly startedMs = Date.now();
   readonly #probes: Probes | undefined;
-  readonly #startedMs = Date.now();
   readonly #identity: Omit<Rows["Register"], "capacity">;
   readonly #concurrency: number;
   readonly #shutdownMs: number;
@@ -216,18 +215,17 @@ export class Worker implements AttemptOwner {
     ]);
     const definitions = [...this.program.definitions];
     this.#offered = this.#capacity();
-    const { lost, parks } = await connection.request("Register", {
+    const { lost } = await connection.request("Register", {
       ...this.#identity,
       capacity: this.#offered,
       holds,
       heartbeatMs,
       isDraining: this.isDraining,
-      parkingTypes: this.exhaustion.declaration(welcome.version),
+      parkingTypes: this.exhaustion.types,
       parksOnDeploys: true,
       deployExceptions: definitions.filter(([, each]) => !each.parksOnDeploys).map(([name]) => name),
       taskOptions: definitions.flatMap(([, { options }]) => options ?? []),
     });
-    this.exhaustion.onRegistered(parks);
     if (lost.length) {
       const text = `${lost.length} tasks were cancelled or given to other workers meanwhile, so their results are discarded`;
       this.program.log(
@@ -254,7 +252,7 @@ export class Worker implements AttemptOwner {
     const schedules = [...this.program.schedules.values()];
     const request = {
       sessionId: this.#identity.sessionId,
-      startedMs: this.#startedMs,
+      startedMs: this.startedMs,
       schedules,
       allowsPartial: true,
     };

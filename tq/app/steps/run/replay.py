@@ -42,7 +42,6 @@ class Replay:
         self.history = SavedHistory(context.delivery)
         self.saved = self.history.steps
         self.is_loaded = not context.delivery.saved_steps
-        self.has_saved_steps = not self.is_loaded
         """Whether this run or an earlier one has saved a step of any kind."""
         self.reached: dict[Key, None] = {}
         self.names = Names(self.saved, self.reached)
@@ -120,7 +119,6 @@ class Replay:
         )
 
     def on_saved(self, ref: StepRef) -> None:
-        self.has_saved_steps = True
         self._unsaved.pop(ref.name, None)
         if self.unconfirmed_patches and ref.signature:
             follows = StepFingerprint.unpack(ref.signature).confirmed_patches

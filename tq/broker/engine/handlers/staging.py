@@ -10,7 +10,7 @@ from tq.broker.backend import ReplyCallback
 from tq.broker.engine.commit.group_commit import ENTRY_TASKS_MAX
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.machine.commands import COMMANDS, AddStagedTasks, StagedPart, StageTasks
+from tq.broker.machine.commands import AddStagedTasks, StagedPart, StageTasks
 from tq.broker.machine.state import MachineState
 from tq.errors import OutcomeUnknown, TqError
 from tq.ids import new_id
@@ -27,10 +27,6 @@ class BatchStager(Component):
         self._state = state
         self._proposer = proposer
         self._proposed: set[str] = set()
-
-    @property
-    def is_available(self) -> bool:
-        return self._state.version >= COMMANDS[StageTasks].version
 
     def submit(self, tasks: tuple[TaskSpec, ...], size: int, on_reply: ReplyCallback) -> None:
         """`size` is the payload bytes of the tasks."""

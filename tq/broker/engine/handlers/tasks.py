@@ -64,7 +64,7 @@ class TaskHandlers(Component):
                 dependencies += len(spec.dependencies)
             if spec.flow:
                 keyed += 1
-        if keyed > KEYED_TASKS_MAX and self._stager.is_available:
+        if keyed > KEYED_TASKS_MAX:
             self._stager.submit(tasks, size, on_reply)
             return
         # Each dependency costs a look-up when the entry is applied.

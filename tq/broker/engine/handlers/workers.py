@@ -28,7 +28,6 @@ from tq.broker.engine.reporting.publisher import (
 )
 from tq.broker.engine.workflows.continuing import any_continues
 from tq.broker.machine.commands import (
-    COMMANDS,
     ChangeCapacity,
     ClaimTasks,
     CloseSession,
@@ -41,7 +40,6 @@ from tq.broker.machine.commands import (
     UpdatePrefetch,
 )
 from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
-from tq.broker.machine.old_data import ANY_TYPE_VERSION, EXHAUSTION_VERSION, FLOW_CONTROL_VERSION
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
@@ -111,9 +109,7 @@ class WorkerHandlers(Component):
         self._registering: Counter[bytes] = Counter()
         # Registrations in flight per connected peer.
         self._arriving: Counter[Peer] = Counter()
-        # The peers whose `Register.parking_types` were dropped, because the cluster version was too low.
-        self._undeclared: set[Peer] = set()
-        # The same for `parks_on_deploys` and `queue_order`.
+        # The peers whose `parks_on_deploys` or `queue_order` was dropped, because the version was too low.
         self._outdated: set[Peer] = set()
 
     def handlers(self) -> HandlerTable:
@@ -129,19 +125,7 @@ class WorkerHandlers(Component):
             DrainWorker: self.drain,
         }
 
-    def _check_version(self, request: Register) -> TqError | None:
-        if request.any_type and (
-            error := self._proposer.check_version(ANY_TYPE_VERSION, "Register.any_type")
-        ):
-            return error
-        if request.queue_weights:
-            return self._proposer.check_version(FLOW_CONTROL_VERSION, "Register.queue_weights")
-        return None
-
     def register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
-        if error := self._check_version(request):
-            on_reply(error)
-            return
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
         is_early = self._state.version < DEPLOY_PARKING_VERSION
@@ -166,10 +150,6 @@ class WorkerHandlers(Component):
                 )
                 self._publisher.publish_worker_update(request.session_id, REGISTERED)
                 reply = reply._replace(grace_ms=self._grace_ms)
-                if request.parking_types and not reply.parks:
-                    self._undeclared.add(peer)
-                else:
-                    self._undeclared.discard(peer)
                 if is_early and (
                     request.parks_on_deploys or request.deploy_exceptions or request.queue_order
                 ):
@@ -216,9 +196,7 @@ class WorkerHandlers(Component):
         if session_id is not None:
             session = self._state.sessions.get(session_id)
             self._registry.record_heartbeat(session_id, request, session.held if session is not None else {})
-            if peer in self._undeclared and self._state.version >= EXHAUSTION_VERSION:
-                on_reply(LeaseLost("the cluster version has risen; register again to declare on_exhausted"))
-            elif peer in self._outdated and self._state.version >= DEPLOY_PARKING_VERSION:
+            if peer in self._outdated and self._state.version >= DEPLOY_PARKING_VERSION:
                 on_reply(LeaseLost("the cluster version has risen; register again"))
             else:
                 on_reply(Done())
@@ -386,7 +364,6 @@ class WorkerHandlers(Component):
     def disconnected(self, peer: Peer) -> None:
         """Start the grace period of the peer's session, now or when its pending registration commits."""
         self._arriving.pop(peer, None)
-        self._undeclared.discard(peer)
         self._outdated.discard(peer)
         session_id = self._registry.session_of(peer)
         self._registry.release(peer)
@@ -424,7 +401,7 @@ class WorkerHandlers(Component):
 
         presence, session = self._registry.presence(session_id), self._state.sessions.get(session_id)
         leases = 0 if session is None else len(session.held)
-        if leases > RELEASE_TASKS_MAX and self._state.version >= COMMANDS[ReleaseLeases].version:
+        if leases > RELEASE_TASKS_MAX:
             command = ReleaseLeases(session_id, int(cause), RELEASE_TASKS_MAX)
             self._proposer.add(command, released, tasks=2 * RELEASE_TASKS_MAX)
         else:

@@ -1,7 +1,7 @@
 /** The requests of one run. They are fenced by its lease and idempotent, so they are repeated through an outage. */
 
 import { AuthenticationFailed, LeaseLost, QueueFull, TqError } from "../../errors.js";
-import { Cause, STEP_BYTES_MAX } from "../../generated/constants.js";
+import { STEP_BYTES_MAX } from "../../generated/constants.js";
 import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
 import type { Attempt } from "../attempt.js";
@@ -12,7 +12,6 @@ import type { Transfers } from "../transfers.js";
 const TRY_MS = 5_000;
 /** Outlasts a restart of the broker, since giving up discards the result of a step. */
 const TRIES_MAX = 24;
-const POSTPONE_MS = 5_000;
 
 /** Ends the run. The handler never sees it, so it cannot take one of tq's errors for a step's failure. */
 export class EndRun extends Error {
@@ -93,8 +92,7 @@ export class Link {
         if (!(error instanceof TqError) || (error.outcome === "rejected" && !needsAnotherKey)) throw error;
         // A full queue may need this slot in order to shrink.
         if (tries === TRIES_MAX || error instanceof QueueFull || needsAnotherKey) {
-          attempt.warn("step_postponed", error.message);
-          throw new EndRun({ cause: Cause.SNOOZED, delayMs: POSTPONE_MS });
+          throw new EndRun(attempt.postpone(error));
         }
       }
     }
