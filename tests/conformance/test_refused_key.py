@@ -1,52 +1,49 @@
 """A broker's refusal of a Node worker's own key requeues a task, without using a retry."""
 
-import signal
+from contextlib import ExitStack
 
 from lab.processes import TCP_ONLY, broker_address
 from tests.conformance.node import start
 from tests.support.brokers import start_broker, write_admin_keys
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S
 from tq import Client
 
 PROGRAM = """
-import { existsSync, writeFileSync } from "node:fs";
-import { setTimeout } from "node:timers/promises";
-const app = new tq.App();
+import { connect, createServer } from "node:net";
+import { once } from "node:events";
+// As when nodes reload their keys one by one, only the second connection is refused.
+const ports = [process.env.ACCEPTING, process.env.REFUSING];
+const proxy = createServer((socket) => {
+  const upstream = connect(Number(ports.shift() ?? process.env.ACCEPTING), "127.0.0.1");
+  socket.on("error", () => {}).pipe(upstream.on("error", () => {})).pipe(socket);
+}).listen(0, "127.0.0.1");
+await once(proxy, "listening");
+const address = `127.0.0.1:${proxy.address().port}`;
+const app = new tq.App({ address, apiKey: "worker" });
 const child = app.task("child", {}, () => null);
-async function pause({ taskId }) {
-  writeFileSync(`${process.env.DIRECTORY}/${taskId}`, "");
-  while (!existsSync(`${process.env.DIRECTORY}/refused`)) await setTimeout(10);
-}
-app.task("step", {}, (_, ctx) => ctx.step("charge", () => pause(ctx)));
-app.task("send", {}, async (_, ctx) => void (await pause(ctx), await child.send()));
-app.task("own", {}, async () => void (await new tq.App({ apiKey: "wrong" }).external("child").send()));
-await app.work({ concurrency: 4 });
+app.task("send", {}, async () => void (await child.send()));
+const own = new tq.App({ address, apiKey: "wrong" });
+app.task("own", {}, async () => void (await own.external("child").send()));
+await app.work();
 """
 
 
-def test_tasks_outlast_a_change_of_keys(tmp_path):
-    write_admin_keys(config := tmp_path / "broker.yaml", "operator", "worker")
-    with start_broker(tmp_path, *TCP_ONLY, "--config", str(config)) as broker:
-        env = {"TQ_BROKER_ADDR": broker_address(broker), "TQ_API_KEY": "worker", "DIRECTORY": str(tmp_path)}
-        with (
-            start(PROGRAM, tmp_path / "worker.log", env) as worker,
-            Client(broker_address(broker), api_key="operator") as client,
-        ):
-            own, *task_ids = [
-                client.submit_task(name, b"{}", max_retries=0) for name in ("own", "step", "send")
-            ]
-            client.wait_for_tasks([own], timeout=DEADLINE_S)
-            assert client.get_task(own).error.startswith("AuthenticationFailed")
-            wait_until(lambda: all((tmp_path / each).exists() for each in task_ids), what=worker.log_tail)
+def test_only_the_workers_own_key_requeues_the_task(tmp_path):
+    with ExitStack() as stack:
+        env = {}
+        for name, key in (("REFUSING", "other"), ("ACCEPTING", "worker")):
+            write_admin_keys(config := tmp_path / f"{name}.yaml", key)
+            broker = stack.enter_context(start_broker(tmp_path / name, *TCP_ONLY, "--config", str(config)))
+            env[name] = broker_address(broker).rpartition(":")[2]
+        client = stack.enter_context(Client(broker_address(broker), api_key="worker"))
+        worker = stack.enter_context(start(PROGRAM, tmp_path / "worker.log", env))
 
-            write_admin_keys(config, "operator")
-            broker.send(signal.SIGHUP)
-            broker.wait_for_event("reloaded")
-            (tmp_path / "refused").touch()
-            wait_until(lambda: worker.log_path.read_text().count("step_postponed") >= 2, what=worker.log_tail)
-            write_admin_keys(config, "operator", "worker")
-            broker.send(signal.SIGHUP)
-            with start(PROGRAM, tmp_path / "restarted.log", env):  # `app.work` rejects if its key is refused
-                client.wait_for_tasks(task_ids, timeout=DEADLINE_S)
+        def run(task_type):
+            client.wait_for_tasks(
+                [task_id := client.submit_task(task_type, b"{}", max_retries=0)], DEADLINE_S
+            )
+            return client.get_task(task_id)
 
-            assert [client.get_task(each).status for each in task_ids] == ["completed"] * 2
+        assert run("send").succeeded
+        assert "not known to this broker" in worker.wait_for_event("step_postponed")["message"]
+        assert run("own").error.startswith("AuthenticationFailed")

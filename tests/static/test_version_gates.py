@@ -44,6 +44,7 @@ NOT_RULES = {
         "self._version() >= required",
     },
     "tq/broker/engine/versioning.py": {"self.current < version <= self.allowed"},
+    "tq/config/validation.py": {"0 < config.broker.max_cluster_version < FLOOR_VERSION"},
     "tq/broker/machine/gated_fields.py": {"since.cluster_version > version"},
     "tq/broker/machine/versions.py": {"version > SUPPORTED_VERSION"},
     "tq/broker/replication/cluster/versioning.py": {
@@ -157,8 +158,8 @@ def test_each_released_rule_keeps_its_version(tmp_path):
     text = "".join(each.read_text() for module in RULE_MODULES for each in machine.glob(module.name))
     released = {name: int(version) for name, version in re.findall(r"(?m)^(\w+) = (\d+)$", text)}
 
-    assert len(released) > 50
-    assert {name for name in released if RULES.get(name) != released[name]} <= set(NOT_A_RULE)
+    assert len(RULES.keys() & released.keys()) > 45
+    assert {name: RULES[name] for name in RULES.keys() & released.keys()}.items() <= released.items()
 
 
 def test_only_the_code_that_replays_a_log_reads_the_rules_below_the_floor():

@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
 
 from tq.app.address_hints import cure_for, warn_if_module_name
-from tq.app.control import mark_refused_worker
+from tq.app.control import WorkerKeyRefused
 from tq.app.hints import warn_once
 from tq.app.namespace_checks import Destination
 from tq.app.send_hooks import SendHooks
@@ -205,7 +205,7 @@ class AppConnection:
         _CONNECTED.add(self)
         on_outage = partial(_warn_of_outage, self._broker_addr, client._options.addresses)
         worker = self._followed_worker()
-        on_refusal = _note_refused_worker if worker and worker["api_key"] == self._key() else None
+        on_refusal = _as_refused_worker if worker and worker["api_key"] == self._key() else None
         client._options = replace(client._options, on_outage=on_outage, on_refusal=on_refusal)
         return give_keys(client, self._encryption)
 
@@ -334,9 +334,9 @@ class AppConnection:
         _WITH_TASKS[self] = None
 
 
-def _note_refused_worker(error: AuthenticationFailed) -> None:
-    mark_refused_worker(error)
+def _as_refused_worker(error: AuthenticationFailed) -> TqError:
     warn_once(f"the broker refuses the worker's key, so tasks that need it wait and run again: {error.text}")
+    return WorkerKeyRefused(error.text)
 
 
 def _warn_of_outage(broker_addr: object, addresses: Sequence[Address], error: TqError) -> None:

@@ -12,8 +12,8 @@ from tq.app.control import (
     RetryLater,
     Snooze,
     Stopped,
+    WorkerKeyRefused,
     is_final,
-    is_refused_worker,
     marked_outcome,
 )
 from tq.task import PAUSE_ALL
@@ -125,7 +125,7 @@ def _members(error: BaseException, definition: Definition | None) -> Iterator[tu
         outcome = marked_outcome(each)
         if outcome is not None and (isinstance(outcome, Fatal) or is_retryable is not False):
             each = outcome
-        elif is_refused_worker(each):
+        elif isinstance(each, WorkerKeyRefused):
             each = Snooze(REFUSED_KEY_DELAY_S)
         if isinstance(each, BaseExceptionGroup):
             pending += [(member, is_retryable) for member in reversed(each.exceptions)]

@@ -1,5 +1,6 @@
 """No name that the manual of the last release shows has disappeared. Additions are allowed."""
 
+import re
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
@@ -8,6 +9,10 @@ from multiprocessing import get_context
 import pytest
 
 from tests.integration.compatibility import recordings, surface
+from tests.support.paths import ROOT
+
+REMOVED = {"gives_hints"}
+"""Names that this release removes on purpose. The changelog's upgrade steps must name each."""
 
 
 def describe(part):
@@ -22,7 +27,15 @@ def describe(part):
 @pytest.mark.parametrize("part", ["python", *surface.PARTS])
 def test_no_documented_name_has_disappeared(part):
     """`tests/conformance/test_releases.py` checks the TypeScript names, which takes Node."""
-    assert recordings.losses(surface.released(part), describe(part)) == []
+    losses = recordings.losses(surface.released(part), describe(part))
+
+    assert [each for each in losses if not REMOVED & set(re.findall(r"\w+", each))] == []
+
+
+def test_each_removal_has_an_upgrade_step():
+    steps = (ROOT / "CHANGELOG.md").read_text().partition("### Upgrade steps")[2].partition("\n### ")[0]
+
+    assert [name for name in REMOVED if name not in steps] == []
 
 
 @pytest.mark.parametrize(

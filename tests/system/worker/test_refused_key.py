@@ -11,13 +11,13 @@ from tests.support.waiting import wait_until
 from tests.system.worker.conftest import Project
 
 JOBS = """
-    import pathlib
+    import pathlib, threading
     from tq import Client
 
     def pause():
         pathlib.Path(current().task_id).touch()
         while not pathlib.Path("refused").exists():
-            time.sleep(0.01)
+            threading.Event().wait(0.01)
 
     @app.task(queue=QUEUE)
     def child(): ...

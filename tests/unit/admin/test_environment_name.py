@@ -76,9 +76,16 @@ def test_an_input_changes_the_name(line, path, tmp_path, monkeypatch):
     assert is_renamed_by(path)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_from_windows_includes_another(encoding):
-    write("requirements.txt", "-r base.txt\r\nrequests\r\n".encode(encoding))
+def test_a_file_that_is_not_utf_8_is_named():
+    write("requirements.txt", "-r base.txt")
+    write("base.txt", "requests".encode("utf-16"))
+
+    with pytest.raises(SystemExit, match=r"base.txt is not UTF-8 text; save it as UTF-8"):
+        is_renamed_by("other.txt")
+
+
+def test_a_file_from_windows_includes_another():
+    write("requirements.txt", "-r base.txt\r\nrequests\r\n".encode("utf-8-sig"))
 
     assert is_renamed_by("base.txt")
 

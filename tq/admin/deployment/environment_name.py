@@ -10,7 +10,6 @@ install.sh has a copy of this program and runs it before tq is installed, so it 
 library.
 """
 
-import codecs
 import hashlib
 import os
 import re
@@ -54,7 +53,11 @@ class Inputs:
         self._included.add(path.resolve())
         content = path.read_bytes()
         self.add(content)
-        for number, line in _lines_of(content):
+        try:
+            text = content.decode("utf-8-sig")
+        except UnicodeDecodeError:
+            sys.exit(f"{path.absolute()} is not UTF-8 text; save it as UTF-8")
+        for number, line in _lines_of(text):
             self.has_hashes |= _HASH_OPTION.search(line) is not None
             if not self._add_target(line, path.parent):
                 self.unwatched.append(f"line {number} of {path.absolute()}")
@@ -87,13 +90,10 @@ class Inputs:
             self.add(path.read_bytes())
 
 
-def _lines_of(content: bytes) -> Iterator[tuple[int, str]]:
+def _lines_of(text: str) -> Iterator[tuple[int, str]]:
     """Yield numbered lines as pip reads them: joined, without comments, and with variables replaced."""
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     joined = ""
-    for number, line in enumerate(
-        content.decode("utf-16" if is_wide else "utf-8-sig", "replace").splitlines()
-    ):
+    for number, line in enumerate(text.splitlines()):
         if line.endswith("\\") and not line.lstrip().startswith("#"):
             joined += line[:-1]
         else:

@@ -13,10 +13,6 @@ ISOLATED_LAST_ATTEMPT_VERSION = 2
 """A task that one more lost worker would dead-letter was not isolated."""
 FLOW_CONTROL_VERSION = 2
 """There were no queue weights and no keys, so a restarted node had no users of keys to recount."""
-ANY_TYPE_VERSION = 2
-"""A worker had to list its task types."""
-TOPICS_VERSION = 2
-"""Requests to publish and subscribe were rejected."""
 
 # ---------------------------------------------------------------- version 3 (tq 0.3.0)
 
@@ -54,8 +50,6 @@ KEPT_RUN_TIME_SCHEDULE_VERSION = 3
 """A declared schedule replaced one of the same name that was set at run time."""
 RUN_DUE_TIME_VERSION = 3
 """A schedule's task did not carry the time at which it was due."""
-SCHEDULED_WORKFLOW_VERSION = 3
-"""A schedule could submit a task, but not a chain or group."""
 RESTART_VERSION = 3
 """A retry could not restart a task, so a member never waited for its steps to be discarded."""
 DISCARDED_MEMBERS_VERSION = 3
@@ -120,8 +114,6 @@ DRAIN_KILLS_VERSION = 5
 """A worker could not say that it drains, and losing one that did counted as a crash of its tasks."""
 ABANDONED_VERSION = 5
 """`SettleTasks.abandoned` was ignored, so a settle freed the keys of a handler that still ran."""
-UNSTARTED_VERSION = 5
-"""A cancel could not be limited to tasks that have not started."""
 KNOWN_QUEUE_TYPES_VERSION = 5
 """Once all namespaces together exceeded the limit on queue types, even tasks of a known one were refused."""
 
@@ -129,8 +121,6 @@ KNOWN_QUEUE_TYPES_VERSION = 5
 
 EXHAUSTION_VERSION = 6
 """`OpenSession.parking_types` and `SettleItem.is_unintended` were ignored, so no task awaited a retry."""
-UNCOMPENSATED_CANCEL_VERSION = 6
-"""A cancel could not leave out the compensations."""
 
 # ---------------------------------------------------------------- version 7 (tq 0.7.0)
 

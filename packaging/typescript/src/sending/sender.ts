@@ -13,6 +13,7 @@ import { type Objects, Offloader } from "../offload/offloader.js";
 import type { OffloadOptions } from "../offload/stores.js";
 import { traceSend, withTrace } from "../tracing.js";
 import { Client } from "../transport/client.js";
+import { copyRefusal } from "../transport/refusals.js";
 import type { ReplyTo, RequestName } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
 import { within } from "../waiting.js";
@@ -194,5 +195,5 @@ function withDetails(error: TqError, note: string, taskIds: string[]): TqError {
   );
   copy.retryAfterMs = error.retryAfterMs;
   if (error instanceof OutcomeUnknown) copy.taskIds = taskIds;
-  return copy;
+  return copyRefusal(error, copy);
 }

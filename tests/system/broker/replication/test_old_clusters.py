@@ -1,6 +1,7 @@
 """A cluster of any release moves to this one if all its nodes stop. Peers that are too old are refused."""
 
 import shutil
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -162,3 +163,12 @@ async def test_every_program_refuses_a_broker_below_the_floor_and_names_the_upgr
             wait_until(lambda: step in worker.log_tail(), what=worker.log_tail)
         with accepting_any_broker(), Client(address) as client:
             assert client.stats().pending_count == 0
+
+
+def test_a_broker_that_is_held_below_the_floor_does_not_start(tmp_path):
+    for flags in (["--validate"], []):
+        command = [program("tq-broker"), "--max-cluster-version", "6", *flags]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S)
+
+        assert done.returncode == 2 and "remove the setting" in done.stderr
+    assert not list(tmp_path.iterdir())

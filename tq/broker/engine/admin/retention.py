@@ -42,7 +42,7 @@ from tq.broker.engine.queries.pagination import (
     PageSearch,
     bucket_rows,
 )
-from tq.broker.machine.commands import COMMANDS, CancelTask, DeleteTasks, FreeQueueTypes
+from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeQueueTypes
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord
@@ -399,7 +399,7 @@ class Purger(Component):
 
     def _free_queue_types(self, queue_types: list[ReadyQueue]) -> None:
         """Free those of the queue types that have no task, a chunk at a time, ending the pass."""
-        if not queue_types or self._state.version < COMMANDS[FreeQueueTypes].version:
+        if not queue_types:
             self._is_enforcing = False
             return
         unused = tuple([each.number for each in queue_types[-RETENTION_CHUNK:] if not any(each.counts)])
@@ -417,8 +417,7 @@ class Purger(Component):
     def _free_emptied_queue_types(self) -> None:
         """Free the queue types that the last entry emptied, if there are so many that they slow reports."""
         state = self._state
-        has_many = len(state.queue_types) > QUEUE_TYPES_KEPT_MAX
-        if has_many and state.version >= COMMANDS[FreeQueueTypes].version:
+        if len(state.queue_types) > QUEUE_TYPES_KEPT_MAX:
             unused = tuple([number for number, each in state.changed_counts.items() if not any(each.counts)])
             if unused:
                 self._propose_free(unused, ignore_reply)
