@@ -18,6 +18,7 @@ from tq.integrations.django.project import app_for, app_path, project_app
 from tq.integrations.django.results import DjangoTask, TaskResult
 from tq.integrations.django.tasks_api import BaseTaskBackend, checked_task_class, result_missing, send_signal
 from tq.integrations.django.transactions import after_commit, has_outbox, submit_on_commit
+from tq.integrations.outbox.rows import decode
 
 DEFAULT_OPTIONS: dict[str, Any] = {"URL": None, "ON_COMMIT": True, "MAX_RETRIES": 0, "TIMEOUT": "30d"}
 
@@ -110,7 +111,7 @@ class Backend(BaseTaskBackend, AppBackend):
         row = storage.rows().filter(task_id=task_id).first()
         if row is None:
             return None
-        spec = storage.decode(row.spec)
+        spec = decode(row.spec)
         task = results.find_task(spec.task_type)
         task = results.as_enqueued(task, spec.queue, spec.priority, spec.metadata, spec.schedule_at_ms)
         args, kwargs = results.decode_call(from_stored(spec.payload, self.app))

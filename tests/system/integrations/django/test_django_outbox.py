@@ -174,7 +174,7 @@ def test_a_relay_that_dies_before_deleting_its_rows_causes_no_second_run(store, 
 
 
 def test_a_row_keeps_every_option(store):
-    from tq.integrations.django.outbox import storage
+    from tq.integrations.outbox.rows import decode, encode
 
     task = Task(
         "type",
@@ -193,7 +193,7 @@ def test_a_row_keeps_every_option(store):
     )
     spec = task.spec_with(ids.new_id())
 
-    assert repr(storage.decode(storage.encode(spec))) == repr(spec)
+    assert repr(decode(encode(spec))) == repr(spec)
 
 
 def test_a_task_that_no_broker_would_accept_is_refused_in_the_transaction(store, rows):

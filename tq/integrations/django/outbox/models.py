@@ -17,7 +17,7 @@ class OutboxTask(models.Model):
 
     backend: the alias in TASKS, or empty for a native task. `/ns/` and a namespace may follow.
     is_scheduled: the broker can limit scheduled tasks apart from their queue.
-    spec: the task, as encoded by `storage.encode`.
+    spec: the task, as encoded by `rows.encode`.
     rejections, error, retry_at: how often the broker rejected it, the last reason, and the next attempt.
     """
 

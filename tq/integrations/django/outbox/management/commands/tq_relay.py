@@ -16,10 +16,10 @@ from tq.clock import sleep_interruptibly
 from tq.integrations.django.connections import discard_connections
 from tq.integrations.django.database_setting import database_alias
 from tq.integrations.django.outbox import storage
-from tq.integrations.django.outbox.relay import PAUSE_S, Relay, log
+from tq.integrations.django.outbox.relay import Relay, log
 from tq.integrations.django.project import project_app
 from tq.integrations.outbox.databases import SCHEMAS_OF_TABLE
-from tq.integrations.outbox.relay import poll_interval_s
+from tq.integrations.outbox.relay import PAUSE_S, poll_interval_s
 
 BURST_FAILURES_MAX = 5
 """Consecutive deadlocks, lock timeouts or lost connections after which `--burst` gives up."""
