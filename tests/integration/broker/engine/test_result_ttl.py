@@ -1,5 +1,7 @@
 """Per-task result TTLs, and the retention pass that applies them and frees unused names."""
 
+import pytest
+
 from tests.integration.broker.engine.harness import running_engine, spec
 from tests.integration.broker.engine.retention import (
     DAY_MS,
