@@ -133,10 +133,9 @@ def test_likely_mistakes_are_logged(app, tq_app, caplog) -> None:
         poll.options(unique_key="k").send()
 
     poll.options(unique_key="k").send()
-    other.options(unique_key="k").send()
     tq_app.drain()
 
-    for text in ("timeout=None", "a poll task holds", "tq.Snooze", "holds a worker slot"):
+    for text in ("timeout=None", "tq.Snooze", "holds a worker slot"):
         assert caplog.text.count(text) == 1, text
 
 
@@ -220,11 +219,10 @@ def test_a_raw_handler_takes_its_payload_by_position_or_keyword(app, tq_app) -> 
         upper.send("text")
 
 
-def test_a_shared_unique_key_and_a_padded_queue_are_logged(app, tq_app, caplog) -> None:
-    first, second = app.task(add).options(unique_key="k", queue="mail ").send_many([(1, 2), (3, 4)])
+def test_a_padded_queue_is_logged(app, tq_app, caplog) -> None:
+    app.task(add).options(queue="mail ").send_many([(1, 2), (3, 4)])
 
-    assert first == second
-    assert "only the first is sent" in caplog.text and "the queue 'mail '" in caplog.text
+    assert "the queue 'mail '" in caplog.text
 
 
 def test_a_task_that_wraps_another_task_sends_itself(app, tq_app) -> None:

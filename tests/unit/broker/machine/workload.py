@@ -12,6 +12,7 @@ from tq.broker.machine.commands import (
     ClaimTasks,
     CloseSession,
     Command,
+    DeclareOptions,
     DeleteTasks,
     ExtendLeases,
     FreeQueueTypes,
@@ -28,7 +29,8 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.messages import SettleItem
-from tq.task import ENDED_STATES, Cause
+from tq.messages.declared import DeclaredOptions
+from tq.task import ENDED_STATES, OMITS_ALL, Cause
 
 
 def random_workload(seed: int, entries: int = 150, version: int = SUPPORTED_VERSION) -> Scenario:
@@ -61,6 +63,8 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         return UpdatePrefetch(session.session_id, rng.choice((None, 0, 3, 5)), started, returned, waiting)
     if state.version > 2 and rng.random() < 0.05:
         return LimitLeases(rng.choice((0, 2, 1_000, 1_000)))
+    if state.version > 7 and rng.random() < 0.05:
+        return DeclareOptions((DeclaredOptions("send", max_retries=rng.randrange(-1, 2)),))
     roll = rng.randrange(20)
     if roll < 7:
         depend = [rng.randrange(60)] if rng.random() < 0.3 else []
@@ -72,6 +76,10 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         fields |= {"timeout_ms": rng.choice((1_000, 60_000)), "unique_key": rng.choice(("", "", "k"))}
         if state.version > 1:
             fields["result_ttl_ms"] = rng.choice((0, 2_000))
+        if state.version > 7:
+            fields["omitted"] = rng.choice((0, OMITS_ALL))
+            fields["expires_at_ms"] = rng.choice((0, 0, scenario.now_ms + 500))
+            fields["unique_ttl_ms"] = rng.choice((0, 5_000)) if fields["unique_key"] else 0
         return SubmitTasks((spec(number, dependencies=depend, **fields), spec(number + 100, **fields)))
     if roll < 13 and running:
         live = rng.choice(running)
@@ -102,6 +110,8 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         Tick(),
     ]
     command = rng.choice(others)
+    if state.version > 7 and isinstance(command, OpenSession):
+        command = command._replace(parks_on_deploys=rng.random() < 0.5, queue_order=rng.randrange(3))
     if state.version > 4 and isinstance(command, OpenSession):
         return command._replace(code=rng.choice(("", "old", "new")), is_draining=rng.random() < 0.3)
     return command
