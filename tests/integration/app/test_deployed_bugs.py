@@ -2,7 +2,9 @@
 
 import pytest
 
+from tests.integration.worker.harness import working
 from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
 from tq import App, Fatal, TaskFailed, current
 
 
@@ -10,12 +12,12 @@ class SoldOut(Exception):
     pass
 
 
-def release(effects, after_wait, *, has_refund=True, app_options=None, **options):
+def release(effects, after_wait, *, has_refund=True, app_options=None, max_retries=1, **options):
     app = App(**(app_options or {}))
     refund = app.task(name="refund")(lambda: effects("refund"))
     ship = app.task(name="ship", max_retries=0)(lambda: {}["typo"])
 
-    @app.task(name="order", max_retries=1, no_retry_on=SoldOut, **options)
+    @app.task(name="order", max_retries=max_retries, no_retry_on=SoldOut, **options)
     def order():
         ctx = current()
         ctx.step("charge", effects, "charge")
@@ -107,3 +109,24 @@ def test_other_failures_after_a_deploy_end_the_task(tq_app, effects, code, optio
     with pytest.raises(TaskFailed):
         tq_app.finish(handle)
     assert (handle.status(), effects.count("refund")) == ("dead_letter", refunds)
+
+
+@pytest.mark.parametrize(("second", "is_parked"), [("v1", False), ("v2", True)])
+async def test_a_worker_knows_whether_the_broker_parks_the_task(tq_broker, effects, second, is_parked):
+    app, order = release(effects, typo, app_options={"broker_addr": tq_broker.address}, max_retries=0)
+    handle = await order.asend()
+
+    async def has_status(*statuses):
+        return await handle.astatus() in statuses
+
+    async with working(tq_broker, app, release="v1"):
+        await async_wait_until(lambda: has_status("blocked"))
+    await handle.asignal("packed")
+    with logged() as log:
+        async with working(tq_broker, app, release=second):
+            await async_wait_until(lambda: has_status("blocked", "dead_letter"))
+    info = await handle.ainfo()
+    await app.aclose()
+
+    (line,) = log.lines("task_failed")
+    assert (info.is_parked, "it is parked" in line["message"]) == (is_parked, is_parked)

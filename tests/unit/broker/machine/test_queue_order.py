@@ -4,6 +4,7 @@ import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, open_command, spec
 from tq.broker.machine.commands import RaiseVersion, SetPause, SetQueueWeights, SubmitTasks
+from tq.broker.machine.flow.selection import Selector
 from tq.messages import QueueOrder
 from tq.task import FlowSpec
 
@@ -68,3 +69,17 @@ def test_a_worker_with_one_queue_keeps_the_plain_scheduler():
     it.apply(RaiseVersion(8), open_command()._replace(queue_order=IN_TURN))
 
     assert not it.machine.state.sessions[b"w1"].group.choosers
+
+
+def test_a_queue_that_gains_work_during_the_entry_is_found():
+    it = Scenario()
+    it.apply(RaiseVersion(8), opening(IN_TURN, capacity=0))
+    session = it.machine.state.sessions[b"w1"]
+    selector = Selector(it.machine.state, session.group)
+    it.submit(spec(1, queue="a"))
+    assert selector.choose(session).peek() is it.task(1)
+
+    it.cancel(1)
+    it.submit(spec(2, queue="b"))
+
+    assert selector.choose(session).peek() is it.task(2)

@@ -10,8 +10,8 @@ from tq.broker.machine.handlers.submit import submit_tasks
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import HANDLER_AFTER_GROUP_VERSION, HANDLER_EXPIRY_VERSION
 from tq.broker.machine.workflows import rows
-from tq.broker.machine.workflows.members import ended_member, membership, with_later_expiry
-from tq.broker.machine.workflows.rows import Composite
+from tq.broker.machine.workflows.members import membership, with_later_expiry
+from tq.broker.machine.workflows.rows import Child, Composite
 from tq.errors import TqError
 from tq.ids import ID_BYTES, to_text
 from tq.messages.workflows import CHAIN, GROUP, TASK
@@ -47,14 +47,17 @@ def _after_failed_group(state: MachineState, owner: Composite) -> list[Composite
 
 def _ends_in_failed_group(state: MachineState, chain: Composite) -> bool:
     """Whether the member at which a chain has stopped is a failed group, or a chain whose last member is."""
-    child = state.workflows.child(chain.seq, chain.cursor - 1)
-    while child.task_id not in state.live_tasks:
-        record = ended_member(state, child.task_id)
-        assert record.member is not None, "a member knows its workflow"
-        if record.state != DEAD_LETTER or record.member.role != CHAIN:
-            return record.state == DEAD_LETTER and record.member.role == GROUP
-        child = state.workflows.child(child.seq, state.workflows.composite(child.seq).members - 1)
-    return False
+    table = state.workflows
+    child = table.child(chain.seq, chain.cursor - 1)
+    while (role := _failed_role(state, child)) == CHAIN:
+        child = table.child(child.seq, table.composite(child.seq).members - 1)
+    return role == GROUP
+
+
+def _failed_role(state: MachineState, child: Child) -> int | None:
+    """Return the role of a member that is a dead letter, and None for any other."""
+    record = state.find_ended(child.task_id)
+    return record.member.role if record and record.member and record.state == DEAD_LETTER else None
 
 
 def _send(state: MachineState, owner: Composite, failed_id: bytes) -> TqError | None:
