@@ -14,7 +14,7 @@ from tq.app.options import SubmitOptions
 from tq.app.values.classes import signature_of
 from tq.app.values.encrypted_text import encrypt_key
 from tq.app.values.encryption import Encryption, digest, warn_if_digests_will_change
-from tq.client.flow import Rate, flow_spec, listed
+from tq.client.flow import Rate, listed
 from tq.errors import BadRequest
 from tq.parsing import COST_EXAMPLE, cost_permille, fit_key
 from tq.task import COST_MAX, ConcurrencySpec, FlowSpec, RateSpec, TaskSpec
@@ -37,14 +37,7 @@ class KeyTemplates:
         self._signature = signature
         self._encryption = encryption
         self._unique = None if options.unique_key else options.unique
-        self._flow = flow_spec(
-            options.concurrency,
-            options.rate,
-            options.fair_by,
-            options.debounce,
-            options.breaker,
-            has_templates=True,
-        )
+        self._flow = options.flow_templates
         self._templates = {field: text for field in _KEY_FIELDS if (text := getattr(self._flow, field, ""))}
         for field, template in self._templates.items():
             self._check("fair_by" if field == "fair_key" else field.replace("_", " "), template)

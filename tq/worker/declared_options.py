@@ -8,7 +8,7 @@ from string import Formatter
 
 from tq.app.definition import TRIAL_ID, Definition, Registry
 from tq.app.key_templates import key_signature
-from tq.client.flow import Rate, flow_spec, listed
+from tq.client.flow import Rate, listed
 from tq.clock import SystemClock
 from tq.limits import DECLARED_DEFAULTS_MAX, TEXT_CHARS_MAX
 from tq.messages.declared import DeclaredOptions
@@ -46,14 +46,7 @@ def _options_of(task_type: str, definition: Definition) -> DeclaredOptions:
         result_ttl_ms=spec.result_ttl_ms,
         unique="" if options.unique is None else f"{literal_name}({options.unique})",
         unique_ttl_ms=0 if options.unique_ttl is None else duration_ms(options.unique_ttl, "unique_ttl"),
-        flow=flow_spec(
-            options.concurrency,
-            options.rate,
-            options.fair_by,
-            options.debounce,
-            options.breaker,
-            has_templates=True,
-        ),
+        flow=options.flow_templates,
         costs=tuple(each.cost if isinstance(each.cost, str) else "" for each in listed(options.rate, Rate)),
     )
     if not (fields := list(dict.fromkeys(_fields_of(declared)))):

@@ -113,10 +113,10 @@ class _Stopwatch:
 
 
 @asynccontextmanager
-async def working(broker, served):
+async def working(broker, served, **worker_options):
     """Run a worker for the App `served` on a `MemoryBroker` and its clock."""
     options = ConnectOptions(parse_addresses(broker.address), "", None)
-    worker = Worker(served, WorkerOptions(), options, clock=broker.clock)
+    worker = Worker(served, WorkerOptions(**worker_options), options, clock=broker.clock)
     ended = asyncio.create_task(worker.run())
     await async_wait_until(lambda: worker.counts.connected)
     yield
