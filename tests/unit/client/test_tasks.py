@@ -273,6 +273,7 @@ def test_task_of_the_largest_payload_goes_alone() -> None:
             ),
             dependencies=st.lists(st.binary(min_size=16, max_size=16), max_size=4).map(tuple),
             metadata=st.dictionaries(st.text(max_size=9), st.text(max_size=9), max_size=4),
+            omitted=st.integers(0, OMITS_ALL),
         ),
         min_size=1,
         max_size=4,
