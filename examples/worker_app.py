@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tq import App, Fatal, Retry, current
 
-app = App(replay="strict")
+app = App()
 
 
 @app.task(name="greet", timeout="5s")

@@ -21,7 +21,7 @@ from tq.integrations.pydantic_ai import TqDurability
 TURNS_MAX = 10
 """A turn has several steps, so the task continues as new sooner than one that only replies."""
 
-app = tq.App(replay="strict", on_exhausted="park")
+app = tq.App()
 agent = Agent(fakes.chat_model, name="chat", tools=[fakes.lookup], capabilities=[TqDurability(stream=True)])
 
 

@@ -7,7 +7,7 @@ from examples.agent import fakes
 from tq import App, Breaker, Rate
 from tq.integrations.pydantic_ai import TqDurability
 
-app = App(replay="strict", on_exhausted="park")
+app = App()
 
 
 async def ask_a_person(ctx: RunContext[object], requests: DeferredToolRequests, token: str) -> None:

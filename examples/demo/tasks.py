@@ -18,7 +18,7 @@ EXCLUDED = frozenset({"__pycache__", "site-packages", "dist-packages"})
 """Subdirectories that are not part of the standard library."""
 HOLD_SECONDS_MAX = 600
 
-app = App(replay="strict")
+app = App()
 
 
 class Digest(TypedDict):

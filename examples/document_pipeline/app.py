@@ -12,7 +12,6 @@ _KEY, _STORE = os.environ.get("TASK_KEY"), os.environ.get("OFFLOAD_URL")
 
 app = tq.App(
     send_timeout="10s",
-    replay="strict",
     on_exhausted="park",
     encryption=tq.Encryption(keys={"k1": bytes.fromhex(_KEY)}) if _KEY else None,
     offload=tq.Offload(_STORE, above=OFFLOAD_ABOVE_BYTES) if _STORE else None,

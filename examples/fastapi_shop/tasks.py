@@ -11,7 +11,7 @@ from sqlalchemy.exc import NoResultFound
 from examples.fastapi_shop.database import Order, Session
 from tq import App
 
-app = App(send_timeout="10s", replay="strict")
+app = App(send_timeout="10s")
 log = logging.getLogger(__name__)
 
 

@@ -5,7 +5,7 @@ from decimal import Decimal
 
 import tq
 
-app = tq.App(replay="strict")
+app = tq.App()
 PRICES = {"tea": Decimal("3.50"), "cake": Decimal("4.25")}
 
 

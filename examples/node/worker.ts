@@ -5,8 +5,7 @@ import { App } from "tq-sdk";
 
 import { declare, type Line } from "./tasks.js";
 
-// A bad deploy only parks a waiting order: roll back, and retry.
-const app = new App({ replay: "strict", onExhausted: "park" });
+const app = new App();
 const { price } = declare(app);
 
 app.use(async (call, ctx) => {

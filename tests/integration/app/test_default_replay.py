@@ -10,6 +10,7 @@ import pytest
 from tq import App, Encryption, TaskFailed, current
 from tq.app.steps.saved import digests
 from tq.limits import PARK_REASON_CHARS_MAX
+from tq.testing import inline
 
 
 @pytest.fixture
@@ -425,7 +426,8 @@ def test_a_wait_fails_with_the_reason(parked, method):
 
 
 @pytest.mark.parametrize("method", WAITS)
-async def test_an_async_wait_fails_with_the_reason(tq_app, parked, method):
+async def test_an_async_wait_fails_with_the_reason(tq_app, parked, method, monkeypatch):
+    monkeypatch.setattr(inline, "TIMEOUT_FIRST_S", 0)
     waiting = getattr(parked, f"a{method}")(*WAITS[method])
 
     with pytest.raises(TaskFailed, match="order is parked: step 'create'"):
