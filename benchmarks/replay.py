@@ -33,7 +33,7 @@ async def converse(steps: int) -> None:
         await ctx.astep("handle", increment, number)
 
 
-lenient = app.task(name="lenient")(converse)
+lenient = app.task(name="lenient", replay="lenient")(converse)
 strict = app.task(name="strict", replay="strict")(converse)
 
 

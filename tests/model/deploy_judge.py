@@ -169,16 +169,8 @@ def _agrees_with(trial, sides):
     return _departure(trial._replace(sides=sides), Counter())[0] is None
 
 
-def _is_parked_between_versions(trial):
-    if not trial.case.is_strict or trial.declaration:
-        return False
-    record = trial.record
-    is_parked = record.status in ("scheduled", "cancelled") and not record.timeline.repeated
-    return is_parked and _has_parked_late(record)
-
-
 def _may_depart(trial):
-    """Whether the default mode applies, and neither the mutation nor a declaration rules out a departure."""
+    """Whether the lenient mode applies, and neither the mutation nor a declaration rules out a departure."""
     if trial.case.is_strict or trial.mutation in ALWAYS_PARKED:
         return False
     return not _must_hold(trial.record.timeline.runs, trial.mutation, trial.declaration)
@@ -248,19 +240,13 @@ DEPARTURE_EXCUSES = (
         _was_cancelled_before_change,
     ),
     Excuse(
-        "parked between versions",
-        "Other arguments count only once a name is repeated, and the new code had gone on by then. Neither"
-        " version is compatible, so the task waits for `retry --from-step`.",
-        _is_parked_between_versions,
-    ),
-    Excuse(
         "lenient, warned first",
-        "The default mode continues after it has warned of a mismatch.",
+        "The lenient mode continues after it has warned of a mismatch.",
         _has_warned_first,
     ),
     Excuse(
         "lenient, only skipped",
-        "All is right apart from work that the last code leaves out, which the default mode allows.",
+        "All is right apart from work that the last code leaves out, which the lenient mode allows.",
         _has_only_skipped,
     ),
 )

@@ -11,7 +11,6 @@ import msgpack
 
 from tests.model import interpreter
 from tests.model.broker import BlockingClient, Broker, LoopClient
-from tests.model.deploy_judge import LATE_CAUSE
 from tests.model.dry_run import DRY_WORLD, DryWorld, predict
 from tests.model.loop import VirtualLoop, VirtualTime
 from tests.model.programs import OLD, signals_needed
@@ -74,7 +73,7 @@ class Tasks:
         self.parking_types = self.registry.parking_types
 
 
-DEFAULT_TASKS = Tasks()
+LENIENT_TASKS = Tasks(replay="lenient")
 STRICT_TASKS = Tasks(replay="strict")
 # A flaky child needs one retry.
 PARKING_TASKS = Tasks(max_retries=1, replay="strict", on_exhausted="park")
@@ -193,7 +192,7 @@ class Execution:
         self._rng.shuffle(self.record.signals)
         self._attempts = {}
         self._histories = {}
-        self._tasks = STRICT_TASKS if case.is_strict else DEFAULT_TASKS
+        self._tasks = STRICT_TASKS if case.is_strict else LENIENT_TASKS
         if case.bug:
             self._tasks = PARKING_TASKS
         self._rollout = Rollout(case.deploy, tuple(self._tasks.registry), self._tasks.parking_types)
@@ -392,9 +391,7 @@ class Execution:
             # and a mismatch that shows only after that step.
             has_withdrawn = any((step.kind, step.state) == (STEP, WAITING) for step in history[1])
             is_blind = any(step.position for step in history[1]) if prediction else runs[number].park_reason
-            # Nor may it come to the second use of a name, at which other arguments count.
-            uses = sum(f"{step.name!r} {LATE_CAUSE}" in runs[number].park_reason for step in history[1])
-            if not (has_withdrawn and is_blind) and (prediction or uses != 1):
+            if not (has_withdrawn and is_blind):
                 runs[number] = runs[number]._replace(prediction=prediction)
 
     # The end

@@ -190,8 +190,8 @@ test("a changed compensation is registered once although another branch retries 
   assert.deepEqual(effects, ["undo old"]);
 });
 
-test("by default a new step runs, after a warning", async (t) => {
-  const { upgrade, effects, log } = deployment(t);
+test("under lenient a new step runs, after a warning", async (t) => {
+  const { upgrade, effects, log } = deployment(t, "lenient");
   await (await upgrade(order, withReceipt)).result();
   assert.deepEqual(effects, ["charge", "receipt", "ship"]);
   assert.match(log.join(), /^replay_mismatch.*ctx.patched/);
@@ -216,7 +216,7 @@ test("a schema runs in every replay, so it can transform the input and give a wa
 });
 
 test("a schema that refuses its input later parks the task, and the reason says that nothing was deployed", async (t) => {
-  const { deploy, logged } = deployment(t);
+  const { deploy, logged } = deployment(t, "lenient");
   let isOpen = true;
   const input = z.object({ n: z.number().refine(() => isOpen) });
   const handle = await (await deploy("v1", order, { input })).send({ n: 1 });
@@ -245,7 +245,7 @@ test("a step that is renamed under ctx.patched is not repeated by strict code af
 
 test("a replay that throws on code that looks unchanged asks for a release, if it has none", async (t) => {
   for (const release of ["", "v1"]) {
-    const { deploy, log } = deployment(t);
+    const { deploy, log } = deployment(t, "lenient");
     let sibling = order;
     const handle = await (await deploy(release, (tools) => sibling(tools))).send({});
     await reaches(handle, "blocked");
@@ -422,7 +422,9 @@ test("a plain signal in a step that waits is parked, and a caller is told", asyn
   t.after(() => process.off("warning", note));
   const stop = new AbortController();
   const waiting = handle.result({ signal: stop.signal }).catch(() => {});
-  await until(() => warned.some((text) => /still waiting .* run is parked: this code signals 'hi'/.test(text)));
+  await until(() =>
+    warned.some((text) => /still waiting .* run is parked: this code signals 'hi'/.test(text)),
+  );
   stop.abort();
   await waiting;
   await assert.rejects(handle.result({ timeout: "1ms" }), { name: "TimeoutError", message: /signals 'hi'/ });

@@ -6,7 +6,7 @@ import { setTimeout } from "node:timers/promises";
 
 import * as tq from "tq-sdk";
 
-import { gate, resultOf, serve, until } from "./serving.mjs";
+import { gate, resultOf, serve, serveLeniently, until } from "./serving.mjs";
 
 const blocked = (handle) => until(async () => (await handle.status()) === "blocked");
 
@@ -315,7 +315,7 @@ test("an uncaught timeout or failed child is not retried, and a manual retry res
 });
 
 test("steps that each fail once complete, and steps named after the attempt do not", async (t) => {
-  const { flaky, renamed } = serve(t, {
+  const { flaky, renamed } = serveLeniently(t, {
     async flaky(_, ctx) {
       for (let n = 1; n <= 4; n++) await ctx.step("call", () => assert.notEqual(ctx.attempt, n));
       return ctx.attempt;
@@ -426,7 +426,7 @@ test("a step that failed in the last run is progress once saved, although no run
     if (calls.push(item) % 2) throw new Error(item);
     pending.delete(item);
   };
-  const { run } = serve(t, {
+  const { run } = serveLeniently(t, {
     async run(_, ctx) {
       for (const item of [...pending]) await ctx.step(`work ${item}`, () => work(item));
     },

@@ -7,7 +7,7 @@ import { runInNewContext } from "node:vm";
 
 import * as tq from "tq-sdk";
 
-import { gate, reaches, serve } from "./serving.mjs";
+import { gate, reaches, serve, serveLeniently } from "./serving.mjs";
 
 class Declined extends TypeError {
   get isFinal() {
@@ -125,9 +125,9 @@ const NAMES_THE_LOSS = {
 
 for (const [what, isExpected] of Object.entries(TESTS)) {
   for (const [how, detour] of Object.entries(DETOURS)) {
-    test(`a replay that misses ${what} and ${how} fails without calling a step`, async (t) => {
+    test(`a lenient replay that misses ${what} and ${how} fails without calling a step`, async (t) => {
       const effects = [];
-      const { run } = serve(t, { run: checkout(effects, isExpected, detour) });
+      const { run } = serveLeniently(t, { run: checkout(effects, isExpected, detour) });
       await assert.rejects(wake(await run.send()), NAMES_THE_LOSS);
       assert.deepEqual(effects, ["charge", "invoice"]);
     });
@@ -138,7 +138,7 @@ for (const [how, detour] of Object.entries(DETOURS)) {
   test(`so does one that ${how} inside another step`, async (t) => {
     const effects = [];
     const wrap = (ctx, work) => ctx.step("outer", work);
-    const { run } = serve(t, { run: checkout(effects, TESTS["its class"], detour, wrap) });
+    const { run } = serveLeniently(t, { run: checkout(effects, TESTS["its class"], detour, wrap) });
     await assert.rejects(wake(await run.send()), NAMES_THE_LOSS);
     assert.deepEqual(effects, ["charge", "invoice"]);
   });
@@ -199,14 +199,14 @@ async function poll(task, turns) {
 }
 
 for (const [what, fail] of Object.entries({ complete: () => new Error("no"), incomplete: declined })) {
-  test(`a polling loop that throws its ${what} error at its deadline ends as a dead letter`, async (t) => {
-    const { run } = serve(t, { run: polling(2, fail, DETOURS["throws it"]) });
+  test(`a lenient polling loop that throws its ${what} error at its deadline ends as a dead letter`, async (t) => {
+    const { run } = serveLeniently(t, { run: polling(2, fail, DETOURS["throws it"]) });
     await assert.rejects(poll(run, 2), { status: "dead_letter", error: /^\w+: no\n/ });
   });
 }
 
-test("a polling loop that returns at its deadline completes, although its error is incomplete", async (t) => {
-  const { early, logging } = serve(t, {
+test("a lenient polling loop that returns at its deadline completes, although its error is incomplete", async (t) => {
+  const { early, logging } = serveLeniently(t, {
     early: polling(1, declined, DETOURS.returns),
     logging: polling(2, declined, DETOURS.returns, (error) => error instanceof Error),
   });

@@ -5,7 +5,7 @@ import { test } from "node:test";
 
 import { App, BadRequest, NoReply, PayloadTooLarge, TaskNotFound, TimeoutError } from "tq-sdk";
 
-import { reaches, serve, until } from "./serving.mjs";
+import { reaches, serve, serveLeniently, until } from "./serving.mjs";
 
 const refusing = { "~standard": { version: 1, validate: () => ({ issues: [{ message: "no" }] }) } };
 
@@ -55,7 +55,7 @@ test("a replay of branches never shows a lower count", async (t) => {
 
 test("a replay that fails early stores nothing, and a retry replaces the value of a catch block", async (t) => {
   const seen = [];
-  const { sync, app } = serve(t, {
+  const { sync, app } = serveLeniently(t, {
     async sync(_, ctx) {
       seen.push(await app.handle(ctx.taskId).read("health", { default: "none" }));
       ctx.publish("health", "fine");

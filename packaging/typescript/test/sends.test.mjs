@@ -7,7 +7,7 @@ import * as tq from "tq-sdk";
 
 import { idToText } from "../dist/ids.js";
 import { deriveId } from "../dist/working/idempotency.js";
-import { reaches, resultOf, serve, until } from "./serving.mjs";
+import { reaches, resultOf, serve, serveLeniently, until } from "./serving.mjs";
 
 /** Send a task, and signal it each time that it has suspended. */
 async function replayed(task, ...signals) {
@@ -21,7 +21,7 @@ async function replayed(task, ...signals) {
 
 test("each node has the id of its number, unless it has its own", async (t) => {
   const taskId = randomUUID();
-  const { app, order, id, warnings } = serve(t, {
+  const { app, order, id, warnings } = serveLeniently(t, {
     id: (_, ctx) => ctx.taskId,
     async order(_, { send, waitForSignal }) {
       const members = tq.group(id.s({ at: performance.now() }), id.s({}, { taskId }), id.s({}));

@@ -7,8 +7,8 @@ import { setTimeout } from "node:timers/promises";
 import { App } from "tq-sdk";
 
 /** Run handlers, in a queue of their own, until the test ends. Returns their tasks and the worker's warnings. */
-export function serve(t, handlers, options = {}) {
-  const app = new App({ sendTimeout: "2m" }); // some tests send thousands of tasks at once
+export function serve(t, handlers, { replay, ...options } = {}) {
+  const app = new App({ sendTimeout: "2m", replay }); // some tests send thousands of tasks at once
   const [queue, stop, warnings] = [randomUUID(), new AbortController(), []];
   const retry = { strategy: "fixed", base: "1ms" };
   const tasks = Object.entries(handlers).map(([name, handler]) => [
@@ -21,6 +21,8 @@ export function serve(t, handlers, options = {}) {
   t.after(drain);
   return { ...Object.fromEntries(tasks), app, queue, drain, warnings };
 }
+
+export const serveLeniently = (t, handlers) => serve(t, handlers, { replay: "lenient" });
 
 export async function until(condition) {
   while (!(await condition())) await setTimeout(2);

@@ -4,7 +4,7 @@ import { appendFileSync } from "node:fs";
 import * as tq from "../../../packaging/typescript/dist/index.mjs";
 import { Client } from "../../../packaging/typescript/dist/transport/client.js";
 
-const app = new tq.App({ replay: "strict" });
+const app = new tq.App({ replay: "lenient" }); // each run passes another time
 const note = (...words) => appendFileSync(process.env.LEDGER, `${words.join(" ")}\n`);
 const hold = () => process.env.HOLD && new Promise(() => note("held"));
 

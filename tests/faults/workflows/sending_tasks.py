@@ -8,7 +8,7 @@ from threading import Event
 import tq
 from tq.messages.workflows import SaveStep
 
-app = tq.App(replay="strict")
+app = tq.App()
 call = tq.Client.call
 
 
@@ -45,6 +45,7 @@ def session(label):
 @app.task(name="order")
 def order(kind, moment):
     ctx, label, at = tq.current(), f"{kind}-{moment}", time.time()
+    ctx.renamed(moment, to=moment)  # each run passes another time
     running = kind in ("handle", "running") and ctx.send("start", session.s(label))
     if moment == "before":
         hold()

@@ -159,7 +159,7 @@ const OTHERWISE = {
   "takes another step": (_, step) => step("cancel"),
 };
 
-const app = new App({ logger: { info() {}, warn() {}, error() {} } });
+const app = new App({ replay: "lenient", logger: { info() {}, warn() {}, error() {} } });
 const programs = [];
 const order = app.task("order", { maxRetries: 2, retry: { strategy: "fixed", base: "1ms" } }, async ({ number }, ctx) => {
   const { call, isExpected, otherwise, effects } = programs[number];

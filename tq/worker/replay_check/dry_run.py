@@ -37,6 +37,7 @@ class History(NamedTuple):
     delivery: Delivery
     steps: Sequence[Step]
     depth: int
+    failed_steps: tuple[str, ...] = ()
 
 
 class Remarks(NamedTuple):
@@ -137,8 +138,10 @@ class _Client:
     def call(self, request: Request, **_: object) -> object:
         match request:
             case LoadSteps():
-                steps = tuple(self._history.steps)
-                return StepPage(steps, len(steps), self._history.depth, has_code_changed=True, has_begun=True)
+                _, steps, depth, failed = self._history
+                return StepPage(
+                    tuple(steps), len(steps), depth, failed, has_code_changed=True, has_begun=True
+                )
             case AwaitStep(step=ref, kind=kind):
                 return self._saved.get(key := Key(kind, ref.name, ref.occurrence)) or Step(*key, WAITING)
             case SaveStep(step=ref, value=value):

@@ -72,7 +72,11 @@ async def _read(client: AsyncClient, task_id: bytes) -> History | None:
         task = cast("TaskView", await client.call(GetTask(task_id, with_payload=True)))
     except TaskNotFound:
         return None
-    return None if task.has_ended else History(_delivery(task, page.restarts), steps, page.depth)
+    return (
+        None
+        if task.has_ended
+        else History(_delivery(task, page.restarts), steps, page.depth, page.failed_steps)
+    )
 
 
 async def find_unlisted_types(client: AsyncClient, registry: Registry) -> AsyncIterator[tuple[str, str]]:
@@ -119,6 +123,7 @@ def save(history: History, directory: Path) -> None:
         "task": history.delivery._asdict(),
         "steps": [step._asdict() for step in history.steps],
         "depth": history.depth,
+        "failed_steps": history.failed_steps,
     }
     path = directory / (ids.to_text(history.delivery.task_id) + SUFFIX)
     directory.mkdir(parents=True, exist_ok=True)
@@ -148,7 +153,8 @@ def _load(path: Path) -> History:
     if document["format"] != FORMAT:
         raise ValueError(f"its format is {document['format']!r:.20}, and this release reads {FORMAT}")
     steps = [_row(Step, each) for each in document["steps"]]
-    return History(_row(Delivery, document["task"]), steps, int(document["depth"]))
+    failed_steps = tuple(document.get("failed_steps", ()))
+    return History(_row(Delivery, document["task"]), steps, int(document["depth"]), failed_steps)
 
 
 def _row(cls: type[Row], fields: dict[str, Any]) -> Row:
