@@ -259,13 +259,15 @@ class _StepBackend(JournalCallableOperationBackend[None]):
         usage = CALL_USAGE.get() if is_tool else None
         call = CURRENT_CALL.get() if is_tool else None
         operation = _Operation(body, usage, call)
+        run = SAVED_RUN.get()
         if call is not None:
-            result, used = await call.execute(operation.run)
-        elif isinstance(operation_id, _MODEL_OPERATIONS) and (run := SAVED_RUN.get()) is not None:
+            with nullcontext() if run is None else run.resuming():
+                result, used = await call.execute(operation.run)
+        elif isinstance(operation_id, _MODEL_OPERATIONS) and run is not None:
             if isinstance(operation_id, ModelRequestId) and run.is_at_own_level:
                 await run.answer.before_request()
                 operation.prompt_digest, run.prompt_digest = run.prompt_digest, None
-            with tq.current()._durable().side_checks.comparing_result():
+            with run.resuming(), tq.current()._durable().side_checks.comparing_result():
                 result, used = await tq.current().astep(run.model_step(name), operation.run)
                 if operation.prompt_digest is not None:
                     run.on_first_response(operation.prompt_digest, used)

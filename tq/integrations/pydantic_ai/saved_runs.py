@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import AsyncIterator, Sequence, Set
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -43,7 +43,8 @@ class SavedRun:
         self.names = names
         self._model_steps: dict[str, deque[str]] = {}
         requests = self._unreached("request")
-        self.answer = GivenAnswer(agent, saved, requests, has_failed=self._has_failed_after(requests))
+        self._has_failed = self._has_failed_after(requests)
+        self.answer = GivenAnswer(agent, saved, requests, has_failed=self._has_failed)
         self.numbered: NumberedRuns | None = None
         self.prompt_digest: str | None = None
 
@@ -64,6 +65,12 @@ class SavedRun:
         if step in self.names or not self.is_in_past_turn:
             with tq.current().optional_steps():
                 await tq.current().astep(step, lambda: None)
+
+    def resuming(self) -> AbstractContextManager[None]:
+        """Let a run that had failed go on, although the task caught the failure and saved later runs."""
+        ctx = tq.current()
+        is_behind = ctx.steps is not None and ctx.steps.checker.has_unreplayed_steps
+        return ctx.optional_steps() if self._has_failed and is_behind else nullcontext()
 
     def has_had_second_run(self) -> bool:
         """For the first run without a `run_id`: whether an earlier attempt came to a request of the next."""
