@@ -138,7 +138,7 @@ class _Client:
     def call(self, request: Request, **_: object) -> object:
         match request:
             case LoadSteps():
-                _, steps, depth, failed = self._history
+                steps, depth, failed = self._history[1:]
                 return StepPage(
                     tuple(steps), len(steps), depth, failed, has_code_changed=True, has_begun=True
                 )

@@ -4,7 +4,6 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support.logged import logged
 from tests.system.integrations.once.databases import entries, query
 from tq import App, BadRequest, Encryption, Fatal, TaskFailed, current
 
@@ -146,11 +145,9 @@ class Contract(Forms):
 
         assert entries(url) == ["a"]
 
-    def test_a_name_that_is_used_once_warns_of_other_arguments(self, tq_app, send):
-        with logged("warning") as log:
+    def test_so_is_one_whose_name_was_used_only_once(self, tq_app, send):
+        with pytest.raises(TaskFailed, match=r"parked.*other arguments"):
             tq_app.finish(send(shrinking_loop(["a", "b"])))
-
-        assert log.lines("step_arguments_changed")
 
     def test_misuse_writes_nothing(self, tq_app, shop, url, send):
         misuses = [
