@@ -66,14 +66,16 @@ def test_weights_override_the_order():
 
 def test_a_worker_with_one_queue_keeps_the_plain_scheduler():
     it = Scenario()
-    it.apply(RaiseVersion(8), open_command()._replace(queue_order=IN_TURN))
+    it.apply(RaiseVersion(8))
+    it.apply(open_command()._replace(queue_order=IN_TURN))
 
     assert not it.machine.state.sessions[b"w1"].group.choosers
 
 
 def test_a_queue_that_gains_work_during_the_entry_is_found():
     it = Scenario()
-    it.apply(RaiseVersion(8), opening(IN_TURN, capacity=0))
+    it.apply(RaiseVersion(8))
+    it.apply(opening(IN_TURN, capacity=0))
     session = it.machine.state.sessions[b"w1"]
     selector = Selector(it.machine.state, session.group)
     it.submit(spec(1, queue="a"))
