@@ -25,7 +25,8 @@ from tests.support.waiting import wait_until
 UNDER_TEST = os.environ.get("RELEASE") or None
 """A release to test in place of the working tree, which shows what the tests would have caught."""
 CHECKOUT = ("tq", "deploy", "docs/operations", "pyproject.toml", "constraints.txt", "README.md", "LICENSE")
-LIBRARIES = ("humanize==4.9.0", "humanize==4.11.0", "psutil")
+LIBRARIES = ("humanize==4.9.0", "humanize==4.11.0", "psutil", "structlog==26.1.0")
+"""What the application installs, and what only the last release requires."""
 THREE = ("host1", "host2", "host3")
 WORKER = "tq-worker@shop"
 PRELUDE = """

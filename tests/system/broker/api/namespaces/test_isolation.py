@@ -281,7 +281,9 @@ def test_stackduck_dead_letters_stay_in_their_namespace(cluster, own):
 
     job_id = ask(own.name, "EnqueueJob", job_type="duck", payload="1", max_retries=1, delay=1).job_id
     for _ in range(2):
-        wait_until(lambda: ask(own.name, "DequeueJob", queue_name="duck").job.id == job_id, every=0.1)
+        wait_until(
+            lambda: ask(own.name, "DequeueJob", queue_name="duck").job.id, DEADLINE_S, what=lambda: job_id
+        )
         assert ask(own.name, "FailJob", job_id=job_id).success
     for namespace, count in (("default", 0), (own.name, 1)):
         assert len(ask(namespace, "PollDeadLetters", dead, job_types=["duck"]).dead_letters) == count
