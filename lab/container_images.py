@@ -25,6 +25,7 @@ class Buildah:
         self.directory = directory
         store = ("--root", directory / "store", "--runroot", directory / "run", "--storage-driver", driver)
         self.command = ["unshare", "--mount", "buildah", *map(str, store)]  # so that no mount stays behind
+        self._bases: set[str] = set()
 
     def __call__(self, *arguments: str | Path) -> str:
         return run(*self.command, *arguments).strip()
@@ -38,6 +39,12 @@ class Buildah:
 
     def build_tq(self, checkout: Path, name: str) -> None:
         (base,) = re.findall(r"^FROM (\S+)", (checkout / DOCKERFILE).read_text(), re.MULTILINE)
+        if base not in self._bases:  # so that the images of several checkouts share its layer
+            self._build_base(base)
+            self._bases.add(base)
+        self.build(checkout / DOCKERFILE, checkout, name)
+
+    def _build_base(self, base: str) -> None:
         # Python's own images also have `python` and `pip` in /usr/local.
         packages = ("python3", "python3-venv", "ca-certificates")
         root = debian.system(DEBIAN_RELEASES[base], packages, "python3 -m venv /usr/local")
@@ -45,7 +52,6 @@ class Buildah:
         self("add", container, root, "/")
         self("config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
         self("commit", "--rm", container, base)
-        self.build(checkout / DOCKERFILE, checkout, name)
 
 
 def _pip_mounts(directory: Path) -> list[str]:

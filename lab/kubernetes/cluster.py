@@ -23,7 +23,8 @@ SCRIPT = Path(__file__).with_name("cluster.sh")
 NODES = ("node1", "node2", "node3")
 PAUSE_IMAGE = "localhost/pause:local"
 VOLUME_COUNT = 6
-START_SECONDS_MAX = 300
+START_SECONDS_MAX = 900
+"""Every node first unpacks the images, which took over five minutes on two busy cores."""
 STORAGE_CLASS = {
     "apiVersion": "storage.k8s.io/v1",
     "kind": "StorageClass",
