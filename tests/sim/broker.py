@@ -60,6 +60,12 @@ CHECK_ENTRIES = 400
 """Entries between checks of the machine's invariants."""
 
 
+class ProposerOfAnyRelease(Proposer):
+    """It also proposes below the floor, as old leaders did, so that runs cover the rules for stored logs."""
+
+    _check_command = Proposer._check_features
+
+
 class NullPublisher:
     def publish_worker_update(self, session_id: bytes, change: str) -> None:
         """Discard the event."""
@@ -104,7 +110,7 @@ class Broker:
             wait_ms=0,
             version=lambda: self.machine.state.version,
         )
-        self._proposer = Proposer(self._commit)
+        self._proposer = ProposerOfAnyRelease(self._commit)
         self._registry = WorkerRegistry(around.clock, grace_ms=GRACE_MS)
         self._dispatcher = TaskDispatcher(
             self._loop,
@@ -155,7 +161,7 @@ class Broker:
             PublishedHandlers(self._loop, state, proposer, self._waiters, lambda job: job()),
             Topics(self._loop),
         ]
-        return Components(components, proposer)
+        return Components(components)
 
     # ------------------------------------------------------------ life
 

@@ -146,7 +146,7 @@ test("a duration that ends before the task is due is refused, and a deadline is 
     await assert.rejects(task.s({}, options).send(), /expires before it is due/);
   }
   for (const options of [{ delay: "1h" }, { delay: "5h", expires: inHours(2) }])
-    assert.equal((await (await task.send({}, options)).status()), "scheduled");
+    assert.equal(await (await task.send({}, options)).status(), "scheduled");
 });
 
 test("a send whose uniqueKey another type holds is refused", async () => {

@@ -25,7 +25,7 @@ PLACES = ("argument", "step", "signal", "child", "batch")
 
 
 def deploy(store, **options):
-    app = App(offload=Offload(store, above="1KiB", **options), replay="strict")
+    app = App(offload=Offload(store, above="1KiB", **options), on_exhausted="dead_letter")  # each is a deploy
     app.calls = []
 
     @app.task(name="make")

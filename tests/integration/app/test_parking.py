@@ -135,6 +135,7 @@ def test_an_error_after_the_last_saved_step_is_a_failure(tq_app, deploys, order)
         order(ctx)
         typo(ctx)
 
+    deploys.options = {"on_exhausted": "dead_letter"}
     handle = deploys.start(order)
     deploys.serve(new)
     deploys.wake()
@@ -218,7 +219,7 @@ def test_an_error_that_no_class_of_the_application_declares_still_parks(
 
 
 def test_parking_does_not_repeat_a_failed_call_without_retries(tq_app, deploys, order, effects):
-    deploys.options = {"max_retries": 0, "replay": "lenient"}
+    deploys.options = {"max_retries": 0, "replay": "lenient", "on_exhausted": "dead_letter"}
     handle = deploys.start(order)
     deploys.serve(lambda ctx: ctx.step("added", effects.failing, "added"))
     deploys.wake()

@@ -14,6 +14,7 @@ from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
 from tq.clock import ManualClock
+from tq.errors import Unsupported
 from tq.task_metadata import due_time_of
 from tq.testing.memory_broker import MemoryBroker
 from tq.worker.link.connection import ConnectOptions
@@ -59,7 +60,10 @@ def due(task: TaskInfo) -> datetime:
 
 
 async def test_worker_submits_the_next_run_itself_if_the_broker_has_no_schedules(monkeypatch) -> None:
-    monkeypatch.setattr("tq.broker.engine.schedules.service.ScheduleService.handlers", lambda _: {})
+    def refuse(self, peer, request, on_reply):
+        on_reply(Unsupported("DeclareSchedules is not supported on StackDuck's stores"))
+
+    monkeypatch.setattr("tq.broker.engine.schedules.service.ScheduleService._declare", refuse)
 
     shop = Shop()
     with MemoryBroker() as broker:

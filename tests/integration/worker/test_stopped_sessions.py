@@ -88,10 +88,11 @@ async def test_a_transaction_that_an_earlier_task_began_is_rolled_back_too(shop)
     assert shop.count() == 1
 
 
-async def test_a_task_that_returns_or_raises_keeps_its_transaction(shop):
+async def test_a_task_that_returns_keeps_its_transaction(shop):
     async with one_slot() as run:
-        await run(shop.add)
         await run(shop.add, fail)
+        await run(shop.add)
+        await run(shop.add)
         await run(shop.db.commit)
 
     assert shop.count() == 2

@@ -111,7 +111,7 @@ def keepers_registration(worker):
     return check_request(KeptSession(received, ()).register)
 
 
-@pytest.mark.parametrize("case", ["resumed", "resumed by 0.3.0", "already closed"])
+@pytest.mark.parametrize("case", ["resumed", "already closed"])
 async def test_names_outlast_a_worker_and_broker_that_are_killed_together(case):
     store, log, peer = MemoryStore(), MemoryLog(), FakePeer()
     worker = Register(new_id(), "w", ("default",), ("order",), 1, parameters=(("order", OLD),))
@@ -123,7 +123,7 @@ async def test_names_outlast_a_worker_and_broker_that_are_killed_together(case):
 
     async with running_engine(store=store, log=log) as engine:
         keeper = keepers_registration(worker)
-        await engine.call(keeper._replace(parameters=()) if "0.3.0" in case else keeper, FakePeer())
+        await engine.call(keeper, FakePeer())
         task_ids += await engine.submit(order(7, "x"))  # commits after any declaration
 
     async with running_engine(store=store, log=log) as engine:

@@ -215,6 +215,7 @@ def test_command_codes_are_never_reused() -> None:
         "ReopenKeys": 65,
         "AmendAttempt": 80,
         "DeclareParameters": 90,
+        "DeclareOptions": 115,
         "ReplayTask": 95,
         "RecordAnswer": 100,
         "SetPublished": 105,

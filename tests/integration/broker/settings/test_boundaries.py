@@ -28,8 +28,10 @@ from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.config import ConfigProblems, values
 from tq.config.validation import HEARTBEATS_PER_ELECTION_MIN
 from tq.telemetry import logs
+from tq.version import FLOOR_VERSION
 
 BOUNDARIES = {name: found for name, value_type in TYPES.items() if (found := boundaries(value_type))}
+BOUNDARIES["broker.max_cluster_version"][1] = FLOOR_VERSION
 PORTS = [name for name in BOUNDARIES if boundaries(values.PORT) == BOUNDARIES[name]]
 ELECTION, HEARTBEAT = "raft.election_timeout_ms", "raft.heartbeat_interval_ms"
 RESERVE = "persistence.disk_reserve_bytes"

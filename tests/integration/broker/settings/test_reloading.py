@@ -131,6 +131,7 @@ def changes_of(name, broker):
         "broker.host": {name: "localhost"},
         "persistence.data_dir": {name: str(broker.directory / "other")},
         "persistence.durability": {name: "relaxed", **STANDALONE},
+        "broker.max_cluster_version": {name: 65_535},
         "raft.node_id": {name: "n3"},
         "raft.bind": {name: "127.0.0.1:1"},
         "raft.advertise": {name: "127.0.0.1:1"},

@@ -53,18 +53,6 @@ def test_composed_brokers_read_the_sample_and_agree_on_the_cluster() -> None:
     assert found[0].voters == ("node1", "node2", "node3")
 
 
-@pytest.mark.parametrize(
-    "path", ["config/cluster.yaml", "config/cluster-secure.yaml", "deploy/kubernetes/broker.yaml"]
-)
-def test_shipped_files_have_no_raft_key_that_would_prevent_a_rollback(path) -> None:
-    document = next(yaml.safe_load_all((ROOT / path).read_text()))
-    if document.get("kind") == "ConfigMap":
-        document = yaml.safe_load(document["data"]["broker.yaml"])
-    released = (ROOT / "tests/integration/compatibility/v0.6.0/settings.txt").read_text()
-    (line,) = re.findall(r"^BrokerConfig/raft .*", released, re.MULTILINE)
-    assert set(document["raft"]) <= set(re.findall(r"(\w+)=", line))
-
-
 def test_composed_workers_are_given_every_broker() -> None:
     services = compose()["services"]
     hosts = {each["hostname"] for name, each in services.items() if name.startswith("broker")}

@@ -14,7 +14,7 @@ from tests.integration.broker.engine.harness import spec
 from tq.broker.engine.commit.group_commit import GroupCommit
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.machine.commands import SubmitTasks
-from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.replication.sync_budget import SYNC_NS_MAX, TOLERANCE_NS, SyncBudget
@@ -62,7 +62,7 @@ class Node:
             act=lambda result: None,
             on_fatal=self.errors.append,
             wait_ms=0,
-            version=lambda: BASE_VERSION,
+            version=lambda: SUPPORTED_VERSION,
         )
         self.proposer = Proposer(self.commit)
 

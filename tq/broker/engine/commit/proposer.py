@@ -82,6 +82,9 @@ class Proposer:
         if self._version() < FLOOR_VERSION and not isinstance(command, RaiseVersion):
             # So that command has an entry of its own. Other namespaces rise only at the end of that entry.
             return BrokerUnavailable("the cluster version is about to rise; try again", retry_after_ms=20)
+        return self._check_features(command)
+
+    def _check_features(self, command: Command) -> TqError | None:
         if error := self.check_version(*COMMANDS[type(command)][1:]):
             return error
         gate = find_gated_field(command, self._version())
