@@ -12,9 +12,11 @@ JOBS = """
         id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
         cents: orm.Mapped[int]
 
+    from tq.integrations.sqlalchemy import Once
+
     engine = create_engine("sqlite:///shop.db")
     db = orm.scoped_session(orm.sessionmaker(engine, expire_on_commit=False))
-    cache = []
+    once, cache = Once(db, Base.metadata), []
 
     @app.task
     def prepare():
@@ -45,6 +47,19 @@ JOBS = """
         raise ValueError
 
     @app.task
+    def succeed(write):
+        WRITES[write]()
+
+    @app.task
+    def pay():
+        once.step("pay", lambda session: session.add(Debit(cents=2)))
+
+    @app.task
+    def wait():
+        current().step("add", WRITES["add"])
+        current().sleep("nap", 0.01)
+
+    @app.task
     def commit():
         is_cached = "cents" in vars(cache[0])
         db.commit()
@@ -66,3 +81,14 @@ def test_writes_are_rolled_back_and_cached_rows_are_kept_otherwise(project, kind
     for write in ("add", "flush", "assign", "delete", "statement", "text", "connection"):
         assert commit_after("fail", write)[1] == [1], write
     assert commit_after("fail_in_batch", 1)[1] == [1]
+
+
+def test_an_earlier_tasks_read_stops_no_step_and_a_write_before_a_wait_is_reported(project):
+    project.write(JOBS)
+    worker = project.start("--kind", "thread", "--concurrency", "1")
+
+    for task in (["prepare"], ["succeed", "read"], ["pay"], ["wait"]):
+        project.result(project.send(*task))
+
+    assert project.result(project.send("commit"))[1] == [1, 2]
+    assert worker.wait_for_event("writes_rolled_back")
