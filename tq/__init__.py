@@ -5,8 +5,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-import tq.clock  # noqa: F401  it must find the real clock, which a test may freeze before its first send
-
 if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.context import current, in_task
