@@ -153,7 +153,7 @@ def test_the_line_in_the_reason_resumes_a_task_without_a_second_mail(deploys, ma
 
     handle = deploys.start(lambda ctx: [mail.send("welcome"), ctx.wait_for_signal("go")])
     deploys.wake()
-    assert 'if ctx.patched("once"): ctx.send(' in deploys.cause
+    assert "if ctx.patched(NAME): ctx.send(" in deploys.cause
     deploys.serve(new)
 
     assert (handle.status(), effects) == ("completed", ["welcome"])

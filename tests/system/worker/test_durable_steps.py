@@ -155,7 +155,7 @@ SHRINKING_LIST = """
                 current().step(f"work {item}", work, item, failure)
 
     for kind in ("thread", "process"):
-        app.task(name=f"jobs.{kind}", kind=kind)(work_off)
+        app.task(name=f"jobs.{kind}", kind=kind, replay="lenient")(work_off)
 """
 
 

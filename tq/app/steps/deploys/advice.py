@@ -44,7 +44,10 @@ _WARNINGS = {
 WARNING_EVENTS = frozenset(each.event for each in _WARNINGS.values())
 _PATCH = "declare the change with `if ctx.patched(NAME):` or ctx.renamed(OLD, to=NEW), or roll back"
 _SAME_STEP = "to keep the saved result, write ctx.renamed({subject!r}, to={subject!r}) before it"
-_ARGUMENTS = f"compute what varies, such as the time or the order of a set, inside a step; {_SAME_STEP}"
+_ARGUMENTS = (
+    "compute what varies, such as the time or the order of a set, in the step's function; then, to keep the"
+    " saved result, write ctx.renamed({subject!r}, to={subject!r}) before it"
+)
 _ROLL_BACK = "roll back, or deploy a fix"
 _REMEDIES = {
     Kind.NEW_STEP: _PATCH,
@@ -58,7 +61,7 @@ _REMEDIES = {
     Kind.OTHER_PROMPT: (
         'in a loop, pass each item\'s id as run_id; to keep the saved answers, give the task replay="lenient"'
     ),
-    Kind.REPEATED_SEND: 'to do it once, write `if ctx.patched("once"): {subject}`, or put a step there',
+    Kind.REPEATED_SEND: "to do it once, write `if ctx.patched(NAME): {subject}`, with a new NAME",
     Kind.SEND_AT_WAIT: "to do it once, use {subject}, which does nothing while the task waits",
     Kind.MIXED_PATCH: _ASK_ONCE,
     Kind.UNREADABLE_SIGNAL: (
@@ -76,7 +79,10 @@ _WITH_OWN_REMEDY = (
 """Their remedies also hold if nothing was deployed."""
 _ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
 _VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
-_WAYS_OUT = "read it in a step, run `tq-admin retry ID --from-step NAME`, or cancel the task"
+_WAYS_OUT = (
+    "read it in a step, under `if ctx.patched(NAME):` for tasks in flight; run"
+    " `tq-admin retry ID --from-step NAME`, or cancel the task"
+)
 _WAYS_OUT_OF_ERROR = "the task goes on once the error stops; otherwise deploy a fix, or cancel the task"
 _TEXT_CHARS_MIN = 100
 _ELLIPSIS = "..."
