@@ -314,7 +314,8 @@ def connected_relays():
 
 
 @pytest.mark.parametrize(
-    ("path", "key", "backend"), [("/prod", "*", "/ns/prod"), ("", "prod", "/ns/prod"), ("", "*", "")]
+    ("path", "key", "backend"),
+    [("/prod", "*", "/ns/prod"), ("", "prod", "/ns/prod"), ("", "*", "/ns/default")],
 )
 def test_a_relay_leaves_the_rows_of_another_namespace(
     rows, relay_to, monkeypatch, caplog, path, key, backend

@@ -68,7 +68,7 @@ def test_three_months_are_three_charges(tq_app, page, charges):
 
 
 def test_a_bill_has_one_charge_one_payment_and_one_receipt(tq_app, page, charges):
-    tq_app.finish(page.renew.send(1))
+    tq_app.finish(page.bill.send(1))
 
     with page.Session() as session:
         assert session.scalars(select(page.Payment.charge_id)).all() == [*charges.values()] == ["charge 0"]
