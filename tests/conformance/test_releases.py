@@ -42,8 +42,8 @@ WORKER = """
 """
 CANCELLING_WORKER = """
     import { existsSync } from "node:fs";
-    const { CANCELLED: cancelled, QUEUE: queue } = process.env;
-    const app = new tq.App();
+    const { CANCELLED: cancelled, QUEUE: queue, TQ_RELEASE: release } = process.env;
+    const app = new tq.App(release === "v2" ? { replay: "lenient" } : {});
     app.task("order", { queue }, async (_, ctx) => {
       if (existsSync(cancelled)) throw new Error("the order was cancelled");
       await ctx.step("charge", () => 1);
@@ -106,7 +106,7 @@ def test_a_waiting_task_finishes_on_the_other_version(release, change, built, en
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_an_error_parks_a_task_only_if_the_release_recorded_its_code(release, built, env, tmp_path):
+def test_an_error_parks_a_lenient_task_only_if_the_release_recorded_its_code(release, built, env, tmp_path):
     env = env | {"CANCELLED": str(tmp_path / "cancelled"), "QUEUE": f"error-{release}"}
     command = [node(), "--input-type=module", "--eval", PRELUDE + CANCELLING_WORKER]
 

@@ -58,7 +58,9 @@ export class Rollout {
       onWarning(fields.event, message);
       if (fields.event === "task_parked") this.#onParked(version);
     };
-    const app = new App({ replay: isStrict ? "strict" : "lenient", onExhausted, logger: { info() {}, warn, error: warn } });
+    // The judge expects a program's own failure to end it, also after a deploy.
+    const options = { replay: isStrict ? "strict" : "lenient", onExhausted: onExhausted ?? "dead_letter" };
+    const app = new App({ ...options, logger: { info() {}, warn, error: warn } });
     register(app, version);
     this.#apps.push(app);
     this.#version = version;
