@@ -24,10 +24,14 @@ class Team:
     def write(self, loop_body):
         (self._newcomer.directory / "billing.py").write_text(HEAD + loop_body)
 
-    def deploy(self):
+    def stop_worker(self):
         if self._worker is not None:
             self._worker.send(signal.SIGTERM)
             assert self._worker.wait() == 0
+            self._worker = None
+
+    def deploy(self):
+        self.stop_worker()
         self._releases += 1
         self._worker = self._newcomer.start(f"tq-worker billing:app --release v{self._releases}")
 
@@ -84,6 +88,8 @@ def test_the_guide_works_as_printed(team):
     team.deploy()
     team.shell(RUN_NOW)
     team.wait_for("parked:", LEDGER)
+    team.stop_worker()  # it tries a parked task again on a timer, and the broker refuses a retry meanwhile
     team.shell(FROM_STEP.replace("TASK_ID", team.task_id))
+    team.deploy()
     team.renew()
     team.wait_for("completed", LEDGER + "charge 2\ncharge 3\n")
