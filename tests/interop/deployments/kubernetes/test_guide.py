@@ -235,9 +235,7 @@ def test_work_resumes_after_the_workers_key_was_replaced_at_once(cluster, shop):
         cluster.run(commands)
         await_all_pods(cluster)
 
-    assert cost.failed == []
-    # The guide allows second starts, and dead letters of tasks that could not save their first step.
-    assert [each for each in cost.lost if "AuthenticationFailed: step 'charge'" not in each] == []
+    assert (cost.failed, cost.lost) == ([], [])  # the guide allows second starts
 
 
 def test_an_upgrade_from_the_last_release_costs_nothing(cluster, shop, last_checkout):
