@@ -7,7 +7,7 @@ import * as tq from "tq-sdk";
 
 import { idToText } from "../dist/ids.js";
 import { deriveId } from "../dist/working/idempotency.js";
-import { reaches, resultOf, serve, serveLeniently, until } from "./serving.mjs";
+import { reaches, resultOf, serve, serveLeniently } from "./serving.mjs";
 
 /** Send a task, and signal it each time that it has suspended. */
 async function replayed(task, ...signals) {
