@@ -156,7 +156,7 @@ class OpenAccess:
         without_keys = (
             "start it with TQ_HOST=0.0.0.0 to serve private networks"
             if reach_of(address) is Reach.PRIVATE_NETWORKS
-            else "write `auth: {enabled: false}` in its configuration if a firewall keeps strangers out"
+            else "write `auth: {enabled: false}` in its configuration if a firewall limits who connects"
         )
         return AuthenticationFailed(
             f"this broker has no API keys, so it serves only {served}, and not {address}; give it keys"

@@ -28,7 +28,7 @@ _PAGE_HEADERS = (b"origin", b"accept-language")
 
 
 def check_host(scope: Scope, own_names: Container[str] | None) -> None:
-    """Raise PermissionDenied for an http:// page under a name that a stranger could point at the broker.
+    """Raise PermissionDenied for an http:// page under a name that anyone could point at the broker.
 
     A page's read of its own origin has no Origin header. It has Accept-Language, which the page cannot
     remove. Node sends that too, but with Sec-Fetch-Mode, which such a page can never send.
