@@ -32,6 +32,7 @@ nav:
       - Deploy changes to durable tasks: durable/deploying-changes.md
       - Parked tasks: durable/parked-tasks.md
       - Flow control: guides/flow-control.md
+      - Serving many customers: guides/many-customers.md
       - Streaming output and progress: guides/streams.md
       - Large values: guides/large-values.md
       - Debugging a task: guides/debugging.md
@@ -77,6 +78,7 @@ nav:
       - tq-admin: reference/admin.md
       - Configuration: reference/configuration.md
       - Limits: reference/limits.md
+      - Sizing: reference/sizing.md
       - Metrics: reference/metrics.md
       - Log events: reference/log-events.md
       - REST API: reference/rest.md
@@ -84,7 +86,7 @@ nav:
       - TCP protocol: reference/protocol.md
       - Glossary: reference/glossary.md
   - Project:
-      - Performance and sizing: operations/performance.md
+      - Performance: operations/performance.md
       - Benchmarks: project/benchmarks.md
       - Architecture: project/architecture.md
       - Changelog: CHANGELOG.md

@@ -17,9 +17,10 @@ from contextlib import closing
 
 from benchmarks.harness import lab, median
 from lab.processes import stop_on_signals
-from tq import App, Handle, current, ids
-from tq.limits import STEPS_MAX
+from tq import App, Handle, current
 from tq.messages import Signal
+from tq.model import ids
+from tq.model.limits import STEPS_MAX
 
 ROUND_MESSAGES = 50
 ROUNDS = 5

@@ -20,9 +20,9 @@ from benchmarks.growth.state import Broker, Peer, Sizes
 from benchmarks.harness import SCRATCH
 from tq import messages as m
 from tq.broker.garbage import tune_collector
-from tq.limits import SIGNALS_MAX
 from tq.messages.workflows import SIGNAL
-from tq.task import Cause
+from tq.model.limits import SIGNALS_MAX
+from tq.model.task import Cause
 
 GROWTH_MAX = 2.0
 SAMPLE = 1_000

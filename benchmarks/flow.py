@@ -15,7 +15,7 @@ from functools import partial
 
 from benchmarks.harness import Lab, Row, Target, cpu_seconds_of, lab, memory_of
 from tq import AsyncClient, Concurrency, Task
-from tq.task import DEFAULT_QUEUE
+from tq.model.task import DEFAULT_QUEUE
 
 KEYED = Target("drain rate with 10,000 active keys", "times", must=0.8, aim=0.9, more_is_better=True)
 SCALING = Target(

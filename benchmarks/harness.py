@@ -133,11 +133,20 @@ class Memory(NamedTuple):
 
 
 def memory_of(process: Process) -> Memory:
+    return Memory(*_megabytes(process, "VmRSS", "RssAnon", "RssFile"))
+
+
+def peak_memory_of(process: Process) -> float:
+    """The greatest RSS so far, in MB."""
+    return _megabytes(process, "VmHWM")[0]
+
+
+def _megabytes(process: Process, *names: str) -> list[float]:
     lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     kilobytes = {
         name: value.split()[0] for name, _, value in (line.partition(":") for line in lines) if value.strip()
     }
-    return Memory(*(int(kilobytes[name]) * 1024 / 1e6 for name in ("VmRSS", "RssAnon", "RssFile")))
+    return [int(kilobytes[name]) * 1024 / 1e6 for name in names]
 
 
 def cpu_seconds_of(process: Process) -> float:

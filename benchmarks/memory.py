@@ -7,11 +7,12 @@ import time
 
 from benchmarks.harness import Lab, Memory, Row, Target, lab, memory_of
 from lab.processes import Process
-from tq import AsyncClient, Task, ids
-from tq.client.transport.aio_connection import ClientConnection
+from tq import AsyncClient, Task
+from tq.client.aio.connection import ClientConnection
 from tq.errors import BrokerUnavailable
 from tq.messages import Deliver, Push, Register
-from tq.task import DEFAULT_QUEUE
+from tq.model import ids
+from tq.model.task import DEFAULT_QUEUE
 
 SMALL = Target("broker memory, 100,000 pending tasks of 200 B", "MB", must=200, aim=120, more_is_better=False)
 LARGE = Target(

@@ -18,8 +18,8 @@ import uvloop
 from benchmarks.drain import CONCURRENCY, PAYLOAD, completed_at_least
 from benchmarks.harness import cpu_seconds_of, lab, memory_of
 from tq import AsyncClient
-from tq.limits import NAMESPACES_MAX
 from tq.messages import CreateNamespace, NamespaceSettings
+from tq.model.limits import NAMESPACES_MAX
 
 IN_FLIGHT = 256
 IDLE_SECONDS = 2.0

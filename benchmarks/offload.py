@@ -16,7 +16,7 @@ from benchmarks.harness import HEADER, Lab, Row, Target, lab, median
 from benchmarks.unbatched import cpu_ns_of
 from lab.processes import start_worker, stop_on_signals, wait_until
 from tq import App, Offload
-from tq.app.task_function import Sender
+from tq.app.tasks.function import Sender
 
 RATIO = Target("broker CPU, offloaded against inline", "times", must=0.1, aim=0.1, more_is_better=False)
 ARGUMENT_BYTES = 8 * 1024**2

@@ -23,7 +23,7 @@ from benchmarks.harness import SCRATCH
 from tq import messages as m
 from tq.broker.garbage import tune_collector
 from tq.messages.workflows import SIGNAL
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.telemetry.logs import get_logger
 
 STALL_MS_MAX = 100

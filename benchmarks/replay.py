@@ -15,7 +15,7 @@ from benchmarks.workflows.connection import connected
 from benchmarks.workflows.tasks import increment
 from lab.processes import wait_until
 from tq import App, Handle, current
-from tq.task import DEFAULT_QUEUE
+from tq.model.task import DEFAULT_QUEUE
 
 SAVED_STEPS = 800
 STEPS_PER_MESSAGE = 2

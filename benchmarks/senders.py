@@ -20,7 +20,7 @@ from benchmarks.harness import ROOT, median
 from benchmarks.unbatched import PAYLOAD, WAIT_S, call_times_s
 from lab.processes import start_worker, wait_until
 from tq import App, Client
-from tq.task import DEFAULT_QUEUE
+from tq.model.task import DEFAULT_QUEUE
 
 PAUSE_S = 0.009
 """With the send itself, this makes about 100 sends a second."""

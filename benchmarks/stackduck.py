@@ -21,7 +21,7 @@ from benchmarks import compiled
 from benchmarks.harness import ROOT, Row, Target, median, percentile
 from lab.processes import Process, broker_address, start_broker, start_worker
 from lab.servers import PostgresServer, RedisServer
-from tq.client.aio import AsyncClient
+from tq.client.aio.client import AsyncClient
 from tq.client.task import Task
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import stackduck_pb2_grpc as duck_stubs

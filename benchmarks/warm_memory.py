@@ -16,7 +16,7 @@ from benchmarks.harness import ROOT
 from benchmarks.pages import hardware, table
 from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker, stop_on_signals
 from tq import App, Handle, current
-from tq.app.task_function import TaskFunction
+from tq.app.tasks.function import TaskFunction
 
 RUNS = (50, 500)
 CYCLES = 3

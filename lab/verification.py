@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from tq.errors import TaskNotFound
 from tq.messages import GetStats, GetTask, Reply, Request, Stats
-from tq.task import TaskView
+from tq.model.task import TaskView
 
 IN_FLIGHT = 500
 POLL_SECONDS = 0.05

@@ -17,11 +17,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
-from tq.bounds import UUID_BOUNDS, Bounds, Columns, EpochMs, LongText, Since
+from tq.messages import Reply
+from tq.model.bounds import UUID_BOUNDS, Bounds, Columns, EpochMs, LongText, Since
+from tq.model.task import NAME_CHARS_MAX
 from tq.protocol.events import HelloReceived, Welcomed
 from tq.protocol.operations import OPERATIONS, TYPE_OF
-from tq.protocol.schemas import REPLIES, marker_of
-from tq.task import NAME_CHARS_MAX
+from tq.protocol.schemas import marker_of
 
 PAGE = Path(__file__).resolve().parent.parent / "docs/reference/protocol.md"
 HEADER = "| field | type | default | meaning |\n|---|---|---|---|"
@@ -38,7 +39,7 @@ def classes_in(hint: Any) -> Iterator[Any]:
         yield from classes_in(inner)
 
 
-CLASSES = {cls.__name__: cls for root in (*TYPE_OF, *REPLIES) for cls in classes_in(root)}
+CLASSES = {cls.__name__: cls for root in (*TYPE_OF, *get_args(Reply)) for cls in classes_in(root)}
 CLASSES |= {"HELLO": HelloReceived, "WELCOME": Welcomed}
 
 

@@ -47,7 +47,8 @@ SECTIONS = {
     "Large values": "tq.Offload tq.OffloadFailed",
     "Periodic tasks": "AppSchedules Schedules ScheduleOptions ScheduleInfo RunInfo",
     "Clients": """tq.Client tq.AsyncClient tq.TaskQueueClient tq.TaskQueueAsyncClient tq.Task tq.TaskInfo
-        TaskList SearchResult tq.client.tls.client_context tq.client.tls.context_of_environment""",
+        SendOptions TaskList SearchResult TaskCount Filters
+        tq.client.tls.client_context tq.client.tls.context_of_environment""",
     "Key-value store and topics": "KeyValue Topics Stream Watch Change Subscription",
     "Values": "tq.Priority tq.State tq.Cause tq.RetryPolicy tq.__version__",
     "Errors": """tq.TqError tq.Outcome tq.TaskFailed tq.OutcomeUnknown tq.BrokerUnavailable tq.NotLeader
@@ -91,10 +92,8 @@ INTERNAL = {
         get_wrapper_toolset in_durable_context wrap_run wrap_tool_execute wrap_tool_validate""",
     "Handle": "__init__",
     "Streams": "__init__ try_emit",
-    "SubmitOptions": "at merged task",
-    "TaskContext": """begin clock delivery enable_steps expects_dead_letter handler_id has_ended
-        has_progressed is_batch is_draining is_in_step limit log_lines mark_in_step mark_progress mark_stopped
-        steps unfinished_lines""",
+    "SubmitOptions": "at merged spec",
+    "TaskContext": "__init__",
     "Task": "from_spec spec_with",
     "Stream": "deliver fail open",
     "Watch": "deliver request",

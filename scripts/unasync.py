@@ -3,8 +3,8 @@
     python scripts/unasync.py           write the files
     python scripts/unasync.py --check   exit 1 if a file is out of date
 
-An unused rule is an error. The connection and wait modules differ too much to generate; their `aio_` and
-`sync_` versions are written by hand with the same interface.
+An unused rule is an error. The connection and wait modules differ too much to generate; both of their
+versions are written by hand with the same interface.
 """
 
 from __future__ import annotations
@@ -19,18 +19,20 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 
 SOURCES = {
-    "tq/client/sync.py": "tq/client/aio.py",
-    "tq/client/transport/sync_pool.py": "tq/client/transport/aio_pool.py",
-    "tq/client/sync_answers.py": "tq/client/aio_answers.py",
-    "tq/client/sync_kv.py": "tq/client/aio_kv.py",
-    "tq/client/sync_published.py": "tq/client/aio_published.py",
-    "tq/client/sync_topics.py": "tq/client/aio_topics.py",
-    "tq/client/sync_streams.py": "tq/client/aio_streams.py",
-    "tq/client/sync_schedules.py": "tq/client/aio_schedules.py",
-    "tq/client/transport/sync_listener.py": "tq/client/transport/aio_listener.py",
-    "tq/client/transport/sync_stream.py": "tq/client/transport/aio_stream.py",
-    "tq/client/transport/sync_transport.py": "tq/client/transport/aio_transport.py",
-    "tq/client/transport/sync_writer.py": "tq/client/transport/aio_writer.py",
+    "tq/client/sync/client.py": "tq/client/aio/client.py",
+    "tq/client/sync/pool.py": "tq/client/aio/pool.py",
+    "tq/client/sync/answers.py": "tq/client/aio/answers.py",
+    "tq/client/sync/kv.py": "tq/client/aio/kv.py",
+    "tq/client/sync/published.py": "tq/client/aio/published.py",
+    "tq/client/sync/results.py": "tq/client/aio/results.py",
+    "tq/client/sync/task_sets.py": "tq/client/aio/task_sets.py",
+    "tq/client/sync/topics.py": "tq/client/aio/topics.py",
+    "tq/client/sync/streams.py": "tq/client/aio/streams.py",
+    "tq/client/sync/schedules.py": "tq/client/aio/schedules.py",
+    "tq/client/sync/listener.py": "tq/client/aio/listener.py",
+    "tq/client/sync/watches.py": "tq/client/aio/watches.py",
+    "tq/client/sync/transport.py": "tq/client/aio/transport.py",
+    "tq/client/sync/writer.py": "tq/client/aio/writer.py",
     "tq/integrations/rustq/sync.py": "tq/integrations/rustq/aio.py",
 }
 """The source of each generated file."""
@@ -38,6 +40,7 @@ SOURCES = {
 RULES = [
     (r"\basync def\b", "def"),
     (r"\bawait ", ""),
+    (r"\basync for\b", "for"),
     (r"\bAwaitable\[([\w.]+)\]", r"\1"),
     (r"\bAwaitable, ", ""),
     (r"\b__aenter__\b", "__enter__"),
@@ -45,16 +48,13 @@ RULES = [
     (r"\bAsyncClient\b", "Client"),
     (r"\b__aiter__\b", "__iter__"),
     (
-        r"\bAsync(Answers|Iterator|KeyValue|PublishedReader|Schedules|Streams?|Subscription|Topics|Watch)\b",
+        r"\bAsync(Answers|Iterator|KeyValue|PublishedReader|Schedules|Streams?|Subscription|TaskSets|Topics|Watch)\b",
         r"\1",
     ),
     (r"\bAsyncQueue\b", "Queue"),
     (r"\bAsyncWorker\b", "Worker"),
-    (
-        r"\baio_(answers|connection|kv|listener|pool|published"
-        r"|runner|schedules|streams?|topics|transport|waits|writer)\b",
-        r"sync_\1",
-    ),
+    (r"\btq\.client\.aio\b", "tq.client.sync"),
+    (r"\baio_runner\b", "sync_runner"),
     (r"number of coroutines at once", "number of threads at once, and after a fork"),
 ]
 """(pattern, replacement), applied in order to the whole text."""
@@ -66,18 +66,20 @@ Generated from `{source}` by `scripts/unasync.py`. Do not edit.
 """
 '''
 TITLES = {
-    "tq/client/sync_answers.py": "client for asking tasks",
-    "tq/client/sync.py": "client",
-    "tq/client/transport/sync_pool.py": "connection pool",
-    "tq/client/sync_kv.py": "key-value store client",
-    "tq/client/sync_published.py": "reader of published values",
-    "tq/client/sync_topics.py": "topics client",
-    "tq/client/sync_streams.py": "streams client",
-    "tq/client/sync_schedules.py": "schedules client",
-    "tq/client/transport/sync_listener.py": "listener for watches and subscriptions",
-    "tq/client/transport/sync_stream.py": "watches and subscriptions",
-    "tq/client/transport/sync_transport.py": "transport: all that a client owns in one process",
-    "tq/client/transport/sync_writer.py": "client's background writer",
+    "tq/client/sync/answers.py": "client for asking tasks",
+    "tq/client/sync/client.py": "client",
+    "tq/client/sync/pool.py": "connection pool",
+    "tq/client/sync/kv.py": "key-value store client",
+    "tq/client/sync/published.py": "reader of published values",
+    "tq/client/sync/results.py": "reader of large results and failed members",
+    "tq/client/sync/task_sets.py": "client's methods for sets of tasks",
+    "tq/client/sync/topics.py": "topics client",
+    "tq/client/sync/streams.py": "streams client",
+    "tq/client/sync/schedules.py": "schedules client",
+    "tq/client/sync/listener.py": "listener for watches and subscriptions",
+    "tq/client/sync/watches.py": "watches and subscriptions",
+    "tq/client/sync/transport.py": "transport: all that a client owns in one process",
+    "tq/client/sync/writer.py": "client's background writer",
     "tq/integrations/rustq/sync.py": "Queue and Worker of rustq",
 }
 

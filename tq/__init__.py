@@ -9,19 +9,19 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.context import current, in_task
     from tq.app.control import Fatal, RetryLater, Snooze, Stopped, Suspended, if_uncaught
-    from tq.app.handle import Handle
     from tq.app.message import Message
-    from tq.app.options import Retry
+    from tq.app.sending.handle import Handle
+    from tq.app.tasks.options import Retry
+    from tq.app.tasks.workflows import Signature, Workflow, chain, group
     from tq.app.values.encryption import DecryptionFailed, Encryption
     from tq.app.values.object_store import OffloadFailed
     from tq.app.values.offload import Offload
-    from tq.app.workflows import Signature, Workflow, chain, group
-    from tq.client.aio import AsyncClient
-    from tq.client.aio import AsyncClient as TaskQueueAsyncClient
+    from tq.client.aio.client import AsyncClient
+    from tq.client.aio.client import AsyncClient as TaskQueueAsyncClient
     from tq.client.flow import Breaker, Concurrency, Debounce, Rate
     from tq.client.info import Restarted, TaskInfo
-    from tq.client.sync import Client
-    from tq.client.sync import Client as TaskQueueClient
+    from tq.client.sync.client import Client
+    from tq.client.sync.client import Client as TaskQueueClient
     from tq.client.task import Task
     from tq.errors import (
         AuthenticationFailed,
@@ -47,14 +47,14 @@ if TYPE_CHECKING:
         TqError,
         Unsupported,
     )
-    from tq.retry import RetryPolicy
-    from tq.task import Cause, Priority, State
+    from tq.model.retry import RetryPolicy
+    from tq.model.task import Cause, Priority, State
 
     __version__: str
 
 _EXPORTS = {
     "App": "tq.app.app:App",
-    "Retry": "tq.app.options:Retry",
+    "Retry": "tq.app.tasks.options:Retry",
     "Breaker": "tq.client.flow:Breaker",
     "Concurrency": "tq.client.flow:Concurrency",
     "Debounce": "tq.client.flow:Debounce",
@@ -71,23 +71,23 @@ _EXPORTS = {
     "Offload": "tq.app.values.offload:Offload",
     "OffloadFailed": "tq.app.values.object_store:OffloadFailed",
     "current": "tq.app.context:current",
-    "Handle": "tq.app.handle:Handle",
+    "Handle": "tq.app.sending.handle:Handle",
     "Message": "tq.app.message:Message",
     "Restarted": "tq.client.info:Restarted",
-    "Signature": "tq.app.workflows:Signature",
-    "Workflow": "tq.app.workflows:Workflow",
-    "chain": "tq.app.workflows:chain",
-    "group": "tq.app.workflows:group",
-    "AsyncClient": "tq.client.aio:AsyncClient",
-    "Client": "tq.client.sync:Client",
-    "TaskQueueAsyncClient": "tq.client.aio:AsyncClient",
-    "TaskQueueClient": "tq.client.sync:Client",
+    "Signature": "tq.app.tasks.workflows:Signature",
+    "Workflow": "tq.app.tasks.workflows:Workflow",
+    "chain": "tq.app.tasks.workflows:chain",
+    "group": "tq.app.tasks.workflows:group",
+    "AsyncClient": "tq.client.aio.client:AsyncClient",
+    "Client": "tq.client.sync.client:Client",
+    "TaskQueueAsyncClient": "tq.client.aio.client:AsyncClient",
+    "TaskQueueClient": "tq.client.sync.client:Client",
     "Task": "tq.client.task:Task",
     "TaskInfo": "tq.client.info:TaskInfo",
-    "Cause": "tq.task:Cause",
-    "Priority": "tq.task:Priority",
-    "State": "tq.task:State",
-    "RetryPolicy": "tq.retry:RetryPolicy",
+    "Cause": "tq.model.task:Cause",
+    "Priority": "tq.model.task:Priority",
+    "State": "tq.model.task:State",
+    "RetryPolicy": "tq.model.retry:RetryPolicy",
     "__version__": "tq.version:VERSION",
 }
 """Locations as module:attribute. The other names in `__all__` are in `tq.errors`."""

@@ -106,8 +106,14 @@ class LeaseLost(TqError):
     outcome = Outcome.REJECTED
 
 
+UPGRADE_RETRY_MS = 5_000
+
+
 class Unsupported(TqError):
-    """The broker does not support this request."""
+    """The broker does not support this request.
+
+    `retry_after_ms` is set if it will once the cluster has been upgraded.
+    """
 
     code = "UNSUPPORTED"
     outcome = Outcome.REJECTED
@@ -177,10 +183,16 @@ class OutcomeUnknown(TqError):
 
 
 class TaskFailed(TqError):
-    """The task ended without a result."""
+    """The task ended without a result.
+
+    From a handle, a call or a group, it is also an instance of the class of the task's exception, with that
+    one's attributes.
+    """
 
     code = "TASK_FAILED"
     outcome = Outcome.REJECTED
+    _exception = b""
+    """The task's `SettleItem.exception`."""
 
     def __init__(
         self,
@@ -194,7 +206,7 @@ class TaskFailed(TqError):
         error: str = "",
     ) -> None:
         """status: dead_letter, cancelled or expired.
-        cause: lower-case `tq.task.Cause` of the last attempt; empty if the task never ran.
+        cause: lower-case `tq.Cause` of the last attempt; empty if the task never ran.
         error: the worker's error text, including the traceback.
         """
         super().__init__(text, retry_after_ms=retry_after_ms, leader=leader)

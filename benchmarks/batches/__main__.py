@@ -21,8 +21,8 @@ from benchmarks.workflows.rounds import alternate
 from lab.processes import Process, start_worker, stop_on_signals, wait_until
 from lab.servers import PostgresServer
 from tq import Client
-from tq.app.task_function import TaskFunction
-from tq.task import DEFAULT_QUEUE
+from tq.app.tasks.function import TaskFunction
+from tq.model.task import DEFAULT_QUEUE
 
 AnyTask = TaskFunction[Any, Any, Any]
 

@@ -1,4 +1,4 @@
-"""Compare two bursts of large sends with 0.8.0, on three default nodes. Exits with 1 if a target is missed.
+"""Compare three bursts of large sends with 0.8.0, on three default nodes. Exits with 1 if a target is missed.
 
 The release and this tree take turns, each with its own brokers, worker and clients.
 """
@@ -29,6 +29,7 @@ MIB = 1024 * 1024
 BURSTS = {
     "8 clients each send 50 payloads of 1 MiB": Burst(8, 50, MIB),
     "48 clients each send 8 MiB": Burst(48, 1, 8 * MIB),
+    "96 clients each send 8 MiB": Burst(96, 1, 8 * MIB),
 }
 COUNTS = {"Failed sends": "failed_sends", "Elections": "elections", "Second starts": "second_starts"}
 """The target of each is 0."""

@@ -18,11 +18,11 @@ from msgpack import Packer, unpackb
 from benchmarks.cluster_lab import PAYLOAD
 from benchmarks.fleet.pacer import Pacer
 from benchmarks.rest import post_request
-from tq import ids
-from tq.limits import HEARTBEAT_MS_MAX, PROTOCOL_VERSION
+from tq.model import ids
+from tq.model.limits import HEARTBEAT_MS_MAX, PROTOCOL_VERSION
+from tq.model.task import DEFAULT_QUEUE
 from tq.protocol.frames import FrameReader, frame
 from tq.protocol.operations import FrameType
-from tq.task import DEFAULT_QUEUE
 
 TASK_TYPE = "noop"
 RESULT = b"y" * 20

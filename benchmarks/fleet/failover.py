@@ -28,12 +28,13 @@ from benchmarks.release import LAST_RELEASE, RELEASES
 from benchmarks.release.side import extract
 from lab.cluster import Brokers
 from lab.processes import stop_on_signals
-from tq import Client, ids
+from tq import Client
 from tq.host import raise_file_limit
-from tq.limits import HEARTBEAT_MS_MAX
-from tq.parsing import parse_address
+from tq.model import ids
+from tq.model.limits import HEARTBEAT_MS_MAX
+from tq.model.parsing import parse_address
+from tq.model.task import DEFAULT_QUEUE
 from tq.protocol.operations import FrameType
-from tq.task import DEFAULT_QUEUE
 
 SENDERS = 850
 WORKERS = 100

@@ -13,9 +13,18 @@ from typing import NamedTuple, TypeAlias
 from benchmarks.growth.state import DAY_MS, Broker, Peer, own_keys
 from tq import messages as m
 from tq.errors import TqError, Unsupported
-from tq.limits import BATCH_ITEMS_MAX
 from tq.messages.workflows import SIGNAL
-from tq.task import COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS, PENDING, SCHEDULED, EndedTask, FlowSpec
+from tq.model.limits import BATCH_ITEMS_MAX
+from tq.model.task import (
+    COMPLETED,
+    DEAD_LETTER,
+    EXPIRED,
+    IN_PROGRESS,
+    PENDING,
+    SCHEDULED,
+    EndedTask,
+    FlowSpec,
+)
 
 
 class Trial(NamedTuple):
@@ -206,6 +215,7 @@ fixed(m.ListTasks(task_type="keyed", limit=10), "of a type")
 fixed(m.ListTasks(IN_PROGRESS), "running", lambda b: b.sizes.subscribers)
 fixed(m.ListTasks(limit=10), "of all queues", pairs)
 fixed(m.SearchTasks(queue="history", task_type="plain", limit=10))
+fixed(m.CountTasks(m.TaskFilter(queue="history", task_type="plain")))
 fixed(m.GetStats(), items=pairs)
 fixed(m.ListQueues(), items=pairs)
 fixed(m.ListQueues("zzz"), "the last page")
@@ -356,6 +366,8 @@ async def _delete_value(broker: Broker) -> Trial:
 
 simple(m.SubmitWorkflow, lambda b: Trial(b.group(b.batch, "members")[0]))
 simple(m.GetWorkflow, lambda b: Trial(m.GetWorkflow(b.group_id, members_max=2)))
+simple(m.ReadResults, lambda b: Trial(m.ReadResults(b.durable.task_id, is_input=True)))
+simple(m.LoadResults, lambda b: Trial(m.LoadResults(*b.durable[:2], b.durable.task_id, is_input=True)))
 simple(m.SaveStep, lambda b: Trial(m.SaveStep(b.step(), b"value")))
 simple(m.AwaitStep, lambda b: Trial(m.AwaitStep(b.step(), SIGNAL)))
 simple(m.LoadSteps, lambda b: Trial(m.LoadSteps(b.durable.task_id, b.durable.token, b.sizes.steps - 10)))
@@ -363,6 +375,7 @@ simple(m.Emit, lambda b: Trial(m.Emit(b.durable.task_id, b.durable.token, 0, (b"
 simple(m.ReadStream, lambda b: Trial(m.ReadStream(b.durable.task_id)))
 simple(m.ListSteps, lambda b: Trial(m.ListSteps(b.durable.task_id, b.sizes.steps - 10)))
 simple(m.GetTimeline, lambda b: Trial(m.GetTimeline(b.group_id)))  # a task's steps count up to a limit
+simple(m.FindTask, lambda b: Trial(m.FindTask(b.new_name())))
 simple(m.ReadAnswer, lambda b: Trial(m.ReadAnswer(b.durable.task_id, b.new_id())))
 STAGE = m.NewValue(m.PublishedEntry("stage", b"digest"), b"value")
 PUBLISHES = itertools.count(1)

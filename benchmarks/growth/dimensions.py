@@ -15,9 +15,9 @@ from benchmarks.growth.cases import Case, Prepare, Trial, pending, settle, worke
 from benchmarks.growth.rest import get, rest_app
 from benchmarks.growth.state import BATCH, DAY_MS, Broker, Peer
 from tq import messages as m
-from tq.ids import to_text
 from tq.messages.workflows import StepRef, WorkflowNode
-from tq.task import LOG_CHARS_MAX, BreakerSpec, Cause, FlowSpec, TaskSpec
+from tq.model.ids import to_text
+from tq.model.task import LOG_CHARS_MAX, BreakerSpec, Cause, FlowSpec, TaskSpec
 
 DIMENSION_CASES: list[Case] = []
 

@@ -21,8 +21,8 @@ from tq.broker.storage.rocks import RocksStore
 from tq.clock import ManualClock
 from tq.errors import TqError
 from tq.messages.workflows import GROUP, StepRef, WorkflowNode
+from tq.model.task import COMPLETED, DEAD_LETTER, EndedTask, FlowSpec, TaskSpec
 from tq.protocol.encoder import Encoder
-from tq.task import COMPLETED, DEAD_LETTER, EndedTask, FlowSpec, TaskSpec
 
 DAY_MS = 86_400_000
 BATCH = 1_000

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.harness import ROOT, SCRATCH, in_turns
@@ -28,13 +29,19 @@ def main() -> None:
         help=f"{', '.join(RELEASES)} or a commit (default: %(default)s)",
     )
     parser.add_argument("--rounds", type=int, default=5, help="rounds per side (default: %(default)s)")
+    parser.add_argument(
+        "--starts",
+        type=int,
+        default=1,
+        help="repeat the rounds with new processes, which can differ by a tenth (default: %(default)s)",
+    )
     without_node = [name for name, measure in MEASURES.items() if not measure.needs_node]
     parser.add_argument(
         "--only", nargs="+", choices=MEASURES, default=without_node, help="take only these measures"
     )
     arguments = parser.parse_args()
-    if arguments.rounds < 1:
-        parser.error("--rounds must be at least 1")
+    if min(arguments.rounds, arguments.starts) < 1:
+        parser.error("--rounds and --starts must be at least 1")
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with stop_on_signals(), tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         baseline = Path(directory, "baseline")
@@ -46,17 +53,20 @@ def main() -> None:
         print(f"| measure | {arguments.baseline} | this tree | median ratio | range |")
         print("|---|--:|--:|--:|---|")
         for name in arguments.only:
-            print(*_compare(baseline, name, arguments.rounds), sep="\n", flush=True)
+            print(*_compare(baseline, name, arguments.rounds, arguments.starts), sep="\n", flush=True)
 
 
-def _compare(baseline: Path, name: str, rounds: int) -> list[str]:
+def _compare(baseline: Path, name: str, rounds: int, starts: int) -> list[str]:
     measure = MEASURES[name]
     old: Samples = []
     new: Samples = []
-    with sampling(baseline, name) as sample_old, sampling(ROOT, name) as sample_new:
-        sides = [(sample_old, old), (sample_new, new)]
-        for sample, samples in in_turns(sides, rounds * measure.samples_per_round):
-            samples.append(sample())
+    trees = [(baseline, old), (ROOT, new)]
+    for _ in range(starts):
+        with ExitStack() as stack:
+            sides = [(stack.enter_context(sampling(tree, name)), samples) for tree, samples in trees]
+            for sample, samples in in_turns(sides, rounds * measure.samples_per_round):
+                samples.append(sample())
+        trees.reverse()
     return format_rows(measure.titles, old, new, measure.samples_per_round)
 
 

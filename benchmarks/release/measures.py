@@ -18,13 +18,13 @@ from benchmarks.cluster_faults import kill_leaders
 from benchmarks.deployment import Deployment, deployed
 from benchmarks.fleet import load as fleet
 from benchmarks.harness import lab, memory_of
-from benchmarks.release import calls
+from benchmarks.release import calls, startup
 from benchmarks.release.payloads import write_rates
 from benchmarks.streams.__main__ import values_per_second
 from benchmarks.streams.tasks import emit_many
 from benchmarks.workflows import tasks as workflows
 from tq import App, AsyncClient, Client, Task
-from tq.task import DEFAULT_QUEUE
+from tq.model.task import DEFAULT_QUEUE
 
 Sampler = Callable[[], Sequence[float]]
 """Takes one sample, and leaves its processes idle for the other side's turn."""
@@ -174,6 +174,12 @@ def _step_rate() -> Iterator[Sampler]:
 
 
 @contextmanager
+def _function_rates() -> Iterator[Sampler]:
+    with lab() as running, workflows.serving(running.directory, running.address):
+        yield workflows.functions_per_second
+
+
+@contextmanager
 def _signal_rate() -> Iterator[Sampler]:
     with unbatched.serving(1):
         yield lambda: [unbatched.signal_rate(tasks=100, signals=4)]
@@ -234,6 +240,7 @@ MEASURES = {
         ("`send` after a pause, with a worker, p50 in ms",), _send_time, samples_per_round=10
     ),
     "send": Measure(("`send` one at a time, per second",), partial(_send_rates, senders.blocking)),
+    "startup": Measure(startup.TITLES, startup.sampling, samples_per_round=8),
     "production": Measure(("the same with TLS, a key, quotas and limits",), _production_rate),
     "connect": Measure(
         ("new clients that send one task, per second", "the same, on asyncio", "the same, on uvloop"),
@@ -274,6 +281,10 @@ MEASURES = {
         samples_per_round=4,
     ),
     "steps": Measure(("steps of 100 concurrent tasks, per second",), _step_rate),
+    "functions": Measure(
+        ("async tasks of three steps, per second", "the same with `def`", "tasks of one `ctx.acall`"),
+        _function_rates,
+    ),
     "signals": Measure(
         ("signals that wake one of 100 tasks, per second",), _signal_rate, samples_per_round=4
     ),

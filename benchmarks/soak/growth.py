@@ -2,7 +2,8 @@
 
 The first quarter of a run is warm-up. A measure's level in a quarter is the median of its samples, so a burst
 or a restart does not count. The last quarter's level may exceed the second quarter's by the measure's
-tolerance, and no more.
+tolerance, and no more. Disk use and open files rise and fall with RocksDB's compactions, whose cycle can
+outlast a quarter, so they have grown only if the last level is also above the second quarter's peak.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ class Tolerance(NamedTuple):
 
     share: float
     amount: float = 0
+    is_cyclic: bool = False
 
 
 MEMORY = "memory (MB)"
@@ -29,9 +31,9 @@ DISK = "disk (MB)"
 LATENCY = "submit p99 (ms)"
 TOLERANCES = {
     MEMORY: Tolerance(0.1),
-    DESCRIPTORS: Tolerance(0.1, 4),
+    DESCRIPTORS: Tolerance(0.1, 4, is_cyclic=True),
     THREADS: Tolerance(0.1, 2),
-    DISK: Tolerance(0.3, 1),  # it depends on when RocksDB last compacted
+    DISK: Tolerance(0.3, 1, is_cyclic=True),
     LATENCY: Tolerance(0.3, 5),
 }
 
@@ -68,9 +70,10 @@ def _verdict(process: str, measure: str, quarters: list[list[float]]) -> Verdict
     levels = tuple(median(values) if len(values) >= SAMPLES_MIN else None for values in quarters)
     _, second, _, last = levels
     tolerance = TOLERANCES[measure]
+    peak = max(quarters[1], default=0) if tolerance.is_cyclic else 0
     problem = ""
     if second is None or last is None:
         problem = f"{process}: {measure} has too few samples"
-    elif last > second + max(second * tolerance.share, tolerance.amount):
+    elif last > max(second + max(second * tolerance.share, tolerance.amount), peak):
         problem = f"{process}: {measure} grew from {second:,.1f} to {last:,.1f}"
     return Verdict(process, measure, levels, problem)

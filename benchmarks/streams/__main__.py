@@ -18,7 +18,7 @@ from benchmarks.streams import tasks
 from benchmarks.workflows.rounds import alternate
 from lab.processes import stop_on_signals
 from tq import App, Handle
-from tq.app.task_function import TaskFunction
+from tq.app.tasks.function import TaskFunction
 from tq.broker.admission.limits import Limits
 
 MIB = 1024 * 1024

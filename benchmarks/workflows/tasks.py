@@ -45,6 +45,19 @@ async def count_to(steps: int) -> int:
     return number
 
 
+@app.task
+def count_in_thread(steps: int) -> int:
+    ctx, number = tq.current(), 0
+    for _ in range(steps):
+        number = ctx.step("increment", increment, number)
+    return number
+
+
+@app.task
+async def call_echo(number: int) -> int:
+    return await tq.current().acall("echo", echo.s(number))
+
+
 @contextmanager
 def serving(directory: Path, addresses: str) -> Iterator[Process]:
     """Connect the App and run one worker process for the block."""
@@ -65,6 +78,18 @@ def time_group(members: int) -> float:
     if result != list(range(members)):
         raise RuntimeError(f"a group of {members:,} returned wrong results")
     return elapsed_s
+
+
+def functions_per_second(count: int = 1_000) -> list[float]:
+    """Time three steps in an async task, three steps in a blocking one, and one call."""
+    rates = []
+    for task in (count_to, count_in_thread, call_echo):
+        started_s = time.perf_counter()
+        results = [handle.result(WAIT_S) for handle in reversed(task.send_many([(3,)] * count))]
+        rates.append(count / (time.perf_counter() - started_s))
+        if results != [3] * count:
+            raise RuntimeError(f"{task.name} returned wrong results")
+    return rates
 
 
 def run_on_tq(steps: int) -> list[int]:

@@ -147,7 +147,7 @@ spec:
             preStop:
               exec: {command: [sleep, "5"]}
           resources:
-            # See docs/operations/performance.md. A CPU limit would throttle heartbeats and cause elections.
+            # See docs/reference/sizing.md. A CPU limit would throttle heartbeats and cause elections.
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 4Gi}
           securityContext:

@@ -68,7 +68,7 @@ async def say(
     idempotency_key: Annotated[str, Header(min_length=1, max_length=200)],
 ) -> StreamingResponse:
     try:
-        turn = await chat.s(conversation).aask("say", text, "2m", key=idempotency_key, type=Turn)
+        turn = await chat.s(conversation).aask("say", text, "2m", key=idempotency_key, type=Turn, start=True)
     except (TimeoutError, tq.OutcomeUnknown) as error:
         raise HTTPException(504, "repeat the request with the same Idempotency-Key") from error
     return StreamingResponse(follow(turn), media_type="text/event-stream")

@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from examples.demo.tasks import Digest
-from tq import Cause, TaskInfo
-from tq.app.handle import Handle
+from tq import Cause, Handle, TaskInfo
 
 FAILING_RUNS = 3
 """`read_missing_file` may be retried twice."""

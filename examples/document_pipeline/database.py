@@ -79,6 +79,15 @@ class Analysis(Base):
     keywords: Mapped[list[str]] = mapped_column(JSON)
 
 
+class Translation(Base):
+    """`pages` has None for each unreadable page."""
+
+    __tablename__ = "translations"
+
+    document_id: Mapped[UUID] = mapped_column(ForeignKey(Document.id), primary_key=True)
+    pages: Mapped[list[str | None]] = mapped_column(JSON)
+
+
 class Sale(Base):
     """A charge in the service's books. No constraint stops a duplicate, so only `once.step` writes it."""
 

@@ -21,7 +21,16 @@ SUMMARY_WORDS = 30
 BURST = 30
 """Analyses that may arrive together. Requests that start evenly still bunch up on their way."""
 EXCERPT_CHARS = 20
-_PATHS = ("/analyses", "/summaries", "/previews", "/deletions", "/charges", "/refunds", "/mails")
+_PATHS = (
+    "/analyses",
+    "/summaries",
+    "/translations",
+    "/previews",
+    "/deletions",
+    "/charges",
+    "/refunds",
+    "/mails",
+)
 _FIELDS = ("tenant", "processor", "key", "cents", "preview", "recipient", "subject")
 _STATUSES = {"declined": 402, "stale": 409, "unreadable": 422, "unavailable": 503, "down": 503}
 
@@ -101,6 +110,8 @@ class FakeVendor:
                 entry.outcome = mishap
             elif path == "/analyses":
                 entry.outcome = "analyzed" if text.strip() else "unreadable"
+            elif path == "/translations":
+                entry.outcome = "translated" if text.strip() else "unreadable"
             elif path == "/charges":
                 entry.outcome = self._charge(entry, body["token"], is_declined=mishap == "declined")
             elif path == "/refunds":
@@ -120,6 +131,8 @@ class FakeVendor:
             return 429, {"retry_after": entry.retry_after}
         keywords = [word for word, _ in words.most_common(KEYWORDS_PER_PAGE)]
         reply = {"outcome": entry.outcome, "receipt": entry.receipt, "keywords": keywords}
+        if entry.outcome == "translated":
+            reply["text"] = text.upper()
         return _STATUSES.get(entry.outcome, 200), reply
 
     def summarize(self, text: str, client: str) -> Iterator[str]:

@@ -1,5 +1,6 @@
 """The service's tasks: `tq-worker examples.document_pipeline.tasks:app --concurrency auto`."""
 
+import asyncio
 import os
 from collections import defaultdict
 from contextlib import suppress
@@ -21,6 +22,7 @@ from examples.document_pipeline.database import (
     Sale,
     Session,
     Status,
+    Translation,
     once,
     outbox,
 )
@@ -259,6 +261,37 @@ def summarize_page(tenant: str, document_id: UUID, number: int) -> None:
     for piece in vendor.summarize(database.load(document_id).pages[number - 1]):
         ctx.emit(piece)
     ctx.emit("\n")
+
+
+@app.task(name="documents.translate", unique="{document_id}", on_exhausted="dead_letter")
+async def translate(document_id: UUID) -> bool:
+    """Translate all pages, which may add up to 100 MB. Return False if the signal "stop" comes first."""
+    ctx = tq.current()
+    count = await ctx.astep("count pages", lambda: len(database.load(document_id).pages))
+    pages = tq.group((translate_page.s(document_id, n + 1) for n in range(count)), return_exceptions=True)
+    work = asyncio.create_task(ctx.acall("pages", pages | save_translation.s(document_id)))
+    stop = asyncio.create_task(ctx.await_signal("stop"))
+    done, pending = await asyncio.wait([work, stop], return_when=asyncio.FIRST_COMPLETED)
+    for branch in pending:
+        branch.cancel()  # cancelling the call cancels the pages that are left
+    await asyncio.gather(*done)  # raises the call's failure
+    return work in done
+
+
+@app.task(name="documents.translate_page", no_retry_on=vendor.Unreadable, max_retries=10, retry=BACKOFF)
+def translate_page(document_id: UUID, number: int) -> str:
+    return vendor.translate(database.load(document_id).pages[number - 1])
+
+
+@app.task(name="documents.save_translation", max_retries=10, retry=BACKOFF)
+def save_translation(results: list[str | tq.TaskFailed], document_id: UUID) -> None:
+    """Leave out the unreadable pages. Any other failure may be a bug, and fails the translation."""
+    for result in results:
+        if isinstance(result, tq.TaskFailed) and not isinstance(result, vendor.Unreadable):
+            raise tq.Fatal("a page was not translated") from result
+    pages = [result if isinstance(result, str) else None for result in results]
+    with Session.begin() as session:
+        session.merge(Translation(document_id=document_id, pages=pages))
 
 
 @app.cron("0 2 * * *", name="documents.digest", missed="all", retry=BACKOFF)

@@ -1,4 +1,4 @@
-"""The client of the vendor, which analyzes, summarizes and previews pages, takes payments and sends mail.
+"""The client of the vendor, which works on pages, takes payments and sends mail.
 
 VENDOR_URL selects it. Any other error than those defined here leaves the outcome unknown, so the caller must
 repeat the request.
@@ -55,6 +55,11 @@ def summarize(text: str) -> Iterator[str]:
     with http.get().stream("POST", "/summaries", json={"text": text}) as response:
         for line in response.raise_for_status().iter_lines():
             yield json.loads(line)
+
+
+def translate(text: str) -> str:
+    """Return a page's translation. Raises Unreadable."""
+    return str(_post("/translations", text=text)["text"])
 
 
 def create_preview(pages: list[str]) -> int:

@@ -19,9 +19,9 @@ from sqlalchemy.exc import IntegrityError
 import tq
 from examples.document_pipeline import database, summaries
 from examples.document_pipeline.app import app
-from examples.document_pipeline.database import Base, Digest, Document, Session, Status, outbox
+from examples.document_pipeline.database import Base, Digest, Document, Session, Status, Translation, outbox
 from examples.document_pipeline.ownership import OwnDocument, Tenant
-from examples.document_pipeline.tasks import Review, process
+from examples.document_pipeline.tasks import Review, process, translate
 
 PAGES_MAX = 1_000
 PAGE_CHARS_MAX = 100_000
@@ -108,6 +108,27 @@ def cancel(document: OwnDocument) -> Status:
     with suppress(tq.InvalidStatus, tq.TaskNotFound):
         app.handle(str(document.id)).cancel(force=True)
     return status
+
+
+@api.put("/tenants/{tenant}/documents/{document_id}/translation", status_code=202)
+def start_translation(document: OwnDocument) -> None:
+    translate.send(document.id)
+
+
+@api.post("/tenants/{tenant}/documents/{document_id}/translation/stop", status_code=202)
+def stop_translation(document: OwnDocument) -> None:
+    try:
+        translate.s(document.id).signal("stop")
+    except tq.TaskNotFound:
+        raise HTTPException(409, "the document is not being translated") from None
+
+
+@api.get("/tenants/{tenant}/documents/{document_id}/translation")
+def show_translation(document: OwnDocument) -> list[str | None]:
+    with Session() as session:
+        if translation := session.get(Translation, document.id):
+            return translation.pages
+    raise HTTPException(404, "the document has no translation")
 
 
 @api.get("/tenants/{tenant}/digests")

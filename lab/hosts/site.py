@@ -20,8 +20,8 @@ from tq.admin.deployment.certificates import HOST_LIFETIME, Authority
 from tq.admin.deployment.files import Writer
 from tq.client.tls import client_context
 from tq.errors import TqError
-from tq.limits import ADMIN_HELLO_NAME
 from tq.messages import TransferLeadership
+from tq.model.limits import ADMIN_HELLO_NAME
 
 SHARED_NAME = "all.tq.test"
 """Resolves to every node."""

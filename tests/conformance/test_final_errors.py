@@ -5,11 +5,11 @@ import pytest
 import tq
 from tests.conformance import node
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import ids
 from tq.messages import AwaitStep, Claim, Register, StepRef
 from tq.messages.workflows import CALL, FAILED
-from tq.task import TaskSpec
-from tq.workflow import Call
+from tq.model import ids
+from tq.model.task import TaskSpec
+from tq.workflows.tree import Call
 
 WORKER = """
     const app = new tq.App();

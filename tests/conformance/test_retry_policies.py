@@ -9,11 +9,12 @@ import pytest
 from celery import Celery
 
 from tests.conformance.node import evaluate
-from tq import App, Client, Retry, RetryPolicy, Task, ids
+from tq import App, Client, Retry, RetryPolicy, Task
 from tq.broker.api.grpc.decode import submit_of
 from tq.broker.api.rest.models.convert import read_task
+from tq.model import ids
+from tq.model.retry import CUSTOM, FIXED, delay_ms
 from tq.proto import taskqueue_pb2 as pb
-from tq.retry import CUSTOM, FIXED, delay_ms
 
 HOUR_S, DAY_S = 3600, 86_400
 

@@ -9,9 +9,9 @@ from tests.conformance.python_values import TYPES, evaluate
 from tq import App, BadRequest
 from tq.app.idempotency import derive_id, derive_key
 from tq.app.values.serialization import pack_result, unpack_result
-from tq.ids import to_text
-from tq.masked_urls import mask_urls
-from tq.parsing import duration_ms
+from tq.model.ids import to_text
+from tq.model.masked_urls import mask_urls
+from tq.model.parsing import duration_ms
 
 
 def vectors(name):

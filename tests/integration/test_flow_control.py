@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tq import App, BadRequest, Concurrency, Debounce, Rate, Task
-from tq.parsing import format_rate, parse_queue_weights, parse_rate
+from tq.model.parsing import format_rate, parse_queue_weights, parse_rate
 
 
 @pytest.fixture

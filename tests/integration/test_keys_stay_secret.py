@@ -43,13 +43,13 @@ from tq.integrations import rustq
 from tq.integrations.broker_url import parse_broker_url
 from tq.integrations.celery import endpoint
 from tq.integrations.outbox.namespaces import Selection
-from tq.parsing import parse_address
+from tq.model.parsing import parse_address
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.protocol.connection import Connection, Role
 from tq.worker import main as worker_main
-from tq.worker.cli.settings import startup_settings, worker_options
 from tq.worker.embedded import ConnectOptions
+from tq.worker.settings import startup_settings, worker_options
 
 MARKS = ("Zq7Xw", "Vk9Jr")
 """Every key has both, so that an error that quotes only its start or its end is noticed too."""

@@ -11,9 +11,10 @@ import pytest
 from lab.ports import ReservedPort
 from tests.integration.broker.auth.certificates import Authority
 from tests.support.faulty_store import FaultyStore
-from tq import App, BrokerUnavailable, Offload, OffloadFailed, object_stores
+from tq import App, BrokerUnavailable, Offload, OffloadFailed
 from tq.broker.backup.archive import Archive
-from tq.object_store_errors import summarize
+from tq.object_stores import access as object_stores
+from tq.object_stores.errors import summarize
 
 URL = "s3://bucket/tq"
 NO_SUCH_HOST = "x" * 70

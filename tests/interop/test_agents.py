@@ -28,7 +28,8 @@ NO_TELEMETRY = {
 @pytest.mark.parametrize("pin", [f"=={LOWEST}", ""], ids=["lowest", "newest"])
 def test_the_suite_passes_with_every_conformance_case_and_an_mcp_server(tmp_path, pin):
     environment = empty_environment(tmp_path / "env")
-    packages = (f"pydantic-ai-slim[mcp]{pin}", "fastmcp-slim[server]", *TEST_TOOLS)
+    # The suite starts the workers of earlier releases, which log with structlog.
+    packages = (f"pydantic-ai-slim[mcp]{pin}", "fastmcp-slim[server]", "structlog", *TEST_TOOLS)
     environment.install("--editable", with_extras(ROOT, ["pydantic-ai"]), *packages)
     assert (Version(environment.versions()["pydantic-ai-slim"]) == Version(LOWEST)) == bool(pin)
 

@@ -8,7 +8,7 @@ from lab.processes import Process, broker_address
 from tests.support.brokers import start_broker
 from tests.support.waiting import DEADLINE_S
 from tq import Client, Task
-from tq.task import PAYLOAD_BYTES_MAX
+from tq.model.task import PAYLOAD_BYTES_MAX
 
 
 @pytest.fixture(scope="module", params=["go", "rust"])

@@ -8,9 +8,9 @@ from tests.conformance.node import node, pack
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tq import Client
-from tq.limits import PAGE_TASKS_MAX, STEP_BYTES_MAX
 from tq.messages import ListSteps, ListTasks
 from tq.messages.workflows import FAILED
+from tq.model.limits import PAGE_TASKS_MAX, STEP_BYTES_MAX
 
 INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--prefer-offline")
 SECRET = "fake0credential"

@@ -10,7 +10,7 @@ import pytest
 from lab.processes import Process, program
 from tests.support.waiting import wait_until
 from tests.system.worker.conftest import address, project  # noqa: F401  fixtures
-from tq.task import Cause
+from tq.model.task import Cause
 
 LIMIT_BYTES = 256 * 1024**2
 JOBS = f"""

@@ -13,8 +13,8 @@ from tq.broker.machine.commands import OpenSession, RaiseVersion, Tick
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import KV_TABLE, Table
-from tq.client.aio import AsyncClient
-from tq.client.sync import Client
+from tq.client.aio.client import AsyncClient
+from tq.client.sync.client import Client
 from tq.errors import TqError, Unsupported
 from tq.messages import ListSteps
 
@@ -36,6 +36,7 @@ class Rows:
 
     def __init__(self):
         self._ended, self._kv, self._payloads, self.results = {}, {}, {}, {}
+        self.result = self.results.get
         self.get, self.kv_row, self.member_result = self._ended.get, self._kv.get, self.results.get
 
     def write(self, outcome):

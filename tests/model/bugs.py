@@ -25,13 +25,13 @@ from tests.model.interpreter import BETWEEN_STEPS
 from tests.model.judge import Violation, reference_of
 from tests.model.programs import NEW, OLD
 from tests.model.rollout import FORWARD, Deploy
-from tq import ids
 from tq.app.control import Stopped
 from tq.broker.machine.commands import RetryTask
 from tq.errors import TqError
 from tq.messages import Signal
-from tq.task import DEAD_LETTER, Cause
-from tq.worker.attempt import AttemptResult
+from tq.model import ids
+from tq.model.task import DEAD_LETTER, Cause
+from tq.worker.results import AttemptResult
 
 RAISE, HANG, CRASH = FORMS = "raises", "hangs", "crashes"
 TIMEOUT_S = 0.05

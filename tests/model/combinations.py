@@ -5,13 +5,27 @@ import random
 from tests.model.programs import Statement
 
 COMBINED_SHARE = 0.2
+CANCELLED_CALL_SHARE = 0.15
 CROWD_SHARE = 0.002
 """A crowd costs as much as a few dozen programs."""
 ENDINGS = ("fatal", "failed_child", "stall", "unsaveable")
 
 
 def combine(program, seed):
-    """Return the program, for some seeds with one more statement."""
+    """Return the program, for some seeds with one or two more statements."""
+    return _with_cancelled_call(with_pattern(program, seed), seed)
+
+
+def _with_cancelled_call(program, seed):
+    rng = random.Random(f"cancelled call {seed}")
+    if program.is_blocking or rng.random() >= CANCELLED_CALL_SHARE:
+        return program
+    at = rng.randint(0, len(program.body) - has_ending(program))
+    statement = Statement("cancelled_call", rng.choice(("sleep", "step", "retry")))
+    return program._replace(body=(*program.body[:at], statement, *program.body[at:]))
+
+
+def with_pattern(program, seed):
     rng = random.Random(f"combination {seed}")
     if (draw := rng.random()) >= COMBINED_SHARE:
         return program

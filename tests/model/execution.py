@@ -16,18 +16,20 @@ from tests.model.loop import VirtualLoop, VirtualTime
 from tests.model.programs import OLD, signals_needed
 from tests.model.record import Record, Run, leaf_names, saved_paths
 from tests.model.rollout import ABANDON, Deploy, Rollout
-from tq import App, Retry, ids
-from tq.app.context import CURRENT, NullReporter, TaskContext
+from tq import App, Retry
+from tq.app.reporter import NullReporter
+from tq.app.running import RUNNING, RunningTask
 from tq.app.streams import buffer
 from tq.broker.machine.commands import CancelTask, SettleTasks, SubmitTasks
 from tq.broker.machine.effects import DeliverTasks, RevokeLease
 from tq.errors import TqError
 from tq.messages import ListSteps, ReadStream, SettleItem, Signal
 from tq.messages.workflows import STEP, WAITING
-from tq.task import COMPLETED, STATUS_OF_STATE, Cause
-from tq.worker import attempt as results
-from tq.worker.attempt import AttemptResult
-from tq.worker.invoke import invoke_async, invoke_sync
+from tq.model import ids
+from tq.model.task import COMPLETED, STATUS_OF_STATE, Cause
+from tq.worker import results
+from tq.worker.calls.invoke import invoke_async, invoke_sync
+from tq.worker.results import AttemptResult
 
 CRASH, DRAIN, CANCEL = FAULTS = "crash", "drain", "cancel"
 STALLS_MAX = 3
@@ -65,7 +67,7 @@ class Tasks:
         self.app = ModelApp("nowhere.invalid:1", **options)
         self.roots = interpreter.register(
             self.app,
-            lambda _: DRY_WORLD.get() or CURRENT.get(),
+            lambda _: DRY_WORLD.get() or RUNNING.get(),
             max_retries=max_retries,
             retry=Retry("fixed", base=0.002),
         )
@@ -79,7 +81,7 @@ STRICT_TASKS = Tasks(replay="strict")
 PARKING_TASKS = Tasks(max_retries=1, replay="strict", on_exhausted="park")
 
 
-class Attempt(TaskContext):
+class Attempt(RunningTask):
     """A task's context, and its view of the outside world. A crashed one runs on, but has no effect."""
 
     has_bug = False
@@ -124,6 +126,9 @@ class Attempt(TaskContext):
 
     def record_undo(self, path):
         self._record.undone.append(path)
+
+    def record_charge(self, path, amount):
+        self._record.charges.setdefault(path, []).append(amount)
 
     def choose(self, path, choice):
         checker = getattr(self.steps, "checker", None)
@@ -264,7 +269,7 @@ class Execution:
                 for task in effect.tasks:
                     version = self._rollout.versions[session_id]
                     attempt = self.attempt_class(self, self._broker.delivery(task), session_id, version)
-                    self._attempts[task.task_id, attempt.token] = attempt
+                    self._attempts[task.task_id, attempt.delivery.token] = attempt
                     if self.warm and attempt.is_root:
                         self.warm.adopt(attempt)
                     self.loop.call_later(0.001, self._start, attempt, context=Context())
@@ -306,7 +311,7 @@ class Execution:
         self.loop.call_soon(interrupt)
 
     def _settle(self, attempt, result):
-        if self._attempts.pop((attempt.delivery.task_id, attempt.token), None) is None:
+        if self._attempts.pop((attempt.delivery.task_id, attempt.delivery.token), None) is None:
             return
         if attempt.cancelled and not attempt.has_crashed:
             result = self._result_of_stop(attempt)
@@ -323,7 +328,7 @@ class Execution:
             steps = self._broker.handle(ListSteps(ROOT_ID)).steps
             self.record.forget(attempt.unsaved, saved_paths(steps), has_crashed=is_lost)
             self.record.forget_withdrawn(steps)
-        item = SettleItem(attempt.delivery.task_id, attempt.token, **result._asdict())
+        item = SettleItem(attempt.delivery.task_id, attempt.delivery.token, **result._asdict())
         self._broker.apply(SettleTasks(attempt.session_id, (item,)))
         if park_reason:
             self._on_parked(attempt)

@@ -49,12 +49,32 @@ class Children(NamedTuple):
     saga: object
     undo: object
     unique_undo: object
+    charge: object
+    refund: object
 
 
 async def reach(world, place, path, *, is_caught=False):
     """Meet the bug that this version has here, if any. Without one, this does not yield."""
     if (bug := world.reach(place, path, is_caught=is_caught)) is not None:
         await bug
+
+
+def _register_payments(app, find_world, options):
+    @app.task(name="charge", **options)
+    async def charge(program_id, path):
+        world = find_world(program_id)
+        await world.pause(path)
+        await world.pause(f"{path} again")
+        current().check_cancelled()
+        world.record_charge(path, 1)
+        return path
+
+    @app.task(name="refund", **options)
+    async def refund(path, program_id):
+        await find_world(program_id).pause(f"{path} refund")
+        find_world(program_id).record_charge(path, -1)
+
+    return charge, refund
 
 
 def register(app, find_world, **options):
@@ -107,7 +127,9 @@ def register(app, find_world, **options):
             find_world(program_id).on_corrected_undo(path)
 
     undo = app.task(name="undo", **options)(release)
-    children = Children(work, saga, undo, app.task(name="unique undo", unique="{path}", **options)(release))
+    unique_undo = app.task(name="unique undo", unique="{path}", **options)(release)
+
+    children = Children(work, saga, undo, unique_undo, *_register_payments(app, find_world, options))
 
     @app.task(name="root", **options)
     async def root(program_id, start=0, seen=0):
@@ -426,6 +448,30 @@ class Interpreter:
                 return await self._ctx.astep("deliver", self._act, path, seen)
 
         return await self._first_of(deliver(), self._ctx.await_signal("abort"))
+
+    async def cancelled_call(self, statement, path, label, seen):
+        ctx, world, children = self._ctx, self._world, self._children
+
+        async def pay():
+            flow = children.charge.s(world.program_id, path)
+            world.choose(path, await ctx.acall("pay", flow, compensate=children.refund.s(world.program_id)))
+
+        async def pause():
+            await world.pause(f"{path} rival")
+
+        if statement.option == "sleep":
+            await self._first_of(pay(), ctx.asleep("rival", PACE_SECONDS))
+        elif statement.option == "step":
+            await self._first_of(pay(), ctx.astep("rival", pause))
+        else:
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(pay())
+                    group.create_task(ctx.astep("rival", self._act, f"{path}/flaky", seen, "", "error"))
+            except* ConnectionError:
+                if current().suspension is None:
+                    await ctx.astep("alert of the rival", pause)
+                raise
 
     async def crowd(self, statement, path, label, seen):
         flow = self._children.work.options(queue="unserved").s(self._world.program_id, path, seen)

@@ -28,7 +28,7 @@ def reference_of(program, record, sides=None):
 def compare(program, record, expected, *, has_fixed_stream=True, has_fixed_signals=True):
     """The flags say whether every version of the program that ran emits, and receives, the same."""
     checks = [_outcomes, _progress, *[_signals] * has_fixed_signals, _steps]
-    checks += [*[_stream] * has_fixed_stream, _compensation]
+    checks += [*[_stream] * has_fixed_stream, _compensation, _cancelled_calls]
     violations = filter(None, (check(program, record, expected) for check in checks))
     return next((each for each in violations if not _is_reported(each, program, record)), None)
 
@@ -149,4 +149,18 @@ def _compensation(program, record, expected):
         counted -= not any(f"book {path}." in text for text in (record.reason, *record.warnings))
         if not (counted >= 0 and expected.bookings[path] in ("call", "saga", "lingering")):
             return Violation("compensation", f"{path} is not compensated: {record.reason}")
+    return None
+
+
+def _cancelled_calls(program, record, expected):
+    """Each child that has completed is received or compensated, once, before the next one starts."""
+    for path in {*expected.cancelled_calls, *record.charges}:
+        charges, is_received = record.charges.get(path, []), path in record.choices
+        if charges != [1, -1] * (len(charges) // 2) + [1] * (len(charges) % 2):
+            return Violation("compensation", f"the children and compensations of {path} are {charges}")
+        kept = {int(is_received and record.status == "completed")}
+        if path in expected.lapsed_calls:
+            kept.add(int(is_received))
+        if sum(charges) not in kept:
+            return Violation("compensation", f"{path} has {charges}, and its code got {int(is_received)}")
     return None

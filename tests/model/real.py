@@ -28,7 +28,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Cause, Client, InvalidStatus, TaskNotFound
 from tq.messages.workflows import COMPENSATION, WAITING
-from tq.task import Attempt
+from tq.model.task import Attempt
 
 SLOTS = 16
 WAVE_PROGRAMS = 20

@@ -46,6 +46,7 @@ class Record:
     """signals: the names to send, in order. accepted: how many of them the task accepted.
 
     ledger: the effects of steps and children. undone: the paths whose compensation ran.
+    charges: by path, 1 for each completed child of a `cancelled_call`, and -1 for each compensation.
     choices: see `Reference`. runs: for each that ended by itself, what it raised and its cause.
     stream: what a reader has who discards at each marker.
     """
@@ -54,6 +55,7 @@ class Record:
     accepted: int = 0
     ledger: list = field(default_factory=list)
     undone: list = field(default_factory=list)
+    charges: dict = field(default_factory=dict)
     choices: dict = field(default_factory=dict)
     runs: list = field(default_factory=list)
     warnings: list = field(default_factory=list)

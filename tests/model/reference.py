@@ -56,6 +56,7 @@ class Reference:
         self.stream, self.bookings, self.endings = [], {}, set()
         self.unread = dict(enumerate(signals))
         self.result = None
+        self.cancelled_calls, self.lapsed_calls = [], []
         self.earlier_changes, self._changes = {}, frozenset()
         self._choices, self._ledger = choices, ledger
 
@@ -220,6 +221,16 @@ class Reference:
         """A branch awaits a timer or a thread and runs a step, while another waits for a signal in vain."""
         return self._do(path, seen)
 
+    def cancelled_call(self, statement, path, label, seen):
+        """A call with a compensation races a sleep or a step, or is in a TaskGroup that fails once.
+
+        The judge counts its children apart from other effects, since one that is undone is sent again.
+        """
+        self.cancelled_calls.append(path)
+        if statement.option == "retry":
+            self._fail(f"{path}/flaky", seen)
+            self._do(f"{path}/flaky", seen)
+
     def crowd(self, statement, path, label, seen):
         """More than 100 calls that never end, and after them a sleep, which wins the race."""
 
@@ -235,6 +246,7 @@ class Reference:
 
     def restart(self, statement, path, label, seen):
         """The task continues as new with the rest of the program. Its compensations lapse."""
+        self.lapsed_calls = [*self.cancelled_calls]
         if self._choice(path) == "asked":  # a cancel came just before or just after
             self.bookings = dict.fromkeys(self.bookings, "optional")
             raise Ended("")

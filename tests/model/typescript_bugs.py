@@ -19,7 +19,7 @@ import msgpack
 
 from lab.processes import ProcessFailed, stop_on_signals
 from tests.model.bugs import RETRIES_AFTER_ROLLBACK, judge_bug
-from tests.model.combinations import ENDINGS, combine
+from tests.model.combinations import ENDINGS, with_pattern
 from tests.model.execution import Case
 from tests.model.programs import Generator, Program, describe, find, statements
 from tests.model.real import POLL_S, WAVE_PROGRAMS, Deployment, Execution, Report, run_wave
@@ -38,7 +38,7 @@ def case_of(seed):
     """Return the case, and how many positions the new release passes before its bug."""
     for variant in count(seed * VARIANTS_MAX):
         program = Program(Generator(variant).program().body)
-        if find(combined := combine(program, variant), "restart"):
+        if find(combined := with_pattern(program, variant), "restart"):
             program = combined
         if not find(program, *ENDINGS):
             break

@@ -27,7 +27,7 @@ from tests.model.real_world import KILL_REQUEST
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App, BrokerUnavailable, Cause, InvalidStatus, NoReply, OutcomeUnknown, Rejected, Retry
 from tq.messages.answers import NO_REPLY
-from tq.task import PARKED_PREFIX
+from tq.model.task import PARKED_PREFIX
 
 WAVE_CONVERSATIONS = 30
 FIRST, DEPLOYED, REPAIRED = PHASES = ("first", "deployed", "repaired")
@@ -143,13 +143,13 @@ class Execution:
             if letter.is_asked:
                 self._ask(letter, value)
             else:
-                handle = self._signature.signal("say", value, timeout=CALL_TIMEOUT_S)
+                handle = self._signature.signal("say", value, timeout=CALL_TIMEOUT_S, start=True)
                 self.record.accepted[handle.id, letter.token] = letter.token
 
     def _ask(self, letter, value):
         timeout_s = letter.patience_ms / 1000 if letter.patience_ms else CALL_TIMEOUT_S
         try:
-            outcome = self._signature.ask("say", value, timeout_s, key=letter.token)
+            outcome = self._signature.ask("say", value, timeout_s, key=letter.token, start=True)
         except (Rejected, NoReply, TimeoutError) as error:
             outcome = error
         except (InvalidStatus, OutcomeUnknown, BrokerUnavailable):

@@ -11,7 +11,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from lab.processes import ProcessFailed, stop_on_signals
-from tests.model.combinations import combine
+from tests.model.combinations import with_pattern
 from tests.model.deploy_judge import judge_case
 from tests.model.execution import Case
 from tests.model.mutations import RENAMED, mutate
@@ -22,7 +22,7 @@ from tests.model.rollout import ABANDON, Deploy
 from tests.model.search import PLANS, POINTS_KEPT_MAX, STRICT_SHARE, Finding
 from tests.model.typescript_workers import TypeScriptWorkers, root, with_nearest_calls
 from tests.support.waiting import wait_until
-from tq.task import PARKED_PREFIX
+from tq.model.task import PARKED_PREFIX
 
 BATCH_PROGRAMS = 200
 """On one broker. Each program has workers of its own."""
@@ -34,7 +34,7 @@ PYTHON_ONLY = {RENAMED, "select", "field", "type"}
 def case_of(seed):
     rng = random.Random(f"mutant {seed}")
     program = Program(Generator(seed).program().body)
-    if find(combined := combine(program, seed), "restart"):
+    if find(combined := with_pattern(program, seed), "restart"):
         program = combined
     while (change := find(mutant := mutate(program, rng), "change")) is not None:
         if PYTHON_ONLY.isdisjoint(change.option.split()):

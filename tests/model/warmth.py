@@ -6,7 +6,7 @@ from functools import partial
 from math import inf
 from types import SimpleNamespace
 
-from tq.app.context import NullReporter
+from tq.app.reporter import NullReporter
 from tq.broker.engine.workflows.holds import Holds
 from tq.messages import Step
 from tq.messages.workflows import WAITING
@@ -39,7 +39,7 @@ class WarmWorker:
     def adopt(self, attempt):
         scheduler = SimpleNamespace(has_spare_slot=lambda *_: not attempt.is_draining)
         runs = WarmRuns(self._loop, self._loop, scheduler, self._session)
-        attempt._warmth = WarmRun(runs, attempt, "async", self._warm_ms)
+        attempt.warmth = WarmRun(runs, attempt, "async", self._warm_ms)
 
     def on_applied(self, outcome):
         self.holds.on_effects(outcome)

@@ -10,6 +10,7 @@ from functools import partial
 from tests.sim.consensus import Consensus, Environment
 from tests.sim.flow import LimitChecker
 from tq.broker.backend import Peer, ReplyCallback
+from tq.broker.backpressure import Backpressure
 from tq.broker.engine.commit.applier import Applier, Outcomes
 from tq.broker.engine.commit.codec import NamedCommands
 from tq.broker.engine.commit.entry_clock import EntryClock
@@ -26,6 +27,8 @@ from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership
 from tq.broker.engine.limits.allowances import SendAllowances
 from tq.broker.engine.limits.depth_limits import DepthLimits
+from tq.broker.engine.limits.headroom import Headroom
+from tq.broker.engine.limits.usage import ClusterUsage
 from tq.broker.engine.queries.batcher import ReadBatcher, ReadTurns
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.workflows.admission import WorkflowAdmission
@@ -45,7 +48,7 @@ from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.messages import Heartbeat, Prefetch, Register, Request, Settle
-from tq.task import COMPLETED, TaskSpec
+from tq.model.task import COMPLETED, TaskSpec
 
 GRACE_MS = 2_000
 PERIODIC_JOB_SECONDS = 0.25
@@ -89,12 +92,14 @@ class Broker:
         around = self._around
         self.store = store
         self._limits = LimitChecker()
+        backpressure = Backpressure(self._loop, is_leader=lambda: self._leads)
         self._applier = Applier(
             store,
-            around.disk_thread,
+            around.store_thread,
             self._loop,
             on_synced=self._release,
             on_fatal=around.on_fatal,
+            backpressure=backpressure,
         )
         self._applied = self.released_index = self._applier.recover()
         self.named = self._applier.named
@@ -108,6 +113,7 @@ class Broker:
             act=self._act,
             on_fatal=around.on_fatal,
             wait_ms=0,
+            backpressure=backpressure,
             version=lambda: self.machine.state.version,
         )
         self._proposer = ProposerOfAnyRelease(self._commit)
@@ -133,14 +139,15 @@ class Broker:
             grace_ms=GRACE_MS,
         )
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
-        reads = ReadBatcher(ReadTurns(around.disk_thread, self._applier.flush), around.clock.monotonic_ns)
+        reads = ReadBatcher(ReadTurns(around.store_thread, self._applier.flush), around.clock.monotonic_ns)
         self.components = self._list_components(store, reads)
 
     def _list_components(self, store: Store, reads: ReadBatcher) -> Components:
         limits = DepthLimits(self.machine.state, self._proposer, now_ms=self._stamp, count_new=len)
         state, proposer = self.machine.state, self._proposer
-        allowances = SendAllowances(state, limits)
-        admission = WorkflowAdmission(state, proposer, limits, allowances, self._stamp)
+        headroom = Headroom(state, limits, ClusterUsage())
+        allowances = SendAllowances(state, limits, headroom)
+        admission = WorkflowAdmission(state, proposer, limits, allowances, headroom, self._stamp)
         holds = Holds(self._loop, state, proposer, self._stamp)
         components = [
             Leadership(

@@ -14,7 +14,7 @@ from tests.sim.node import SimNode
 from tests.sim.world import World
 from tq.errors import Outcome, TqError
 from tq.messages import Reply
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 
 VERSION_3_SHARE = 0.1
 """Of the tasks. Their rates are slow, and the backlog must drain before the run ends."""

@@ -48,6 +48,7 @@ class Environment(NamedTuple):
     loop: SimLoop
     disk: SimDisk
     disk_thread: SimDiskThread
+    store_thread: SimDiskThread
     clock: Clock
     rng: Random
     drive: Any

@@ -21,8 +21,8 @@ from tq.errors import TqError
 from tq.messages import AwaitStep, LoadSteps, Retry, SaveStep, Signal, StepRef
 from tq.messages.answers import REPLIED, Answer, NewAnswer
 from tq.messages.workflows import SIGNAL, WAITING
-from tq.task import COMPLETED, Cause, TaskSpec
-from tq.workflow import Call, plan
+from tq.model.task import COMPLETED, Cause, TaskSpec
+from tq.workflows.tree import Call, plan
 
 ROUNDS = 3
 LOOPING_SHARE = 0.6

@@ -41,16 +41,16 @@ class SimDisk:
         self.fails_next: OSError | None = None
         self.writes_left: int | None = None
         self.syncs = 0
-        self.hurry: Callable[[], None] = lambda: None
-        """Ends the wait for what the disk is at: it is no slow disk's any more."""
+        self.threads: dict[str, SimDiskThread] = {}
+        """Those of the latest process, by name."""
 
-    def seconds(self, now: float) -> float:
+    def seconds(self, now: float, slowness: int = 1) -> float:
         """How long a job begun now takes."""
-        base = self.rng.uniform(*SYNC_SECONDS)
+        base = slowness * self.rng.uniform(*SYNC_SECONDS)
         delay = self.slow_seconds * self.rng.random() if now < self.slow_until else 0.0
         delay = max(delay, self.limp_seconds * (now < self.limps_until), self.hung_until - now)
         if delay:
-            self.faulty_until = now + base + delay
+            self.faulty_until = max(self.faulty_until, now + base + delay)
         return base + delay
 
     def check(self) -> None:
@@ -78,15 +78,24 @@ class SimDisk:
         self.fails_next = None
         self.writes_left = None
         self.slow_until = self.limps_until = self.hung_until = 0.0
-        self.hurry()
+        for thread in self.threads.values():
+            thread.hurry()
 
 
 class SimDiskThread:
     """`DiskThread` in virtual time: one job at a time, in order."""
 
     def __init__(
-        self, world: World, loop: SimLoop, disk: SimDisk, on_fatal: Callable[[BaseException], None]
+        self,
+        world: World,
+        loop: SimLoop,
+        disk: SimDisk,
+        on_fatal: Callable[[BaseException], None],
+        name: str = "journal",
+        slowness: int = 1,
     ) -> None:
+        """slowness: multiplies the time of a healthy disk's jobs."""
+        self._slowness = slowness
         self._world = world
         self._loop = loop
         self._disk = disk
@@ -96,7 +105,7 @@ class SimDiskThread:
         self._seconds = 0.0
         self.job_seconds = 0.0
         """How long the job took whose callback is running."""
-        disk.hurry = self._hurry
+        disk.threads[name] = self
 
     @property
     def is_idle(self) -> bool:
@@ -106,8 +115,8 @@ class SimDiskThread:
         """
         return not self._jobs and self._world.now >= self._disk.slow_until and self._disk.syncs % 2 == 0
 
-    def run_on_loop(self, job: Callable[[], object]) -> None:
-        job()
+    def run_on_loop(self, job: Callable[[], Any]) -> Any:
+        return job()
 
     def start(self) -> None:
         """Nothing to start: jobs run when the world comes to them."""
@@ -137,10 +146,11 @@ class SimDiskThread:
             self._begin()
 
     def _begin(self) -> None:
-        self._seconds = self._disk.seconds(self._world.now)
+        self._seconds = self._disk.seconds(self._world.now, self._slowness)
         self._under_way = self._loop.call_later(self._seconds, self._finish)
 
-    def _hurry(self) -> None:
+    def hurry(self) -> None:
+        """End the wait for the job in progress, because the disk has been repaired."""
         if self._jobs:
             self._under_way.cancel()
             self._begin()

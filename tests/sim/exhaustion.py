@@ -13,8 +13,8 @@ from tq.broker.machine.commands import RetryTask
 from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.messages import Retry, SaveStep, StepRef
-from tq.task import COMPLETED, Cause, TaskSpec
-from tq.workflow import Call, plan
+from tq.model.task import COMPLETED, Cause, TaskSpec
+from tq.workflows.tree import Call, plan
 
 BUG = "a typo"
 BUGGY_SHARE = 0.5

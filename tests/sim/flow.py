@@ -10,7 +10,7 @@ from tq.broker.machine.old_data import PROBE_STEPS_VERSION
 from tq.errors import TqError
 from tq.messages import SETTLED_LEASE_LOST, Step
 from tq.messages.workflows import DONE, FAILED
-from tq.task import PENDING, UNIT_COST, BreakerSpec, Cause, ConcurrencySpec, FlowSpec, RateSpec
+from tq.model.task import PENDING, UNIT_COST, BreakerSpec, Cause, ConcurrencySpec, FlowSpec, RateSpec
 
 FLOWS = (
     None,

@@ -15,7 +15,7 @@ from tq.broker.storage import keys
 from tq.broker.tables import SharedTable, Table
 from tq.errors import Outcome, TqError
 from tq.messages import NamespaceSettings
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 
 BUSY, IDLE, TEMPORARY = "busy", "idle", "temporary"
 

@@ -44,9 +44,9 @@ class NodeClock:
 class Process:
     """One incarnation."""
 
-    def __init__(self, loop: SimLoop, disk_thread: SimDiskThread) -> None:
+    def __init__(self, loop: SimLoop, threads: list[SimDiskThread]) -> None:
         self.loop = loop
-        self.disk_thread = disk_thread
+        self.threads = threads
         self.raft: Consensus | None = None
         self.broker: Broker | None = None
 
@@ -132,15 +132,18 @@ class SimNode:
             return
         self.starts += 1
         loop = SimLoop(self._world, self._raised)
-        thread = SimDiskThread(self._world, loop, self.disk, self._raised)
-        process = self.process = Process(loop, thread)
+        threads = [SimDiskThread(self._world, loop, self.disk, self._raised)]
+        if slowness := self._options.store_slowness:
+            threads.append(SimDiskThread(self._world, loop, self.disk, self._raised, "store", slowness))
+        process = self.process = Process(loop, threads)
         around = Environment(
             self.name,
             self._members,
             self._world,
             loop,
             self.disk,
-            thread,
+            threads[0],
+            threads[-1],
             SteadyClock(self.clock, lambda: 0) if self._options.has_health else self.clock,
             self.rng,
             self.drive,
@@ -170,12 +173,11 @@ class SimNode:
         if process is None:
             return
         process.loop.kill()
+        if not power or self._options.is_torn:
+            for thread in process.threads:
+                thread.cut_short(self.rng)
         if power:
-            if self._options.is_torn:
-                process.disk_thread.cut_short(self.rng)
             self.disk.lose_power()
-        else:
-            process.disk_thread.cut_short(self.rng)
         for peer in self._members:
             if peer != self.name:
                 self._network.reset(self.name, peer)

@@ -13,8 +13,8 @@ from tests.sim.workflows import SLEEP_MS, TASK_TYPE
 from tq.broker.engine.workflows.published import read_published
 from tq.messages import AwaitStep, LoadSteps, NewValue, PublishedEntry, PublishValues, ReadPublished, StepRef
 from tq.messages.workflows import SLEEP, WAITING
-from tq.task import Cause, TaskSpec
-from tq.workflow import Call, plan
+from tq.model.task import Cause, TaskSpec
+from tq.workflows.tree import Call, plan
 
 PUBLISHING_SHARE = 0.5
 NAMES = ("a", "b")

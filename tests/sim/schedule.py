@@ -93,6 +93,7 @@ class Options(NamedTuple):
     workflow_rate: random workflows per second. namespace_rate: rounds of commands for named namespaces.
     has_health: nodes watch their disks and clocks, and avoid leading with a bad disk.
     forms_with_all: nodes have `raft.form_with_all`, and the run ends by wiping a majority of them.
+    store_slowness: how much longer the jobs of the store's own thread take; with 0 it shares the journal's.
     """
 
     nodes: int = 3
@@ -111,6 +112,7 @@ class Options(NamedTuple):
     namespace_rate: float = 0.0
     has_health: bool = False
     forms_with_all: bool = False
+    store_slowness: int = 0
 
 
 class Schedule(NamedTuple):
@@ -157,8 +159,14 @@ class Schedule(NamedTuple):
         added = Fault(copied_at, "old_disk", rng.randrange(options.nodes), 0, stopped_at - copied_at)
         return self._replace(options=options, faults=tuple(sorted((*self.faults, added))))
 
+    def with_store_thread(self) -> Schedule:
+        """Let the store lag behind the journal, as it does in a broker. Opt-in, like `with_kv`."""
+        slowness = Random(f"{self.seed}/store").choice((1, 3, 10))
+        return self._replace(options=self.options._replace(store_slowness=slowness))
+
     def with_everything(self) -> Schedule:
-        return self.with_kv().with_flow().with_workflows().with_namespaces().with_health().with_old_disks()
+        features = self.with_kv().with_flow().with_workflows().with_namespaces()
+        return features.with_health().with_old_disks().with_store_thread()
 
     def with_kv(self) -> Schedule:
         """Add key-value and topic traffic. It is opt-in, so that pinned seeds keep their timing."""

@@ -10,7 +10,6 @@ from tests.sim.history import History
 from tests.sim.node import Process, SimNode
 from tests.sim.world import World
 from tq.errors import TqError, Unsupported
-from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import (
     SETTLED_OK,
     Abort,
@@ -27,7 +26,8 @@ from tq.messages import (
     StepRef,
 )
 from tq.messages.workflows import DONE, FAILED
-from tq.task import CRASH_LIMIT, Cause, Limit
+from tq.model.limits import PREFETCH_WAIT_MS_MAX
+from tq.model.task import CRASH_LIMIT, Cause, Limit
 
 HEARTBEAT_SECONDS = 1.0
 LOOK_SECONDS = 0.3

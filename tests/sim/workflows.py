@@ -58,8 +58,8 @@ from tq.messages.workflows import (
     STEP,
     WAITING,
 )
-from tq.task import COMPLETED, Cause, TaskSpec
-from tq.workflow import Call, Composite, plan, plan_compensation
+from tq.model.task import COMPLETED, Cause, TaskSpec
+from tq.workflows.tree import Call, Composite, plan, plan_compensation
 
 TASK_TYPE = "node"
 WORKERS = 2

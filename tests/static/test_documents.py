@@ -11,9 +11,10 @@ import yaml
 import tq
 from tests.static.sources import ROOT, name_of, sources, text_of
 from tests.support.areas import LONG_PARTS
-from tq import errors, limits, task
+from tq import errors
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
 from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
+from tq.model import limits, task
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MAKE_TARGET = re.compile(r"^([a-z-]+):.*## ", re.MULTILINE)
@@ -212,7 +213,7 @@ def test_documented_limits_match_the_code() -> None:
     mib, broker, kept = 1024**2, BrokerSection(), PersistenceSection()
     key = ApiKeySection(name="app", key_hash="", permissions=())
     expected = {
-        "Payload": f"{task.PAYLOAD_BYTES_MAX // mib} MiB",
+        "A payload, a result": f"{task.PAYLOAD_BYTES_MAX // mib} MiB",
         "Metadata": f"{task.METADATA_BYTES_MAX // 1024} KiB in {limits.METADATA_ITEMS_MAX:,} ",
         "Tasks per submit": f"{limits.BATCH_ITEMS_MAX:,} over TCP and gRPC, {BATCH_TASKS_MAX:,} over REST",
         "TCP message": f"{limits.FRAME_BYTES_MAX // mib} MiB",

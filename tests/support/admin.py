@@ -7,11 +7,13 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import nullcontext, redirect_stderr, redirect_stdout
 from typing import Any, NamedTuple
 from unittest import mock
 
 from lab.processes import program
+from tests.support.waiting import DEADLINE_S
+from tq.admin import session
 from tq.admin.main import main
 
 UNREACHABLE_ADDRESS = "127.0.0.1:1"
@@ -33,13 +35,18 @@ class Admin:
         self.address = address
 
     def run(self, *arguments: str, stdin: bytes = b"", **env: str) -> CommandResult:
-        """Call `main` with captured, non-terminal streams."""
+        """Call `main` with captured, non-terminal streams.
+
+        On a loaded machine, a broker can take longer to answer than the command waits for a connection.
+        """
+        must_answer = self.address != UNREACHABLE_ADDRESS and "," not in self.address
         out, errors = io.StringIO(), io.StringIO()
         given = io.TextIOWrapper(io.BytesIO(stdin))
         with (
             redirect_stdout(out),
             redirect_stderr(errors),
             mock.patch.object(sys, "stdin", given),
+            mock.patch.object(session, "CONNECT_SECONDS", DEADLINE_S) if must_answer else nullcontext(),
             mock.patch.dict(os.environ, {"TQ_BROKER_ADDR": self.address} | env),
         ):
             exit_code = main(arguments)

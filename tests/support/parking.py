@@ -1,7 +1,8 @@
 """A scripted worker that parks tasks or suspends them."""
 
-from tq import Cause, Client, ids
+from tq import Cause, Client
 from tq.messages import AwaitStep, Claim, Deregister, Register, SaveStep, Settle, SettleItem, StepRef
+from tq.model import ids
 
 TRACEBACK = 'TypeError: no field\n\nTraceback (most recent call last):\n  File "shop.py", line 7, in checkout'
 

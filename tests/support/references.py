@@ -2,7 +2,7 @@
 
 import msgpack
 
-from tq.payloads import OFFLOADED_PREFIX
+from tq.model.payloads import OFFLOADED_PREFIX
 
 
 def reference(size, *, is_call=False):

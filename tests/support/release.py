@@ -19,6 +19,7 @@ from unittest.mock import patch
 
 import pytest
 
+from lab.releases import add_present_paths
 from tests.support.paths import ROOT
 
 RELEASES = {
@@ -54,7 +55,7 @@ def upgrades_since(version: str) -> list[object]:
 
 def accepting_any_broker() -> AbstractContextManager[object]:
     """Let this process's clients talk to a broker below the floor, to give it data."""
-    return patch("tq.limits.PROTOCOL_FLOOR", 1)
+    return patch("tq.model.limits.PROTOCOL_FLOOR", 1)
 
 
 class Release(NamedTuple):
@@ -104,6 +105,7 @@ def _shared_package(commit: str) -> Path:
         if not (shared / "complete").exists():
             _extract(shared, commit, ("tq",))
             (shared / "complete").touch()
+        add_present_paths(shared / "tq")
     return shared / "tq"
 
 

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from tq import messages as m
 from tq.errors import ScheduleNotFound, TqError
-from tq.ids import new_id, to_text
-from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages.workflows import SIGNAL
+from tq.model.ids import new_id, to_text
+from tq.model.limits import HEARTBEAT_MS_MAX
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, EndedTask, TaskSpec
 from tq.proto import schedules_pb2, workflows_pb2
 from tq.proto import taskqueue_pb2 as pb
-from tq.task import CANCELLED, COMPLETED, EndedTask, TaskSpec
 
 TASK_ID = new_id()
 TASK = to_text(TASK_ID)
@@ -128,6 +128,8 @@ ROWS = (
         rest=Http("GET", f"/tasks/{TASK}"), grpc=Rpc("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK)),
         reply=REF,
         in_engine=lambda s: m.GetTask(s.waiting), large=lambda s: m.GetTask(s.completed), evidence=SHOWS),
+    Sample(m.FindTask("key"), (88, "FIND_TASK"), "submit_tasks", reply=m.KeyHolder(),
+        in_engine=lambda s: m.FindTask("key"), evidence=SUCCEEDS),
     Sample(m.Watch((TASK_ID,)), (25, "WATCH"), "read_tasks",
         rest=Http("WEBSOCKET", "/events"),
         grpc=Rpc("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK, wait_seconds=1)), reply=m.Watching(),
@@ -172,7 +174,7 @@ ROWS = (
         reply=m.flow.Limits((), (), 0), evidence=SHOWS),
     Sample(m.SetLimit("queue", "mail"), (67, "SET_LIMIT"), "admin",
         rest=Http("DELETE", "/limits/queue/mail"),
-        grpc=Rpc("SetLimit", pb.LimitOverride(scope="queue", name="mail")), reply=m.Done(),
+        grpc=Rpc("SetLimit", pb.LimitOverride(scope="queue", name="mail")), reply=m.LimitSet(),
         in_engine=lambda s: m.SetLimit("queue", "default", 1), evidence=CHANGES),
     Sample(m.ReopenLimit("vendor", "acme"), (68, "REOPEN_LIMIT"), "admin",
         rest=Http("POST", "/limits/reopen", {"name": "vendor", "key": "acme"}),
@@ -296,6 +298,19 @@ ROWS = (
     Sample(m.LoadSteps(TASK_ID, 1), (94, "LOAD_STEPS"), "work_tasks",
         in_engine=lambda s: m.LoadSteps(*s.lease),
         evidence=SHOWS, in_tenant=lambda t: Forms(m.LoadSteps(RUNNING, t.token))),
+    Sample(m.ReadResults(TASK_ID), (118, "READ_RESULTS"), "read_tasks",
+        rest=Http("GET", f"/tasks/{TASK}/result"),
+        grpc=Rpc("ReadResults", workflows_pb2.ReadResultsRequest(task_id=TASK)), reply=m.ResultPage(b""),
+        in_engine=lambda s: m.ReadResults(s.waiting, is_input=True),
+        large=lambda s: m.ReadResults(s.completed),
+        evidence=SHOWS, in_tenant=lambda t: Forms(
+            m.ReadResults(DONE), Http("GET", f"/tasks/{to_text(DONE)}/result"),
+            Rpc("ReadResults", workflows_pb2.ReadResultsRequest(task_id=to_text(DONE))))),
+    Sample(m.LoadResults(TASK_ID, 1, TASK_ID), (119, "LOAD_RESULTS"), "work_tasks",
+        in_engine=lambda s: m.LoadResults(*s.lease, s.waiting, is_input=True),
+        large=lambda s: m.LoadResults(*s.lease, s.receiver, is_input=True),
+        evidence=SUCCEEDS,
+        in_tenant=lambda t: Forms(m.LoadResults(RUNNING, t.token, RUNNING, is_input=True))),
     Sample(m.Emit(TASK_ID, 1, 0, (b"\x01",)), (110, "EMIT"), "work_tasks",
         in_engine=lambda s: m.Emit(*s.lease, 0, (b"value",)),
         evidence=CHANGES, in_tenant=lambda t: Forms(m.Emit(RUNNING, t.token, 1, (b"\x01",)))),
@@ -374,6 +389,10 @@ ROWS = (
     Sample(m.SearchTasks(), (83, "SEARCH_TASKS"), "read_tasks",
         rest=Http("GET", "/search"), reply=m.SearchPage((), 0, 0),
         large=lambda s: m.SearchTasks("nnn"), evidence=SHOWS),
+    Sample(m.CountTasks(by="queue"), (85, "COUNT_TASKS"), "read_tasks",
+        rest=Http("GET", "/count?by=queue"), reply=m.TaskCounts(0, (), m.AsOf(1, 0)),
+        in_engine=lambda s: m.CountTasks(by="queue"),
+        large=lambda s: m.CountTasks(m.TaskFilter(DEAD_LETTER), "queue"), evidence=SHOWS),
     Sample(m.ListReleases(), (120, "LIST_RELEASES"), "read_tasks",
         rest=Http("GET", "/releases"), reply=m.Releases((), (), 0, 0, 0), evidence=SHOWS),
     Sample(m.GetTimings(), (84, "GET_TIMINGS"), "read_tasks",

@@ -1,7 +1,10 @@
 """Tasks for the tests that reach workflows through REST, gRPC, tq-admin and the dashboard."""
 
+import time
+from contextlib import suppress
 from datetime import date
 from decimal import Decimal
+from pathlib import Path
 
 import tq
 
@@ -34,6 +37,19 @@ def approve():
     ctx.step("<i>charge</i>", lambda: {"id": "ch_1"})
     ctx.call("label", tq.group(add.s(1), add.s(2)) | total.s())
     return repr(ctx.wait_for_signal("approved", timeout="3d"))
+
+
+@app.task(name="amount", queue="flows")
+def amount():
+    return tq.current().wait_for_signal("amount", type=int)
+
+
+@app.task(name="stubborn", queue="flows")
+def stubborn(directory):
+    Path(directory, "began").touch()
+    while not Path(directory, "may end").exists():
+        with suppress(BaseException):
+            time.sleep(0.05)
 
 
 @app.handler("shout", queue="flows")

@@ -29,7 +29,7 @@ def test_rest_submits_and_tq_admin_overrides(site):
     assert "7 at once" in admin.run("limits", "list").out
     admin.document("limits", "clear", "--name", "r")
     errors = admin.run("limits", "set", "--name", "rr", "--rate", "5/s").errors
-    assert "did you mean 'r'?" in errors and "add --burst" in errors
+    assert "did you mean 'r'?" in errors
     admin.document("limits", "clear", "--name", "rr")
     assert site.call("GET", "/limits")["overrides"] == []
     with pytest.raises(urllib.error.HTTPError) as caught:

@@ -58,6 +58,7 @@ ONLINE = [
         "submit --type t",
         "list",
         "search",
+        "count",
         "timings",
         "history",
         "releases",

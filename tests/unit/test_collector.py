@@ -21,7 +21,7 @@ print("exit code", main())
 del model
 gc.collect()
 assert reference() is None, "the model is never freed"
-assert gc.get_threshold() == threshold
+assert gc.get_threshold() == threshold and gc.isenabled()
 """
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq.errors import BadRequest
-from tq.ids import ID_BYTES, from_text, new_id, to_text
+from tq.model.ids import ID_BYTES, from_text, new_id, to_text
 
 
 def test_new_id_is_a_uuid_of_version_7_stamped_with_the_time() -> None:

@@ -26,9 +26,9 @@ from tq.messages import (
     Workers,
     WorkerView,
 )
-from tq.retry import RetryPolicy
-from tq.task import Attempt, Cause, Counters, TaskView
-from tq.task_options import VIEW_OPTIONS
+from tq.model.options import VIEW_OPTIONS
+from tq.model.retry import RetryPolicy
+from tq.model.task import Attempt, Cause, Counters, TaskView
 
 TASK_ID = bytes(range(16))
 A_TASK = TaskView(

@@ -4,11 +4,11 @@ import pytest
 from celery import Celery
 
 from tq import App, BadRequest
-from tq.app.connection import AppConnection
+from tq.app.sending.connection import AppConnection
 from tq.config.values import BrokerAddress, InvalidSetting
 from tq.integrations.celery.endpoint import endpoint_of, result_endpoint_of
-from tq.parsing import namespace_in, parse_addresses, parse_location
-from tq.worker.cli.settings import connect_options
+from tq.model.parsing import namespace_in, parse_addresses, parse_location
+from tq.worker.settings import connect_options
 from tq.worker.startup import StartupSettings
 
 

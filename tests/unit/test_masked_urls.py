@@ -2,14 +2,14 @@
 
 import pytest
 
-from tq.masked_urls import mask_urls
+from tq.model.masked_urls import mask_urls
 
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     "unit", ["a", "/", "?", "=", "=)", ":", "1", "://", "://a:", "://a:b/", "/?a=", "@", " "]
 )
-@pytest.mark.parametrize("start", ["", "x://u:", "/?a="])
+@pytest.mark.parametrize("start", ["", "x://", "x://u:", "/?a="])
 def test_a_line_of_a_megabyte_takes_linear_time(start, unit):
     """A quadratic search would take hours."""
     line = start + unit * (1_000_000 // len(unit)) + " x://u:SECRET@h/?k=SECRET"

@@ -8,7 +8,7 @@ import pytest
 from tests.support.references import reference
 from tq.admin.output.humanize import decoded
 from tq.broker.engine.queries.arguments import summarize
-from tq.payloads import CALL_WITHOUT_INPUT, OFFLOADED_PREFIX, readable_payload, readable_result
+from tq.model.payloads import CALL_WITHOUT_INPUT, OFFLOADED_PREFIX, readable_payload, readable_result
 
 SIZE = 2**28
 SHOWN = {"offloaded": True, "bytes": SIZE}

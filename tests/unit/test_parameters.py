@@ -7,10 +7,10 @@ import msgpack
 import pytest
 
 from tq import App, Encryption
-from tq.app.parameters import parameters_of
+from tq.app.tasks.parameters import parameters_of
 from tq.broker.engine.queries.arguments import summarize
-from tq.limits import PARAMETERS_MAX
-from tq.parameters import UNKNOWN, Parameters
+from tq.model.limits import PARAMETERS_MAX
+from tq.model.parameters import UNKNOWN, Parameters
 
 
 def call(*args, **kwargs):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tq import BadRequest, State
-from tq.parsing import duration_ms, parse_address, parse_bool, parse_priority, parse_status, to_epoch_ms
-from tq.urls import parse_redis_url
+from tq.model.parsing import duration_ms, parse_address, parse_bool, parse_priority, parse_status, to_epoch_ms
+from tq.model.urls import parse_redis_url
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq.app.values.serialization import pack_arguments
-from tq.payloads import DISPLAY_BYTES_MAX, readable_payload, readable_result
+from tq.model.payloads import DISPLAY_BYTES_MAX, readable_payload, readable_result
 
 
 def test_call_displays_its_values() -> None:

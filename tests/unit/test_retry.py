@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.retry import (
+from tq.model.retry import (
     CUSTOM,
     CUSTOM_DELAYS_MAX,
     DEFAULT_RETRY,

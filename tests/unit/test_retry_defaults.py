@@ -6,13 +6,14 @@ from uuid import uuid4
 
 import pytest
 
-from tq import App, Retry, Task, ids
+from tq import App, Retry, Task
 from tq.app.hints import warn_once
 from tq.broker.api.grpc.decode import submit_of
 from tq.broker.api.rest.models.convert import read_task
 from tq.integrations.rustq import JobOptions
+from tq.model import ids
+from tq.model.retry import DEFAULT_RETRY, LINEAR, delay_ms
 from tq.proto import taskqueue_pb2 as pb
-from tq.retry import DEFAULT_RETRY, LINEAR, delay_ms
 
 HOUR_MS = 3_600_000
 

@@ -4,9 +4,9 @@ import pytest
 
 from tq.errors import BadRequest
 from tq.messages.workflows import CHAIN, GROUP, TASK, WorkflowNode
+from tq.model.task import TaskSpec
 from tq.schedules.templates import OUTLINE_CHARS_MAX, check_template, outline, template_of
-from tq.task import TaskSpec
-from tq.workflow import Call, Composite
+from tq.workflows.tree import Call, Composite
 
 
 def node(number, role=TASK, parent=None, **fields):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tq import task
-from tq.retry import DEFAULT_RETRY, FIXED, RetryPolicy
-from tq.task import (
+from tq.model import task
+from tq.model.retry import DEFAULT_RETRY, FIXED, RetryPolicy
+from tq.model.task import (
     ENDED_STATES,
     LEGAL_TRANSITIONS,
     LIVE_STATES,

@@ -1,16 +1,13 @@
 """Every API accepts every task option, and StackDuck rejects those that it does not list."""
 
-import inspect
 import json
-import socket
 from datetime import UTC, datetime
 from typing import get_type_hints
 
 import pytest
 
-from tq import AsyncClient, Client, Task, ids
-from tq.app.options import OptionChanges, SubmitOptions
-from tq.bounds import OptionKind, Since, marker_of
+from tq import Task
+from tq.app.tasks.options import OptionChanges, SubmitOptions
 from tq.broker.api.grpc import encode
 from tq.broker.api.grpc.decode import submit_of
 from tq.broker.api.rest.models.convert import BODY_NAMES, read_task
@@ -20,9 +17,11 @@ from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.stackduck.model.tasks import SUPPORTED_OPTIONS, job_of_task
 from tq.clock import SystemClock
 from tq.errors import BadRequest, Unsupported
-from tq.proto import taskqueue_pb2 as pb
-from tq.retry import DEFAULT_RETRY
-from tq.task import (
+from tq.model import ids
+from tq.model.bounds import OptionKind, Since, marker_of
+from tq.model.options import OPTIONS, REPORTED_OPTIONS, RULES
+from tq.model.retry import DEFAULT_RETRY
+from tq.model.task import (
     OMITS_ALL,
     OMITS_MAX_RETRIES,
     OMITS_PRIORITY,
@@ -32,7 +31,7 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
-from tq.task_options import OPTIONS, REPORTED_OPTIONS, RULES
+from tq.proto import taskqueue_pb2 as pb
 
 ID, OTHER_ID = bytes(range(16)), bytes(range(1, 17))
 HINTS = get_type_hints(TaskSpec, include_extras=True)
@@ -128,32 +127,17 @@ def test_proto_and_rest_body_have_no_field_without_an_option():
     assert set(NewTask.model_fields) == others | {"payload_json"} | set(BODY_NAMES.values())
 
 
-def test_submit_task_has_the_arguments_of_task():
-    of_method, of_task = (inspect.signature(each).parameters for each in (AsyncClient.submit_task, Task))
-
-    assert list(of_method) == ["self", *of_task, "call_timeout"]
-    assert all(of_method[name].default == each.default for name, each in of_task.items())
-
-
-@every_option
-def test_submit_task_does_not_drop_an_option(option):
-    """It refuses options beside a Task, which it can do only if they reach the spec."""
-    with (
-        socket.create_server(("127.0.0.1", 0)) as unused,
-        Client(f"127.0.0.1:{unused.getsockname()[1]}", timeout=0.1) as client,
-        pytest.raises(BadRequest, match="both a Task and task options"),
-    ):
-        client.submit_task(Task("a"), **python_arguments(with_needed(option)))
+def test_an_unknown_keyword_is_named():
+    with pytest.raises(TypeError, match="'retries'"):
+        Task("a", retries=1)
 
 
 @pytest.mark.parametrize("name", sorted(OPTIONS.keys() - {"expires_at", "flow"}))
 def test_app_forwards_an_option_by_name(name):
     options = with_needed(OPTIONS[name])
-    task = SubmitOptions(**python_arguments(options)).task(
-        "a", b"", new_id=ids.to_text(ID), clock=SystemClock()
-    )
+    task = SubmitOptions(**python_arguments(options)).spec("a", b"", new_id=ID, clock=SystemClock())
 
-    assert task.spec_with(b"") == spec_with(options)
+    assert task == spec_with(options)
     assert name in OptionChanges.__annotations__
 
 

@@ -7,13 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq import limits, workflow
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.messages import WorkflowNode
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT, TASK, ErrorHandler
-from tq.task import FlowSpec, TaskSpec
-from tq.workflow import Call, Composite, check_node, plan
-from tq.workflow_values import is_call_payload, with_input
+from tq.model import limits
+from tq.model.task import FlowSpec, TaskSpec
+from tq.workflows import tree as workflow
+from tq.workflows.tree import Call, Composite, check_node, plan
+from tq.workflows.values import is_call_payload, with_input
 
 ID = b"i" * 16
 
@@ -101,7 +102,7 @@ def test_an_oversized_workflow_is_refused(monkeypatch):
     monkeypatch.setattr(limits, "WORKFLOW_NODES_MAX", 3)
     with pytest.raises(BadRequest, match="more than 3 tasks"):
         planned(group(call(), call(), call()))
-    with pytest.raises(PayloadTooLarge, match="1,048,576"):
+    with pytest.raises(PayloadTooLarge, match="the limit is 10,485,696"):
         planned(chain(call(), call(payload=msgpack.packb([[bytes(limits.INPUT_PAYLOAD_BYTES_MAX)], {}]))))
 
 

@@ -12,7 +12,7 @@ import typer
 
 from tq.admin import offline, values
 from tq.admin.session import failure, print_message
-from tq.object_stores import URL_EXAMPLES, is_store_url, is_url
+from tq.object_stores.access import URL_EXAMPLES, is_store_url, is_url
 from tq.telemetry.logs import iso_time
 
 _EPOCH = datetime.fromtimestamp(0, UTC)

@@ -6,7 +6,7 @@ import re
 
 from tq.admin.session import print_message
 from tq.errors import BadRequest
-from tq.payloads import parse_json
+from tq.model.payloads import parse_json
 
 _JSON_OF_WORD = {"true": "true", "false": "false", "none": "null", "null": "null"}
 _PYTHON_LITERAL = re.compile(r"'[^']*'|\([^,]*,.*\)", re.DOTALL)

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from tq import messages
 from tq.admin.session import ADVICE_SECONDS, print_message
 from tq.errors import TqError
-from tq.task import DEFAULT_QUEUE
+from tq.model.task import DEFAULT_QUEUE
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 ANY_TYPE = "*"
 """What a worker with a fallback handler serves."""

@@ -14,13 +14,13 @@ from tq import messages
 from tq.admin.offline import Exported
 from tq.admin.session import call
 from tq.errors import BadRequest, PayloadTooLarge, TaskNotFound
-from tq.ids import to_text
+from tq.model.ids import to_text
+from tq.model.task import CANCELLED, DEAD_LETTER, STATUS_OF_STATE, EndedTask, TaskSpec, TaskView
 from tq.protocol.fields import FieldError
 from tq.protocol.schemas import schema_of
-from tq.task import CANCELLED, DEAD_LETTER, STATUS_OF_STATE, EndedTask, TaskSpec, TaskView
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 BATCH_TASKS_MAX = 250
 BATCH_BYTES_MAX = 4 * 1024**2

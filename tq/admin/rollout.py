@@ -11,7 +11,7 @@ from tq.errors import BrokerUnavailable
 from tq.messages import Cluster, Member
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 POLL_SECONDS = 0.5
 CALL_SECONDS = 5.0

@@ -15,14 +15,15 @@ from tq import messages
 from tq.admin.values import usage_errors
 from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TaskNotFound, TqError
 from tq.installation import broker_required, missing_libraries
-from tq.limits import ADMIN_HELLO_NAME
-from tq.parsing import parse_location
-from tq.task import TaskView
+from tq.model.limits import ADMIN_HELLO_NAME
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.parsing import parse_location
+from tq.model.task import TaskView
 
 if TYPE_CHECKING:
     import ssl
 
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 EXIT_DONE, EXIT_REFUSED, EXIT_USAGE, EXIT_UNREACHABLE, EXIT_UNKNOWN = 0, 1, 2, 3, 4
 EXIT_INTERRUPTED = 130
@@ -67,7 +68,7 @@ def connected(options: Options) -> Iterator[Client]:
     """Yield a connected client. Raises BrokerUnavailable or AuthenticationFailed."""
     from tq.client.clusters import mixed_clusters_warning
     from tq.client.first_contact import look_up_nodes
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
     with usage_errors():
         addresses, tls = parse_location(options.addresses).addresses, _tls(options)
@@ -156,6 +157,17 @@ def failure(text: str) -> typer.Exit:
     """Print an error and return the exception that exits with code 1."""
     print_message(f"tq-admin: {text}")
     return typer.Exit(EXIT_REFUSED)
+
+
+def confirm(question: str, refusal: str, namespace: str = DEFAULT_NAMESPACE) -> None:
+    """Ask on the terminal, and fail with `refusal` unless the answer is yes."""
+    if namespace != DEFAULT_NAMESPACE:
+        question = f"In the namespace {namespace!r}: {question}"
+    if not sys.stdin.isatty():
+        print_message(question)
+        raise typer.BadParameter("cannot confirm without a terminal; add --yes")
+    if not typer.confirm(question, err=True):
+        raise failure(refusal)
 
 
 def local_options(context: typer.Context, command: str, *libraries: str) -> Options:

@@ -16,7 +16,7 @@ from types import FunctionType, ModuleType
 from typing import Any, cast
 
 from tq.app.app import App
-from tq.app.task_function import TaskFunction
+from tq.app.tasks.function import TaskFunction
 from tq.app.values.classes import own_annotations, signature_of
 from tq.errors import BadRequest
 

@@ -44,7 +44,7 @@ class Message:
         return self._value
 
     def reply(self, value: object = None) -> None:
-        """Make the caller's `ask` return this value, of at most 1 MiB unless the App offloads.
+        """Make the caller's `ask` return this value, of at most 10 MiB unless the App offloads.
 
         The answer is saved as a step. Raises BadRequest inside a step, or if the value is not serializable.
         """

@@ -19,7 +19,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeAlias
 
-from tq.app.context import TaskContext
+from tq.app.context import TaskContext, context_of
+from tq.app.running import RunningTask
 
 AsyncCall: TypeAlias = Callable[[], Awaitable[object]]
 SyncCall: TypeAlias = Callable[[], object]
@@ -27,13 +28,13 @@ AsyncMiddleware: TypeAlias = Callable[[AsyncCall, TaskContext], Awaitable[object
 SyncMiddleware: TypeAlias = Callable[[SyncCall, TaskContext], object]
 
 
-def wrap_async(layers: Sequence[AsyncMiddleware], call: AsyncCall, context: TaskContext) -> AsyncCall:
+def wrap_async(layers: Sequence[AsyncMiddleware], call: AsyncCall, running: RunningTask) -> AsyncCall:
     for layer in reversed(layers):
-        call = partial(layer, call, context)
+        call = partial(layer, call, context_of(running))
     return call
 
 
-def wrap_sync(layers: Sequence[SyncMiddleware], call: SyncCall, context: TaskContext) -> SyncCall:
+def wrap_sync(layers: Sequence[SyncMiddleware], call: SyncCall, running: RunningTask) -> SyncCall:
     for layer in reversed(layers):
-        call = partial(layer, call, context)
+        call = partial(layer, call, context_of(running))
     return call

@@ -13,10 +13,10 @@ from contextvars import copy_context
 from functools import partial
 from weakref import WeakSet
 
-from tq.app.context import CURRENT, TaskContext
+from tq.app.running import RUNNING, RunningTask
 
-_cancels: dict[TaskContext, Callable[[], object]] = {}
-_unwinding: WeakSet[TaskContext] = WeakSet()
+_cancels: dict[RunningTask, Callable[[], object]] = {}
+_unwinding: WeakSet[RunningTask] = WeakSet()
 
 
 async def run_until_stopped(
@@ -27,7 +27,7 @@ async def run_until_stopped(
 
     in_handler_thread: wraps a function to run in the handler's thread, as asgiref's `sync_to_async` does.
     """
-    context = CURRENT.get()
+    context = RUNNING.get()
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     markers: list[asyncio.Future[None]] = []  # a loop holds its tasks only weakly
@@ -48,7 +48,7 @@ async def run_until_stopped(
         _cancels.pop(context, None)
 
 
-def cancel_nested_coroutine(context: TaskContext) -> bool:
+def cancel_nested_coroutine(context: RunningTask) -> bool:
     """Cancel the attempt's coroutine, and return whether it has one. Thread-safe."""
     if (cancel := _cancels.pop(context, None)) is not None:
         with suppress(RuntimeError):  # its loop has just closed
@@ -56,6 +56,6 @@ def cancel_nested_coroutine(context: TaskContext) -> bool:
     return cancel is not None
 
 
-def is_unwinding(context: TaskContext) -> bool:
+def is_unwinding(context: RunningTask) -> bool:
     """Whether the handler's thread now runs only the cleanup of a cancelled coroutine."""
     return context in _unwinding

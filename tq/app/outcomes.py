@@ -16,10 +16,11 @@ from tq.app.control import (
     is_final,
     marked_outcome,
 )
-from tq.task import PAUSE_ALL
+from tq.app.values.failure_classes import untyped
+from tq.model.task import PAUSE_ALL
 
 if TYPE_CHECKING:
-    from tq.app.definition import Definition
+    from tq.app.tasks.definition import Definition
 
 REFUSED_KEY_DELAY_S = 5
 
@@ -82,6 +83,7 @@ def is_deliberate(error: BaseException, definition: Definition | None) -> bool:
     That holds for Fatal, Snooze, RetryLater, a stop, and a class that `no_retry_on` names. A built-in class
     does not count, because a typo raises those too. Nor does an outcome that `if_uncaught` has marked.
     """
+    error = untyped(error)
     member = decide(error).error
     if isinstance(member, Fatal | Snooze | RetryLater | Stopped) and _contains(error, member):
         return True
@@ -89,7 +91,7 @@ def is_deliberate(error: BaseException, definition: Definition | None) -> bool:
         return False
     declared = tuple(each for each in definition.no_retry_on if each.__module__ != "builtins")
     if isinstance(error, BaseExceptionGroup):
-        return error.subgroup(lambda each: isinstance(each, declared)) is not None
+        return error.subgroup(lambda each: isinstance(untyped(each), declared)) is not None
     return isinstance(error, declared)
 
 
@@ -98,6 +100,7 @@ def is_intended(error: BaseException, definition: Definition | None) -> bool:
 
     One such member decides for a group. Unlike `is_deliberate`, this accepts any class in `no_retry_on`.
     """
+    error = untyped(error)
     if definition is not None and isinstance(error, definition.no_retry_on):
         return True
     if isinstance(error, BaseExceptionGroup):
@@ -118,6 +121,7 @@ def _members(error: BaseException, definition: Definition | None) -> Iterator[tu
     pending = [(error, True if definition is None else None)]
     while pending:
         each, is_retryable = pending.pop()
+        each = untyped(each)
         if is_retryable is None and definition is not None:
             is_named = isinstance(each, definition.no_retry_on) or type(each) in definition.retry_on
             if is_named or not isinstance(each, BaseExceptionGroup):

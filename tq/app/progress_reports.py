@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any, NamedTuple, ParamSpec
 
-from tq.limits import PROGRESS_CHARS_MAX
+from tq.model.limits import PROGRESS_CHARS_MAX
 
 P = ParamSpec("P")
 

@@ -1,14 +1,33 @@
-"""The running task, as handles and durable steps see it. `TaskContext` is built on them."""
+"""The state of a running attempt, which the worker and the steps share. Its handler sees a `TaskContext`."""
 
 from __future__ import annotations
 
+import math
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
+from tq.app.control import Fatal, FatalAttributeError, Stopped, Suspended, mark_final
+from tq.app.idempotency import OUTSIDE_STEP, derive_key
+from tq.app.interpreter.shared_locks import new_shared_lock
+from tq.app.reporter import Reporter
 from tq.client.allowance import ATTEMPT
 from tq.clock import Clock
 from tq.messages import Delivery, HoldWait
+from tq.model import ids
+from tq.model.metadata import earlier_restarts, log_fields
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.parsing import Duration, duration_ms
+from tq.model.task import TIMEOUT_MS_MAX
 from tq.telemetry.task_logger import TaskLogger
+
+WAITED_MS_MAX = 1_000
+"""Longest wait for a child process that the lease's slack covers. After a longer one the lease is extended.
+"""
+AFTER_STEP_MS = 200
+"""A step counts as in progress for this long after its save, so that its compensation can be registered."""
 
 
 class Warmth(Protocol):
@@ -28,60 +47,240 @@ class Warmth(Protocol):
         """Make the broker end the hold, if there is one, because another branch has begun an operation."""
 
 
-class RunningTask(Protocol):
-    """The part of a `TaskContext` that does not depend on workflows."""
+class RunningTask:
+    """One attempt of a task. `TaskContext` describes the members that it passes on."""
+
+    __slots__ = (
+        "__weakref__",
+        "_is_extended",
+        "_step_ends_ms",
+        "_stop_reason",
+        "call",
+        "clock",
+        "handler_context",
+        "deadline_ms",
+        "delivery",
+        "ended_run",
+        "expects_dead_letter",
+        "handler_id",
+        "has_ended",
+        "has_progressed",
+        "has_read_token",
+        "is_batch",
+        "is_draining",
+        "is_in_middleware",
+        "log_lines",
+        "namespace",
+        "origin",
+        "reporter",
+        "steps",
+        "task_key",
+        "unfinished_lines",
+        "warmth",
+    )
+
+    def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, now_ms: int) -> None:
+        """The timeout counts from `now_ms` (monotonic time), or from a later call to `begin`."""
+        self.delivery = delivery
+        self.reporter = reporter
+        self.clock = clock
+        self.deadline_ms = now_ms + delivery.timeout_ms
+        self._is_extended = self.is_in_middleware = self.has_read_token = False
+        self._stop_reason = ""
+        self.namespace = ""
+        """The namespace that the broker has confirmed to the worker, which sets it."""
+        self.task_key = ""
+        """The idempotency key, if the task has read it outside steps."""
+        self.origin: tuple[Any, Any, Callable[..., Any]] | None = None
+        """The App, its application classes, and `context.new_steps`. The worker sets it."""
+        self.call: tuple[Any, ...] | None = None
+        """The fields of a `TaskCall`, which the worker sets."""
+        self._step_ends_ms = 0.0
+        self.handler_id = 0
+        """The `id` of the asyncio task that runs the handler. A reference to it would form a cycle."""
+        self.handler_context: object = None
+        """Its `TaskContext`, once the handler has asked for one. The two form a cycle until the run ends."""
+        self.steps: Any = None
+        """Its `Steps`, from their first use. They are built on this class, so it cannot name their type."""
+        self.ended_run: Any = None
+        """Set once the steps have been freed."""
+        self.warmth: Warmth | None = None
+        """The worker sets it for a task with `keep_warm`."""
+        self.log_lines: deque[str] | None = None
+        self.unfinished_lines: dict[tuple[str, int], str] | None = None
+        self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
+        self.expects_dead_letter = False
+        """`is_out_of_retries` has said so, and the handler may have acted on it."""
 
     @property
-    def delivery(self) -> Delivery: ...
+    def task_id(self) -> str:
+        return ids.to_text(self.delivery.task_id)
 
     @property
-    def logger(self) -> TaskLogger: ...
+    def task_type(self) -> str:
+        return self.delivery.task_type
 
     @property
-    def clock(self) -> Clock: ...
+    def restarts(self) -> int:
+        return self.delivery.restarts + earlier_restarts(self.delivery.metadata)
 
     @property
-    def deadline_ms(self) -> int: ...
+    def idempotency_key(self) -> str:
+        if self.origin is None:
+            return ids.to_text(ids.random_id())
+        if self.is_batch:
+            problem = "is a batch handler, and a retry may batch other items; take a key from each item"
+            raise mark_final(FatalAttributeError(f"{self.task_type} {problem}"))
+        namespace = self.namespace or self.origin[0].destination.namespace or DEFAULT_NAMESPACE
+        task = (namespace, self.task_type, self.task_id, self.restarts)
+        if self.ended_run is not None and self.ended_run.has_steps and not self.task_key:
+            raise mark_final(FatalAttributeError(OUTSIDE_STEP))
+        if self.steps is None or not self.steps.replay.names.is_used:
+            self.task_key = derive_key(*task)
+            return self.task_key
+        if not (enclosing := self.steps.enclosing()):
+            raise mark_final(FatalAttributeError(OUTSIDE_STEP))
+        step = self.steps.replay.names.original(enclosing[-1])
+        return derive_key(*task, step.occurrence, step.name)
 
     @property
-    def remaining(self) -> float: ...
+    def remaining(self) -> float:
+        return max(0, self.deadline_ms - self.clock.monotonic_ms()) / 1000
 
     @property
-    def cancelled(self) -> bool: ...
+    def cancelled(self) -> bool:
+        return bool(self._stop_reason)
+
+    def check_cancelled(self) -> None:
+        if self._stop_reason:
+            raise Stopped(self._stop_reason)
+
+    def report_progress(self, permille: int, text: str) -> None:
+        if not self.has_ended:
+            with suppress(OSError):  # a child process has lost its worker
+                self.reporter.report_progress(self.delivery, permille, text)
+
+    def extend(self, duration: Duration) -> None:
+        ms = min(duration_ms(duration, "extend"), TIMEOUT_MS_MAX)
+        if self.warmth is not None and self.warmth.is_waiting:
+            return  # a background task must not shorten the lease while the timeout has stopped
+        self.deadline_ms = self.clock.monotonic_ms() + ms
+        self._is_extended = True
+        self.reporter.request_extension(self.delivery, ms)
 
     @property
-    def is_draining(self) -> bool: ...
+    def logger(self) -> TaskLogger:
+        if self.has_ended:
+            return TaskLogger("task", {})
+        fields = {"task_id": self.task_id, "task_type": self.task_type, "attempt": self.delivery.attempt}
+        return TaskLogger("task", fields | log_fields(self.delivery.metadata))
 
     @property
-    def handler_id(self) -> int: ...
+    def suspension(self) -> Suspended | None:
+        run = self.steps or self.ended_run
+        return None if run is None else run.suspension
+
+    def streaming(self) -> Any:
+        if self.is_batch:
+            problem = (
+                f"{self.task_type} is a batch handler, so it has no single stream to emit to; return a value"
+                " for each item, or use an @app.task"
+            )
+            raise mark_final(Fatal(problem))
+        return self.durable()
+
+    def durable(self) -> Any:
+        if self.steps is not None:
+            return self.steps
+        if self.is_batch:
+            problem = (
+                f"{self.task_type} is a batch handler, so it cannot save steps, sleep, call a child or wait"
+                " for a signal; do that in an @app.task, which can pass an item to the batch with ctx.call"
+            )
+            raise mark_final(Fatal(problem))
+        if self.origin is None:
+            raise RuntimeError(
+                f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"
+                " signal; send it to a worker, or use the tq_app fixture in a test"
+            )
+        app, types, new_steps = self.origin
+        with _CREATING_STEPS:
+            self.steps = self.steps or self.create_steps(new_steps, app, types)
+        return self.steps
+
+    def create_steps(self, new_steps: Callable[..., Any], app: Any, types: Any) -> Any:
+        steps = new_steps(self, app, types)
+        if self.ended_run is not None:
+            steps.mark_ended(self.ended_run)
+        return steps
+
+    def note_plain_send(self, action: str, remedy: str) -> None:
+        is_durable = self.steps is not None or (self.delivery.saved_steps and self.origin is not None)
+        if is_durable and not (self.is_in_middleware or self.is_batch):
+            self.durable().check_plain_send(action, remedy)
+
+    def free_steps(self) -> None:
+        """Call once the run's outcome has been reported, because the steps and this object form a cycle.
+
+        Code that outlives the handler gets new steps, which know only that the run is over.
+        """
+        if self.steps is not None and (ended_run := self.steps.release()) is not None:
+            self.ended_run = ended_run
+            self.steps = None
+            self.call = None
+
+    def failed_steps(self) -> tuple[str, ...]:
+        """Return the `SettleItem.failed_steps` of this attempt. Thread-safe."""
+        steps = self.steps
+        if self.ended_run is not None:
+            return tuple(self.ended_run.failed_steps)
+        return () if steps is None else steps.replay.failed_steps()
 
     @property
-    def _warmth(self) -> Warmth | None: ...
+    def is_in_step(self) -> bool:
+        """Whether stopping the handler now would lose the result of a step, or its compensation."""
+        return self.clock.monotonic_ms() < self._step_ends_ms
+
+    def mark_in_step(self, is_in_step: bool) -> None:
+        self._step_ends_ms = math.inf if is_in_step else self.clock.monotonic_ms() + AFTER_STEP_MS
+
+    def mark_progress(self) -> None:
+        """Note that this run has saved a new step, which resets the broker's count of failures."""
+        self.has_progressed = True
 
     @property
-    def restarts(self) -> int: ...
+    def is_out_of_retries(self) -> bool:
+        delivery = self.delivery
+        failures = delivery.attempt - 1 if delivery.failures < 0 else delivery.failures
+        self.expects_dead_letter = (0 if self.has_progressed else failures) >= delivery.max_retries
+        return self.expects_dead_letter
 
     @property
-    def _has_read_token(self) -> bool: ...
+    def limit(self) -> str:
+        """A description of the timeout, for error messages."""
+        return (
+            "extended time limit"
+            if self._is_extended
+            else f"time limit of {self.delivery.timeout_ms / 1000:g} s"
+        )
 
-    @property
-    def idempotency_key(self) -> str: ...
+    def begin(self) -> None:
+        """Restart the timeout because the handler starts now.
 
-    def _note_plain_send(self, action: str, remedy: str) -> None: ...
+        The broker counts from delivery, so the lease is extended after a long wait.
+        """
+        timeout_ms, before_ms = self.delivery.timeout_ms, self.deadline_ms
+        self.deadline_ms = self.clock.monotonic_ms() + timeout_ms
+        if self.deadline_ms - before_ms > WAITED_MS_MAX:
+            self.reporter.request_extension(self.delivery, timeout_ms)
 
-    def extend(self, duration: float) -> None: ...
-
-    def mark_in_step(self, is_in_step: bool) -> None: ...
-
-    @property
-    def has_progressed(self) -> bool: ...
-
-    def mark_progress(self) -> None: ...
-
-    def check_cancelled(self) -> None: ...
-
-    def mark_stopped(self, reason: str) -> None: ...
+    def mark_stopped(self, reason: str) -> None:
+        """Make `cancelled` true."""
+        self._stop_reason = reason or "stopped"
 
 
+_CREATING_STEPS = new_shared_lock()
 RUNNING = cast("ContextVar[RunningTask]", ATTEMPT)
 """Set by the executors around each handler call."""
+DIRECT_CALL: ContextVar[tuple[str, str]] = ContextVar("tq_direct_call")
+"""The type and queue of a task function that is being called directly."""

@@ -8,23 +8,23 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, Protocol, Unpack
 
-from tq import ids
-from tq.app.cron import Cron
-from tq.app.definition import TRIAL_ID, Definition
-from tq.app.handle import ClientProvider, Handle
 from tq.app.hints import warn_once
-from tq.app.key_templates import key_templates
-from tq.app.options import SubmitOptions
+from tq.app.sending.handle import ClientProvider, Handle
+from tq.app.tasks.cron import Cron
+from tq.app.tasks.definition import Definition
+from tq.app.tasks.key_templates import key_templates
+from tq.app.tasks.options import SubmitOptions
+from tq.app.tasks.workflows import Signature, Workflow
 from tq.app.values.serialization import pack_arguments
-from tq.app.workflows import Signature, Workflow
 from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
 from tq.client.task import Task
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.messages import ScheduleSpec, SetSchedule
+from tq.model import ids
 from tq.protocol.validate import check_request
 from tq.schedules.timing import Interval
-from tq.workflow import Call, Node
+from tq.workflows.tree import Call, Node
 
 
 class ScheduleApp(ClientProvider, Protocol):
@@ -122,15 +122,15 @@ class AppSchedules:
         return template
 
 
-def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) -> Task:
+def periodic_task(definition: Definition, options: SubmitOptions, task_id: bytes) -> Task:
     """Build a run of a periodic task."""
     timing = definition.cron
     label = {"every" if isinstance(timing, Interval) else "cron": str(timing)}
     options = options.merged({"metadata": {**(options.metadata or {}), **label}})
     payload = pack_arguments((), {}, of="a periodic task")
-    task = options.task(definition.name, payload, new_id=task_id, clock=SystemClock())
+    task = options.spec(definition.name, payload, new_id=task_id, clock=SystemClock())
     keys = key_templates(definition.name, definition.function, options, definition.encryption)
-    return task if keys is None else Task.from_spec(keys.apply(task.spec_with(b""), (), {}))
+    return Task.from_spec(task if keys is None else keys.apply(task, (), {}))
 
 
 def declared_spec(definition: Definition) -> ScheduleSpec:
@@ -145,7 +145,7 @@ def declared_spec(definition: Definition) -> ScheduleSpec:
         options["every"] = timing.every_ms / 1000
     else:
         options |= {"cron": timing.expression, "tz": timing.tz}
-    task = periodic_task(definition, replace(definition.options, expires=None), TRIAL_ID)
+    task = periodic_task(definition, replace(definition.options, expires=None), b"")
     return schedule_spec(definition.name, task, **_with_expiry(definition.options.expires, options))
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from tq.app.control import mark_final
-from tq.app.definition import Definition
 from tq.app.hints import warn_once
+from tq.app.tasks.definition import Definition
 from tq.app.values.serialization import pack_arguments
 from tq.app.values.stored import from_stored
 from tq.errors import BadRequest
-from tq.ids import to_text
 from tq.messages import Delivery, Existing
-from tq.task import TaskSpec
+from tq.model.ids import to_text
+from tq.model.task import TaskSpec
 
 
 def check_holder(

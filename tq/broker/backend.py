@@ -7,11 +7,13 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from tq.errors import TqError
 from tq.messages import Push, Reply, Request
-from tq.namespaces import DEFAULT_NAMESPACE
-from tq.task import TaskSpec
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.task import TaskSpec
 
 ReplyCallback: TypeAlias = Callable[[Reply | TqError], None]
 """Called exactly once per request, on the event loop."""
+TENANT_PROBLEM = "sends are refused: "
+"""Begins a health problem that names a tenant. Only callers who may read tasks see it."""
 
 
 class Peer(Protocol):
@@ -89,7 +91,7 @@ class Capabilities(NamedTuple):
     jitter: retry jitter is applied; otherwise it is removed from the policy.
     ends_by_id: any caller can finish any task with a SettleItem of token 0; otherwise only jobs held by
     StackDuck clients.
-    allowances: it applies every limit on waiting tasks itself to a send that names its sender.
+    depth_limits: it applies every limit on waiting tasks itself; otherwise the service applies the threshold.
     """
 
     dependencies: bool = True
@@ -101,7 +103,7 @@ class Capabilities(NamedTuple):
     ends_by_id: bool = False
     priorities: bool = True
     jitter: bool = True
-    allowances: bool = False
+    depth_limits: bool = False
 
 
 class Backend(Protocol):

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 from typing import Literal, NamedTuple, TypeAlias
 
-from tq import ids
+from tq.model import ids
 
 EVENTS_MAX = 10_000
 """Events retained for resuming, and the limit of each subscriber's queue."""

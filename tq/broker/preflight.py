@@ -9,6 +9,7 @@ from pathlib import Path
 from tq import host
 from tq.clock import SystemClock
 from tq.config import BrokerConfig, ConfigProblems, Problem
+from tq.config.reach import Reach, reach_of
 from tq.errors import StoreDamaged, Unsupported
 
 
@@ -25,6 +26,17 @@ def check(config: BrokerConfig, *, is_starting: bool) -> None:
             problems += found.problems
     if problems:
         raise ConfigProblems(problems)
+
+
+def note_on_callers(config: BrokerConfig) -> str:
+    """Return a line that says so if the broker would refuse some of the addresses that can reach it."""
+    if config.reach is Reach.EVERYONE or reach_of(config.broker.host) is Reach.LOOPBACK:
+        return ""
+    if config.reach is Reach.LOOPBACK:
+        served, without_keys = "loopback", "set TQ_HOST=0.0.0.0 to serve private networks"
+    else:
+        served, without_keys = "private networks", "write `auth: {enabled: false}` to serve everyone"
+    return f"note: without API keys, this broker serves only {served}; give it keys, or {without_keys}\n"
 
 
 def _problem(setting: str, message: str) -> ConfigProblems:

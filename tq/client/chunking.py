@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import TypeAlias, TypeVar
 
-from tq import ids
 from tq.client.task import Task
 from tq.errors import BadRequest, Outcome, PayloadTooLarge, TqError
-from tq.limits import BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX, CHANGE_TASKS_MAX, FRAME_BYTES_MAX
 from tq.messages import Existing, Import, Submit, Submitted
+from tq.model import ids
+from tq.model.limits import BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX, CHANGE_TASKS_MAX, FRAME_BYTES_MAX
+from tq.model.task import EndedTask, TaskSpec
 from tq.protocol.validate import check_request
-from tq.task import EndedTask, TaskSpec
 
 SUBMIT_BYTES_MAX = FRAME_BYTES_MAX // 2
 """Target size of a Submit, unless one task is larger. Half a frame leaves a margin for brokers with a lower

@@ -11,11 +11,11 @@ from functools import partial
 from itertools import combinations
 from typing import cast
 
-from tq.client.transport.sync_connection import ClientConnection
+from tq.client.sync.connection import ClientConnection
 from tq.clock import monotonic_s
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import Cluster, GetCluster
-from tq.parsing import Address
+from tq.model.parsing import Address
 
 PROBE_SECONDS = 1.0
 """A broker that takes longer to connect or to reply is left out of the comparison."""

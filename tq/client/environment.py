@@ -6,8 +6,8 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from tq.credentials import ApiKey, mask_address, optional_key
-from tq.parsing import Location, parse_location
+from tq.model.credentials import ApiKey, mask_address, optional_key
+from tq.model.parsing import Location, parse_location
 
 if TYPE_CHECKING:
     from ssl import SSLContext

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.client.sync import Client
+from tq.client.sync.client import Client
 from tq.dialling.lookups import look_up_ahead
 
 

@@ -7,10 +7,10 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypeAlias, TypeVar
 
 from tq.errors import BadRequest
-from tq.messages.flow import SetLimit
-from tq.parsing import COST_EXAMPLE, Duration, cost_permille, duration_ms, fit_key, parse_rate
-from tq.retry import DELAY_MS_MAX
-from tq.task import (
+from tq.messages.flow import WEIGHT_MAX, SetLimit
+from tq.model.parsing import COST_EXAMPLE, Duration, cost_permille, duration_ms, fit_key, parse_rate
+from tq.model.retry import DELAY_MS_MAX
+from tq.model.task import (
     LIMIT_SIZE_MAX,
     NAME_CHARS_MAX,
     RATE_PERIOD_MS_MAX,
@@ -208,29 +208,46 @@ def _known_cost(rate: Rate, has_templates: bool) -> int:
     return UNIT_COST
 
 
-def clear_request(queue: str | None, task_type: str | None, name: str | None) -> SetLimit:
+def clear_request(queue: str | None, task_type: str | None, name: str | None, key: str | None) -> SetLimit:
     """Build the request that clears an override. Raises BadRequest unless exactly one target is given."""
     targets = (("queue", queue), ("type", task_type), ("limit", name))
     given = [SetLimit(scope, target) for scope, target in targets if target is not None]
     if len(given) != 1:
         raise BadRequest("an override applies to a queue, a task type or a limit's name; give exactly one")
-    return given[0]
+    if key is None:
+        return given[0]
+    if not key or not isinstance(key, str):
+        raise BadRequest(f"key is {key!r:.80}; give a string, or leave it out to override every key")
+    return _checked(given[0]._replace(key=fit_key(key)))
 
 
-def set_request(target: SetLimit, concurrency: int | None, rate: str | None, burst: int) -> SetLimit:
-    """Add the sizes to a request from `clear_request`. Raises BadRequest."""
-    if concurrency is None and rate is None:
-        raise BadRequest("an override needs a concurrency such as 5, a rate such as 10/s, or both")
+def set_request(
+    target: SetLimit, concurrency: int | None, rate: str | None, burst: int | None, weight: int | None
+) -> SetLimit:
+    """Add the values that are not None to a request from `clear_request`. Raises BadRequest."""
+    values, period_ms = {}, target.rate_period_ms
     if concurrency is not None:
-        target = target._replace(concurrency=Concurrency(concurrency).limit)
-    if rate is None:
-        if burst != 1:
-            raise BadRequest("burst is given without a rate")
-        return target
-    count, period_ms = parse_rate(rate)
-    return target._replace(
-        rate_count=count, rate_period_ms=period_ms, rate_burst=Rate(rate, burst=burst).burst
-    )
+        values["concurrency"] = Concurrency(concurrency).limit
+    if rate is not None:
+        values["rate"], period_ms = parse_rate(rate)
+    if burst is not None:
+        _check_size(burst, "burst", "burst=10")
+        values["burst"] = burst
+    if weight is not None:
+        if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:
+            raise BadRequest(f"weight is {weight!r:.80}; it must be a number from 1 to {WEIGHT_MAX}")
+        values["weight"] = weight
+    if not values:
+        raise BadRequest(
+            "an override needs a concurrency such as 5, a rate such as 10/s, a burst or a weight"
+        )
+    return _checked(target.with_values(values, period_ms))
+
+
+def _checked(request: SetLimit) -> SetLimit:
+    if error := request.find_error():
+        raise error
+    return request
 
 
 def _ms(value: Duration | None, name: str) -> int:

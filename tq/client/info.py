@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from tq import ids
 from tq.errors import InvalidStatus, TaskFailed
 from tq.messages import SearchMatch
-from tq.parsing import from_epoch_ms, parse_status
-from tq.task import (
+from tq.model import ids
+from tq.model.parsing import from_epoch_ms, parse_status
+from tq.model.task import (
     BLOCKED,
     COMPLETED,
     PARKED_PREFIX,
@@ -82,7 +82,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def result(self) -> bytes | None:
-        """None until it has completed."""
+        """None until it has completed. For a group's above 8 MiB, a reference; use `wait_for_result`."""
         return self.view.result
 
     @property
@@ -191,13 +191,16 @@ class TaskInfo(NamedTuple):
 
     def failure(self) -> TaskFailed:
         """Return the error that describes a task that ended without a result."""
-        return TaskFailed(
+        failure = TaskFailed(
             failure_text(self),
             task_id=self.task_id,
             status=self.status,
             cause=self.cause.name.lower() if self.cause is not None else "",
             error=self.error,
         )
+        if self.view.exception:
+            failure._exception = self.view.exception
+        return failure
 
     def __repr__(self) -> str:
         return f"TaskInfo({self.task_id} {self.task_type!r} {self.status})"
@@ -216,7 +219,7 @@ class Restarted:
 class TaskList(NamedTuple):
     """One page from `Client.list_tasks`, out of `total` matching tasks. `next_cursor` is 0 on the last page.
 
-    With `top_level` or `awaited_signal`, `total` counts only the matches that this request saw.
+    With other filters than status, type and queue, `total` may count only the matches that this request saw.
     """
 
     tasks: tuple[TaskInfo, ...]

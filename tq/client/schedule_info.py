@@ -5,13 +5,13 @@ from __future__ import annotations
 from datetime import datetime, tzinfo
 from typing import Literal, NamedTuple, TypedDict, Unpack
 
-from tq import ids
 from tq.client.task import Task
 from tq.errors import BadRequest
 from tq.messages.schedules import TEMPLATE_ID, ScheduleSpec, ScheduleView
-from tq.parsing import Duration, duration_ms, from_epoch_ms
-from tq.task import STATUS_OF_STATE
-from tq.workflow import Call, Composite, Node
+from tq.model import ids
+from tq.model.parsing import Duration, duration_ms, from_epoch_ms
+from tq.model.task import STATUS_OF_STATE
+from tq.workflows.tree import Call, Composite, Node
 
 Overlap = Literal["allow", "skip"]
 Missed = Literal["once", "skip", "all"]

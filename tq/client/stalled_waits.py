@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from math import ceil, inf
 
-from tq import ids
 from tq.messages import GetWorkflow, Reply, WorkflowTree
-from tq.task import PARKED_PREFIX
+from tq.model import ids
+from tq.model.task import PARKED_PREFIX
 
 FIRST_CHECK_S = 3.0
 CHECK_INTERVAL_S_MAX = 300.0

@@ -5,16 +5,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, TypedDict, Unpack
 from uuid import UUID
 
-from tq import ids
 from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flow_spec
 from tq.errors import BadRequest, PayloadTooLarge
-from tq.parsing import Duration, Timestamp, duration_ms, parse_priority, to_epoch_ms
-from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
-from tq.retry_defaults import UNUSED_DELAYS, default_max_retries, has_unused_delays, with_written_delays
-from tq.task import (
+from tq.model import ids
+from tq.model.options import OPTIONS, RULES
+from tq.model.parsing import Duration, Timestamp, duration_ms, parse_priority, to_epoch_ms
+from tq.model.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
+from tq.model.retry_defaults import UNUSED_DELAYS, default_max_retries, has_unused_delays, with_written_delays
+from tq.model.task import (
     DEFAULT_PRIORITY,
     DEFAULT_QUEUE,
     DEFAULT_TIMEOUT_MS,
@@ -29,10 +30,8 @@ from tq.task import (
     PAYLOAD_BYTES_MAX,
     RETRIES_MAX,
     UNIQUE_KEY_CHARS_MAX,
-    FlowSpec,
     TaskSpec,
 )
-from tq.task_options import OPTIONS, RULES
 
 
 class HasPolicy(Protocol):
@@ -51,9 +50,33 @@ WARNINGS_REMEMBERED_MAX = 1_024
 _RANGES_MS = {name: (option.shortest_ms, option.high) for name, option in OPTIONS.items()}
 _RANGES_MS["retry"] = 0, DELAY_MS_MAX  # of each delay in a list
 _RULES = tuple((rule.option.position, rule) for rule in RULES)
-_NO_METADATA: Mapping[str, str] = {}
-_NO_ID = b""
 _new_tuple = tuple.__new__
+
+
+class SendOptions(TypedDict, total=False):
+    """The keyword arguments of `Task` and `Client.submit_task`, which describes them."""
+
+    task_id: str | UUID | None
+    queue: str | None
+    schedule_at: Timestamp | None
+    delay: Duration | None
+    timeout: Duration | None
+    max_retries: int | None
+    retry: RetryLike | None
+    dependencies: Sequence[str | UUID]
+    expires_at: Timestamp | None
+    unique_key: str
+    unique_ttl: Duration | None
+    metadata: Mapping[str, str]
+    result_ttl: Duration | None
+    concurrency: ConcurrencyLike | None
+    rate: RateLike | None
+    fair_by: str
+    debounce: DebounceLike | None
+    breaker: Breaker | None
+
+
+_KEYWORDS = SendOptions.__optional_keys__
 
 
 class Task:
@@ -66,46 +89,10 @@ class Task:
         task_type: str,
         payload: bytes = b"",
         priority: PriorityLike | None = None,
-        *,
-        task_id: str | UUID | None = None,
-        queue: str | None = None,
-        schedule_at: Timestamp | None = None,
-        delay: Duration | None = None,
-        timeout: Duration | None = None,
-        max_retries: int | None = None,
-        retry: RetryLike | None = None,
-        dependencies: Sequence[str | UUID] = (),
-        expires_at: Timestamp | None = None,
-        unique_key: str = "",
-        unique_ttl: Duration | None = None,
-        metadata: Mapping[str, str] = _NO_METADATA,
-        result_ttl: Duration | None = None,
-        concurrency: ConcurrencyLike | None = None,
-        rate: RateLike | None = None,
-        fair_by: str = "",
-        debounce: DebounceLike | None = None,
-        breaker: Breaker | None = None,
+        **options: Unpack[SendOptions],
     ) -> None:
         """The arguments are those of `Client.submit_task`. Raises BadRequest or PayloadTooLarge."""
-        self._spec = task_spec(
-            task_type,
-            payload,
-            priority,
-            ids.from_text(task_id) if task_id is not None else _NO_ID,
-            queue,
-            schedule_at=schedule_at,
-            delay=delay,
-            timeout=timeout,
-            max_retries=max_retries,
-            retry=retry,
-            dependencies=dependencies,
-            expires_at=expires_at,
-            unique_key=unique_key,
-            unique_ttl=unique_ttl,
-            metadata=metadata,
-            result_ttl=result_ttl,
-            flow=flow_spec(concurrency, rate, fair_by, debounce, breaker),
-        )
+        self._spec = task_spec(task_type, payload, priority, options)
 
     @classmethod
     def from_spec(cls, spec: TaskSpec) -> Task:
@@ -136,10 +123,6 @@ class Task:
         spec = self._spec
         return spec if spec.task_id else TaskSpec._make((fresh_id, *spec[1:]))
 
-    def _without_omissions(self) -> Task:
-        """Return a copy to which the broker adds no declared option, because its sender knows them all."""
-        return Task.from_spec(_new_tuple(TaskSpec, (*self._spec[:-1], 0)))
-
     def __eq__(self, other: object) -> bool:
         return self._spec == other._spec if isinstance(other, Task) else NotImplemented
 
@@ -152,32 +135,23 @@ class Task:
 
 
 def task_spec(
-    task_type: str,
-    payload: bytes,
-    priority: PriorityLike | None,
-    task_id: bytes,
-    queue: str | None,
-    *,
-    schedule_at: Timestamp | None,
-    delay: Duration | None,
-    timeout: Duration | None,
-    max_retries: int | None,
-    retry: RetryLike | None,
-    dependencies: Sequence[str | UUID],
-    expires_at: Timestamp | None,
-    unique_key: str,
-    unique_ttl: Duration | None,
-    metadata: Mapping[str, str],
-    result_ttl: Duration | None = None,
-    flow: FlowSpec | None = None,
+    task_type: str, payload: bytes, priority: PriorityLike | None, options: SendOptions, new_id: bytes = b""
 ) -> TaskSpec:
-    """Validate the arguments and build a TaskSpec. Raises BadRequest or PayloadTooLarge.
-
-    Pass the first five by position: with more keywords, CPython builds a dict for the call.
-    """
+    """Validate a send, which gets `new_id` unless it has its own. Raises BadRequest or PayloadTooLarge."""
+    if not _KEYWORDS.issuperset(options):
+        raise TypeError(f"got an unexpected keyword argument {min(options.keys() - _KEYWORDS)!r}")
+    if (task_id := options.get("task_id")) is not None:
+        new_id = ids.from_text(task_id)
+    flow = flow_spec(
+        options.get("concurrency"),
+        options.get("rate"),
+        options.get("fair_by", ""),
+        options.get("debounce"),
+        options.get("breaker"),
+    )
     _check_name(task_type, "task_type")
     omitted = OMITS_OTHERS
-    if queue is None:
+    if (queue := options.get("queue")) is None:
         queue = DEFAULT_QUEUE
         omitted |= OMITS_QUEUE
     else:
@@ -191,32 +165,32 @@ def task_spec(
         )
     if priority is None:
         omitted |= OMITS_PRIORITY
-    if timeout is None:
+    if (timeout := options.get("timeout")) is None:
         omitted |= OMITS_TIMEOUT
-    policy = None if retry is None else _checked_policy(retry, task_type)
-    if max_retries is None:
+    policy = None if (retry := options.get("retry")) is None else _checked_policy(retry, task_type)
+    if (max_retries := options.get("max_retries")) is None:
         max_retries = default_max_retries(policy)
         omitted |= OMITS_MAX_RETRIES
     elif type(max_retries) is not int or not 0 <= max_retries <= RETRIES_MAX:
         raise BadRequest(f"max_retries is {max_retries!r}; it must be a number from 0 to {RETRIES_MAX}")
     # In field order: keywords, or TaskSpec's own constructor, would slow every submit.
     fields = (
-        task_id,
+        new_id,
         task_type,
         payload,
         queue,
         DEFAULT_PRIORITY if priority is None else priority_number(priority),
-        0 if schedule_at is None else to_epoch_ms(schedule_at, "schedule_at"),
-        0 if delay is None else _option_ms(delay, "delay"),
+        0 if (schedule_at := options.get("schedule_at")) is None else to_epoch_ms(schedule_at, "schedule_at"),
+        0 if (delay := options.get("delay")) is None else _option_ms(delay, "delay"),
         DEFAULT_TIMEOUT_MS if timeout is None else _option_ms(timeout, "timeout"),
         max_retries,
         policy,
-        _dependencies(dependencies) if dependencies else (),
-        0 if expires_at is None else to_epoch_ms(expires_at, "expires_at"),
-        _unique_key(unique_key) if unique_key else "",
-        0 if unique_ttl is None else _option_ms(unique_ttl, "unique_ttl"),
-        _metadata(metadata) if metadata else {},
-        0 if result_ttl is None else _option_ms(result_ttl, "result_ttl"),
+        _dependencies(dependencies) if (dependencies := options.get("dependencies")) else (),
+        0 if (expires_at := options.get("expires_at")) is None else to_epoch_ms(expires_at, "expires_at"),
+        _unique_key(unique_key) if (unique_key := options.get("unique_key")) else "",
+        0 if (unique_ttl := options.get("unique_ttl")) is None else _option_ms(unique_ttl, "unique_ttl"),
+        _metadata(metadata) if (metadata := options.get("metadata")) else {},
+        0 if (result_ttl := options.get("result_ttl")) is None else _option_ms(result_ttl, "result_ttl"),
         flow,
         omitted,
     )
@@ -227,6 +201,11 @@ def task_spec(
         if given[position] and not rule.allows(given):
             raise BadRequest(f"{rule.option.name} {rule.problem(rule.other.name)}")
     return spec
+
+
+def without_omissions(spec: TaskSpec) -> TaskSpec:
+    """Return a copy to which the broker adds no declared option, because its sender knows them all."""
+    return _new_tuple(TaskSpec, (*spec[:-1], 0))
 
 
 def priority_number(priority: PriorityLike) -> int:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tq import ids
 from tq.errors import Outcome, TqError
 from tq.messages.workflows import TASK, SubmitWorkflow, WorkflowNode
-from tq.task import TaskSpec
+from tq.model import ids
+from tq.model.task import TaskSpec
 from tq.telemetry.tracing import is_tracing, submit_span
 
 

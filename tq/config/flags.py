@@ -13,7 +13,7 @@ from typing import Any
 
 from tq.config.settings import Setting, flags_of, key_flags_of
 from tq.config.values import Peers
-from tq.credentials import hiding_stray_keys, mask_address, stray_keys
+from tq.model.credentials import hiding_stray_keys, mask_address, stray_keys
 
 
 def add_flags(parser: ArgumentParser, model: type[Any], *, repeatable: tuple[str, ...] = ()) -> None:

@@ -15,11 +15,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from tq.credentials import ApiKey, damage_of, mask_address
 from tq.errors import BadRequest
-from tq.parsing import SCHEME, TRAILING_SLASH, duration_ms, parse_bool, split_namespace
+from tq.model.credentials import ApiKey, damage_of, mask_address
+from tq.model.parsing import SCHEME, TRAILING_SLASH, duration_ms, parse_bool, split_namespace
+from tq.model.urls import ESCAPING_HINT, url_problem
 from tq.telemetry.logs import get_logger
-from tq.urls import ESCAPING_HINT, url_problem
 
 ADDRESSES_MAX = 100
 TEXT_CHARS_MAX = 4096

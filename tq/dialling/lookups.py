@@ -11,7 +11,7 @@ from typing import Any
 
 from tq.clock import monotonic_s
 from tq.dialling.routes import LOOKUP_S_MAX, SLOW_LOOKUP_S, Endpoint, Route
-from tq.parsing import Address
+from tq.model.parsing import Address
 
 
 def literal(address: Address) -> Sequence[Endpoint]:

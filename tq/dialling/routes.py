@@ -9,7 +9,7 @@ from enum import StrEnum
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from tq.parsing import Address, parse_address
+from tq.model.parsing import Address, parse_address
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

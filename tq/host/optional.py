@@ -17,7 +17,7 @@ _PIDFD_INFO = Struct("Q52xi")
 _STATE, _EXIT_STATUS = 0, 49
 """Positions in /proc/PID/stat, after the command."""
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 # Files
 
@@ -118,7 +118,7 @@ def lower_thread_priority(niceness: int) -> None:
 
 
 def limit_heap(buffer_bytes_max: int, spare_bytes_max: int) -> None:
-    """Make glibc map larger buffers separately and return spare memory, unless the environment says how."""
+    """Set which buffers glibc maps separately and how much memory it keeps, unless the environment does."""
     if sys.platform != "win32":
         import ctypes
 
@@ -126,6 +126,7 @@ def limit_heap(buffer_bytes_max: int, spare_bytes_max: int) -> None:
         if mallopt is not None and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
             mallopt(_M_MMAP_THRESHOLD, buffer_bytes_max)
             mallopt(_M_TRIM_THRESHOLD, spare_bytes_max)
+            mallopt(_M_ARENA_MAX, 1)  # otherwise each thread would keep large buffers of its own
 
 
 def trim_heap() -> None:

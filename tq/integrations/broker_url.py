@@ -9,11 +9,11 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from tq.client.tls import context_of_environment
-from tq.credentials import optional_key
 from tq.errors import BadRequest
-from tq.namespaces import NAME_RULE, name_error
-from tq.parsing import FALSE_WORDS, SCHEME, TRUE_WORDS, Location, parse_addresses
-from tq.urls import ESCAPING_HINT
+from tq.model.credentials import optional_key
+from tq.model.namespaces import NAME_RULE, name_error
+from tq.model.parsing import FALSE_WORDS, SCHEME, TRUE_WORDS, Location, parse_addresses
+from tq.model.urls import ESCAPING_HINT
 
 
 class BrokerUrl(NamedTuple):

@@ -5,12 +5,16 @@ from __future__ import annotations
 from tq.json_views.values import BOOLEAN, ID, INTEGER, NUMBER, SECONDS, TEXT, TIME, one_of
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages.flow import BROKEN, PAUSED, SCOPES, LimitKey, LimitOverride, Limits, Reopened
-from tq.parsing import format_rate
-from tq.task import UNIT_COST, BreakerSpec, ConcurrencySpec, FlowSpec, RateSpec
+from tq.model.parsing import format_rate
+from tq.model.task import UNIT_COST, BreakerSpec, ConcurrencySpec, FlowSpec, RateSpec
 
 
 def _rate(limit: LimitKey | LimitOverride) -> str | None:
     return format_rate(limit.rate_count, limit.rate_period_ms) if limit.rate_count else None
+
+
+def _burst(limit: LimitKey | LimitOverride) -> int | None:
+    return limit.rate_burst or None if limit.rate_count or type(limit) is LimitOverride else None
 
 
 def _cost(rate: RateSpec) -> float:
@@ -50,9 +54,19 @@ DEBOUNCE = View[FlowSpec](
 _SIZE = (
     Field("concurrency", or_null(INTEGER)),
     Field("rate", nullable(TEXT), _rate),
-    Field("burst", nullable(INTEGER), lambda limit: limit.rate_burst if limit.rate_count else None),
+    Field("burst", nullable(INTEGER), _burst),
+    Field("weight", INTEGER, description="A fairness key's starts per turn.", default=1, only_if="weight"),
 )
-OVERRIDE = View[LimitOverride]("OverrideShown", Field("scope", one_of(SCOPES)), Field("name", TEXT), *_SIZE)
+OVERRIDE = View[LimitOverride](
+    "OverrideShown",
+    Field("scope", one_of(SCOPES)),
+    Field("name", TEXT),
+    Field("key", TEXT, description="Absent if it applies to all keys.", default="", only_if="key"),
+    *_SIZE,
+    Field(
+        "unused", BOOLEAN, "is_unused", "No task uses this target now.", default=False, only_if="is_unused"
+    ),
+)
 KEY = View[LimitKey](
     "KeyShown",
     Field("role", one_of(("concurrency", "rate", "breaker", "fairness", "queue", "type"))),

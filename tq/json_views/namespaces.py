@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.json_views.values import INTEGER, SECONDS, TEXT, TIME
 from tq.json_views.view import Field, JsonType, View, array, nullable, or_null
 from tq.messages.namespaces import BROKER_RETENTION, Namespaces, NamespaceSettings, NamespaceView
-from tq.parsing import format_rate
+from tq.model.parsing import format_rate
 
 
 def submit_rate(settings: NamespaceSettings) -> str | None:

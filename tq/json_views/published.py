@@ -9,7 +9,7 @@ from tq.json_views.tasks import DECODED_VALUE
 from tq.json_views.values import BYTES_OR_NULL, STATUS, TEXT
 from tq.json_views.view import Field, View, array, or_null
 from tq.messages import PublishedValues
-from tq.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
+from tq.model.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
 
 EXCERPT_CHARS_MAX = 200
 _STRING_HEADER_BYTES = {0xD9: 2, 0xDA: 3, 0xDB: 5}

@@ -25,6 +25,7 @@ from tq.messages import (
     Deploy,
     Failure,
     Failures,
+    GroupMessage,
     Latency,
     Queues,
     QueueStats,
@@ -223,6 +224,9 @@ FAILURE = View[Failure](
     description="A failure and the status it led to. `outcome` is `dependency` if no attempt ran.",
 )
 FAILURES = View[Failures]("FailureList", Field("failures", array(FAILURE)))
+GROUP_MESSAGE = View[GroupMessage](
+    "GroupMessageShown", Field("fingerprint", TEXT), Field("error", TEXT), Field("count", INTEGER, "tasks")
+)
 DEAD_LETTER_GROUP = View[DeadLetterGroup](
     "DeadLetterGroupShown",
     Field("fingerprint", TEXT),
@@ -236,6 +240,13 @@ DEAD_LETTER_GROUP = View[DeadLetterGroup](
     Field("sample_task_id", ID, "task_id"),
     Field("run_id", ID, description="The run that the sample is part of.", default=None, only_if="run_id"),
     Field("run_type", TEXT, default="", only_if="run_type"),
+    Field(
+        "messages",
+        array(GROUP_MESSAGE),
+        description="The most frequent, if they differ.",
+        default=[],
+        only_if="messages",
+    ),
     description="Tasks of one type, queue and location "
     "whose errors differ only in values such as numbers and ids.",
 )

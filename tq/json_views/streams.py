@@ -10,7 +10,7 @@ from tq.json_views.tasks import PROGRESS
 from tq.json_views.values import ANY, INTEGER, STATUS, one_of
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import StreamPage
-from tq.payloads import DISPLAY_BYTES_MAX, readable_result
+from tq.model.payloads import DISPLAY_BYTES_MAX, readable_result
 
 DECODED_BYTES_MAX = 4 * DISPLAY_BYTES_MAX
 """A larger value is decoded only if it is a string, because decoding runs on the broker's event loop."""

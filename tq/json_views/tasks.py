@@ -24,12 +24,23 @@ from tq.json_views.values import (
     one_of,
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
-from tq.messages import Changed, Purged, SearchMatch, SearchPage, TaskPage, TaskRef, TaskStack
-from tq.parameters import render_value
-from tq.payloads import Readable, readable_result
-from tq.retry import STRATEGIES, RetryPolicy
-from tq.task import Attempt, Counters, TaskView
-from tq.task_metadata import is_call
+from tq.messages import (
+    Changed,
+    Purged,
+    RunSize,
+    SearchMatch,
+    SearchPage,
+    TaskCounts,
+    TaskPage,
+    TaskRef,
+    TaskStack,
+)
+from tq.model.metadata import is_call
+from tq.model.parameters import render_value
+from tq.model.payloads import Readable, readable_result
+from tq.model.retry import STRATEGIES, RetryPolicy
+from tq.model.task import Activity, Attempt, Counters, TaskView
+from tq.workflows.results import reference_in, whole_size
 
 RETRY_POLICY = View[RetryPolicy](
     "RetryPolicyShown",
@@ -87,9 +98,26 @@ NAMED_ARGUMENT = View[tuple[str, object]](
 
 
 def _result_bytes(task: TaskView) -> int:
-    return task.result_bytes if task.result is None else len(task.result)
+    return task.result_bytes if task.result is None else whole_size(task.result)
 
 
+def inline_result(task: TaskView) -> bytes | None:
+    """Return None for a reference, which a reader must not take for the result."""
+    return None if result_error(task) else task.result
+
+
+def result_error(task: TaskView) -> str:
+    if (reference := reference_in(task.result or b"")) is None:
+        return ""
+    return (
+        f"the result has {reference.size:,} bytes, which is too much for one response; read it in pages, with"
+        " GET /api/v1/tasks/{task_id}/result or gRPC's ReadResults"
+    )
+
+
+ACTIVITY = one_of([each.value for each in Activity])
+ABOUT_ACTIVITY = "What it is doing, in a word for people. Absent if `status` says that."
+_RESULT_ERROR = "Why `result` is null although the task has completed. Otherwise absent."
 _SEVERAL = "In place of the single limit, if the task has several."
 _FLOW = "Absent if unset, or if the task completed before cluster version 3."
 _RUN = "The top-level task, chain or group that it is part of. Absent if it has no parent."
@@ -102,6 +130,7 @@ TASK = View[TaskView](
     Field("queue", TEXT),
     Field("status", STATUS, "state"),
     Field("state_reason", TEXT),
+    Field("activity", ACTIVITY, description=ABOUT_ACTIVITY, default=None, only_if="activity"),
     Field("priority", INTEGER),
     Field("created_at", or_null(TIME), "created_ms"),
     Field("updated_at", or_null(TIME), "updated_ms"),
@@ -114,7 +143,8 @@ TASK = View[TaskView](
     Field("retry_count", INTEGER),
     Field("retry", RETRY_POLICY),
     Field("worker_id", or_null(TEXT)),
-    Field("result", BYTES_OR_NULL),
+    Field("result", BYTES_OR_NULL, inline_result),
+    Field("result_error", TEXT, result_error, _RESULT_ERROR, default="", only_if=result_error),
     Field("error", or_null(TEXT)),
     Field("progress", or_null(PROGRESS)),
     Field("attempts", array(ATTEMPT)),
@@ -163,6 +193,13 @@ TASK = View[TaskView](
     "The decoded fields are absent from lists, "
     "and null for omitted, empty or binary data or more than 64 KiB.",
 )
+_UNREADABLE = Field(
+    "unreadable",
+    INTEGER,
+    description="Tasks left out for unreadable arguments.",
+    default=0,
+    only_if="unreadable",
+)
 TASK_PAGE = View[TaskPage](
     "TaskList",
     Field("tasks", array(TASK)),
@@ -171,6 +208,7 @@ TASK_PAGE = View[TaskPage](
     Field("offset", INTEGER),
     Field("next_cursor", CURSOR),
     Field("total_is_partial", BOOLEAN, "is_total_partial", default=False, only_if="is_total_partial"),
+    _UNREADABLE,
     description="A page of tasks. `next_cursor` is null on the last page.\n\n"
     "`total_is_partial`: more tasks may match, because a filter did not examine them all.",
 )
@@ -193,6 +231,7 @@ SEARCH_PAGE = View[SearchPage](
         default=[],
         only_if="matches",
     ),
+    _UNREADABLE,
     description="The matches among `scanned` tasks. `next_cursor` is null once the scan is complete.",
 )
 TASK_REF = View[TaskRef]("TaskStatus", Field("task_id", ID), Field("status", STATUS, "state"))
@@ -219,12 +258,42 @@ CHANGED = View[Changed](
     Field("skipped", INTEGER),
     Field("next_cursor", CURSOR),
     Field("reason", TEXT, description="Why one of the tasks was skipped.", default="", only_if="reason"),
+    _UNREADABLE,
     description="`skipped` counts missing or ineligible tasks. `next_cursor` is null after the last step.",
+)
+COUNTED_GROUP = View[tuple[str, int]](
+    "CountedGroup", Field("value", TEXT, itemgetter(0)), Field("count", INTEGER, itemgetter(1))
+)
+RUN_SIZE = View[RunSize](
+    "CountedRun",
+    Field("run_id", ID),
+    Field("matched", INTEGER),
+    Field("tasks", INTEGER),
+    Field("incomplete", INTEGER),
+    description="A workflow with `tasks` tasks in all, of which this step counted `matched`.",
+)
+TASK_COUNTS = View[TaskCounts](
+    "CountedTasks",
+    Field("total", INTEGER),
+    Field("groups", array(COUNTED_GROUP)),
+    Field("unreadable", INTEGER),
+    Field(
+        "as_of",
+        TEXT,
+        lambda counts: str(counts.as_of),
+        "Pass it on in later steps, and in an action's filter.",
+    ),
+    Field("next_cursor", CURSOR),
+    Field("scanned", INTEGER),
+    Field("candidates", INTEGER, description="How many tasks all steps will scan."),
+    Field("runs", array(RUN_SIZE), default=[], only_if="runs"),
+    description="One step of a count. Add up the steps until `next_cursor` is null.",
 )
 PURGED = View[Purged](
     "PurgedTasks",
     Field("purged", INTEGER),
     Field("more", BOOLEAN),
+    _UNREADABLE,
     description="Repeat the request while `more` is true.",
 )
 

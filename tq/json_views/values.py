@@ -8,9 +8,9 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Literal, TypeAlias, get_args
 
-from tq import ids
 from tq.json_views.view import Converter, JsonType, nullable, or_null
-from tq.task import STATUS_OF_STATE, Cause
+from tq.model import ids
+from tq.model.task import STATUS_OF_STATE, Cause
 
 MINUTE_CACHE_SIZE = 2_048
 """Formatting the date is the slow part, and the timestamps in one reply are usually close together."""

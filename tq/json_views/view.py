@@ -36,6 +36,7 @@ class Field(NamedTuple):
     None leaves the key to the caller of the encoder.
     default: what a client should assume if the key is absent, as it may be in an older broker's reply.
     only_if: an attribute path. The key is left out if any step of it is zero, empty or None.
+    Or a function of the whole object, whose result decides likewise.
     """
 
     name: str
@@ -43,7 +44,7 @@ class Field(NamedTuple):
     source: str | Converter | None = ""
     description: str = ""
     default: object = _REQUIRED
-    only_if: str = ""
+    only_if: str | Converter = ""
 
 
 class View(Generic[T]):
@@ -135,7 +136,11 @@ def _compile(name: str, fields: tuple[Field, ...]) -> Callable[[Any], Document]:
             continue
         source, encode = field.source or field.name, field.type.encode
         read = f"source.{source}" if isinstance(source, str) else call(source, "source")
-        if field.only_if:
+        if not isinstance(field.only_if, str):
+            statements.append(
+                f"if {call(field.only_if, 'source')}: document[{field.name!r}] = {call(encode, read)}"
+            )
+        elif field.only_if:
             steps = accumulate(field.only_if.split("."), "{}.{}".format)
             condition = " and ".join(f"source.{step}" for step in steps)
             statements.append(f"if {condition}: document[{field.name!r}] = {call(encode, read)}")

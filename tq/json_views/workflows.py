@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from tq.json_views.tasks import DECODED_VALUE
+from tq.json_views.tasks import ABOUT_ACTIVITY, ACTIVITY, DECODED_VALUE
 from tq.json_views.values import (
     BOOLEAN,
     BYTES_OR_NULL,
@@ -18,9 +18,9 @@ from tq.json_views.values import (
     one_of,
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
-from tq.messages import Answer, NodeView, Step, StepPage, WorkflowTree
-from tq.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
-from tq.workflow import NAME_OF_ROLE
+from tq.messages import Answer, NodeView, ResultPage, Step, StepPage, WorkflowTree
+from tq.model.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
+from tq.workflows.tree import NAME_OF_ROLE
 
 STEP_KINDS = ("step", "sleep", "call", "signal", "compensation")
 ANSWER_STATUSES = ("unanswered", "replied", "rejected", "no_reply")
@@ -74,9 +74,12 @@ NODE = View[PlacedNode](
     Field("task_type", TEXT, "node.task_type"),
     Field("status", STATUS, "node.state"),
     Field("state_reason", TEXT, "node.state_reason"),
+    Field("activity", ACTIVITY, "node.activity", ABOUT_ACTIVITY, default=None, only_if="node.activity"),
     Field("members", INTEGER, "node.members"),
     Field("done", INTEGER, "node.done"),
     Field("total", INTEGER, "node.total"),
+    Field("failed", INTEGER, "node.failed"),
+    Field("failed_members", INTEGER, "node.failed_members"),
     Field("failed_task_id", or_null(ID), "node.failed_id"),
     Field("steps", INTEGER, "node.steps"),
     Field("step_name", or_null(TEXT), "node.step_name"),
@@ -84,12 +87,19 @@ NODE = View[PlacedNode](
     Field("ended_at", or_null(TIME), "node.ended_ms"),
     description="A task, chain or group. The members of a task are the children of its calls.\n\n"
     "`members` counts them, listed or not. "
-    "`done` and `total` count the tasks in a chain or group at any depth.",
+    "`done`, `failed` and `total` count the tasks in it at any depth. `failed` ones ended without a result. "
+    "`failed_members` counts the members that have such a task.",
 )
 WORKFLOW = View[WorkflowTree](
     "WorkflowShown",
     Field("nodes", array(NODE), with_parents),
     description="`nodes` are in depth-first order, starting with the requested task.",
+)
+RESULT_PAGE = View[ResultPage](
+    "ResultPage",
+    Field("data_base64", BYTES_OR_NULL, "data"),
+    Field("next_cursor", or_null(TEXT)),
+    description="The result is the data of all its pages, joined. `next_cursor` is null on the last page.",
 )
 ANSWER = View[Answer](
     "AnswerShown",

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds, IntOrUnset, LongText, Since, Uuid
+from tq.messages.filters import Where
 from tq.messages.history import Deploy, Minutes
 from tq.messages.replies import QueueStats
 from tq.messages.requests import Fingerprint, ReleaseLabel, RetriesOrKeep, StateFilter
-from tq.task import EndedTask, Name, NameOrEmpty
+from tq.model import limits
+from tq.model.bounds import Bounds, IntOrUnset, LongText, Since, Uuid
+from tq.model.task import EndedTask, Name, NameOrEmpty
 
-_BulkIds: TypeAlias = Annotated[tuple[Uuid, ...], Bounds(0, limits.CHANGE_TASKS_MAX, distinct=True)]
+BulkIds: TypeAlias = Annotated[tuple[Uuid, ...], Bounds(0, limits.CHANGE_TASKS_MAX, distinct=True)]
 _BulkLimit: TypeAlias = Annotated[int, Bounds(1, limits.CHANGE_TASKS_MAX)]
 
 
@@ -64,7 +65,8 @@ class GroupDeadLetters(NamedTuple):
 class CancelMany(NamedTuple):
     """Cancel the given tasks, or the next `limit` that match the filter.
 
-    task_ids: if empty, filter by state (0 = any unfinished), task_type and queue.
+    task_ids: only these tasks, of which those that fail a filter are skipped.
+    state: 0 for any unfinished task.
     cursor: `next_cursor` of the previous reply; 0 starts at the newest task.
     force: include running tasks.
     unstarted: skip running tasks, durable tasks that have started and all their descendants. Chains and
@@ -72,7 +74,7 @@ class CancelMany(NamedTuple):
     compensate: see `Cancel`.
     """
 
-    task_ids: _BulkIds = ()
+    task_ids: BulkIds = ()
     state: StateFilter = 0
     task_type: NameOrEmpty = ""
     queue: NameOrEmpty = ""
@@ -81,6 +83,7 @@ class CancelMany(NamedTuple):
     force: bool = False
     unstarted: Annotated[bool, Since(5, cluster_version=5)] = False
     compensate: Annotated[bool, Since(6, cluster_version=6)] = True
+    where: Where = None
 
 
 class ReplayMany(NamedTuple):
@@ -90,12 +93,13 @@ class ReplayMany(NamedTuple):
     replayed. `limit` counts all scheduled and blocked tasks that a filter matches.
     """
 
-    task_ids: _BulkIds = ()
+    task_ids: BulkIds = ()
     state: StateFilter = 0
     task_type: NameOrEmpty = ""
     queue: NameOrEmpty = ""
     limit: _BulkLimit = 500
     cursor: int = 0
+    where: Where = None
 
 
 class RetryMany(NamedTuple):
@@ -106,11 +110,11 @@ class RetryMany(NamedTuple):
     fingerprint: only dead letters of this group.
     max_retries: -1 keeps each task's value.
     restart: see `Retry`.
-    parked: retry only tasks that are parked until a retry. It takes neither `state` nor `fingerprint`.
+    parked: retry only tasks that are parked until a retry.
     root_causes: the filter matches only root causes. A fingerprint implies it.
     """
 
-    task_ids: _BulkIds = ()
+    task_ids: BulkIds = ()
     state: StateFilter = 0
     task_type: NameOrEmpty = ""
     queue: NameOrEmpty = ""
@@ -121,6 +125,7 @@ class RetryMany(NamedTuple):
     restart: Annotated[bool, Since(3, cluster_version=3)] = False
     root_causes: Annotated[bool, Since(3, is_hint=True)] = False
     parked: Annotated[bool, Since(6, cluster_version=6)] = False
+    where: Where = None
 
 
 class ForgetMany(NamedTuple):
@@ -132,7 +137,7 @@ class ForgetMany(NamedTuple):
     that it is part of. A fingerprint also matches only root causes, but alone it skips members and children.
     """
 
-    task_ids: _BulkIds = ()
+    task_ids: BulkIds = ()
     state: StateFilter = 0
     task_type: NameOrEmpty = ""
     queue: NameOrEmpty = ""
@@ -140,6 +145,7 @@ class ForgetMany(NamedTuple):
     cursor: int = 0
     fingerprint: Fingerprint = ""
     root_causes: Annotated[bool, Since(3, is_hint=True)] = False
+    where: Where = None
 
 
 class Import(NamedTuple):
@@ -228,7 +234,7 @@ class Failure(NamedTuple):
     """A failed attempt, or a task that failed without running.
 
     state: the task's state after the failure.
-    cause: a `tq.task.Cause`, or -1 if a dependency did not complete.
+    cause: a `tq.model.task.Cause`, or -1 if a dependency did not complete.
     error: a one-line summary.
     """
 
@@ -250,12 +256,21 @@ class Failures(NamedTuple):
     failures: tuple[Failure, ...]
 
 
+class GroupMessage(NamedTuple):
+    """The dead letters of a group whose errors differ only in numbers and ids."""
+
+    fingerprint: str
+    error: LongText
+    tasks: int
+
+
 class DeadLetterGroup(NamedTuple):
     """Dead letters of one type and queue whose errors differ only in values such as numbers and ids.
 
     `tasks` is the size of the group. `error` is a one-line sample, taken from `task_id`.
     location: where all of them were raised, such as `billing.py:42 in charge`; empty without a traceback.
     run_id, run_type: the top-level task, chain or group that the sample is part of, if any.
+    messages: if its errors have different texts, the most frequent of those.
     """
 
     fingerprint: str
@@ -269,6 +284,7 @@ class DeadLetterGroup(NamedTuple):
     location: str = ""
     run_id: Annotated[Uuid | None, Since(3)] = None
     run_type: Annotated[str, Since(3)] = ""
+    messages: Annotated[tuple[GroupMessage, ...], Since(9)] = ()
 
 
 class DeadLetters(NamedTuple):
@@ -295,3 +311,4 @@ class Changed(NamedTuple):
     skipped: int
     next_cursor: int
     reason: Annotated[LongText, Since(3)] = ""
+    unreadable: Annotated[int, Since(9)] = 0

@@ -5,11 +5,11 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Annotated, NamedTuple
 
-from tq import limits
-from tq.bounds import Bounds, LongText, Uuid
 from tq.errors import BadRequest
-from tq.ids import ID_BYTES
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
+from tq.model import limits
+from tq.model.bounds import Bounds, LongText, Uuid
+from tq.model.ids import ID_BYTES
 
 UNANSWERED, REPLIED, REJECTED, NO_REPLY = range(4)
 """Answer states; see `Answer`."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.bounds import Bounds, Columns
-from tq.limits import DECLARED_DEFAULTS_MAX, TEXT_CHARS_MAX
-from tq.parameters import UNKNOWN, Parameters
-from tq.retry import DelayMs, RetryPolicy
-from tq.retry_defaults import default_max_retries
-from tq.task import (
+from tq.model.bounds import Bounds, Columns
+from tq.model.limits import DECLARED_DEFAULTS_MAX, TEXT_CHARS_MAX
+from tq.model.parameters import UNKNOWN, Parameters
+from tq.model.retry import DelayMs, RetryPolicy
+from tq.model.retry_defaults import default_max_retries
+from tq.model.task import (
     DEFAULT_PRIORITY,
     DEFAULT_QUEUE,
     DEFAULT_TIMEOUT_MS,

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
+from collections.abc import Mapping
+from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.bounds import Bounds, LongText, Since, Uuid
-from tq.task import LimitSize, Name, NameOrEmpty, RateBurst, RatePeriodMs
+from tq.errors import BadRequest
+from tq.model.bounds import Bounds, LongText, Since, Uuid
+from tq.model.task import LimitSize, Name, NameOrEmpty, RateBurst, RatePeriodMs
 
 SCOPES = ("queue", "type", "limit")
 KEYS_SHOWN_MAX = 1_000
+WEIGHT_MAX = 100
+OVERRIDE_VALUES = ("concurrency", "rate", "burst", "weight")
 PAUSED, BROKEN = "paused", "broken"
 """Why a key is closed: a task asked for a pause, or its breaker has tripped."""
+
+_SINCE_9 = Since(9, cluster_version=8)
+_Changes: TypeAlias = Annotated[tuple[Name, ...], Bounds(0, len(OVERRIDE_VALUES), distinct=True)]
 
 
 class ListLimits(NamedTuple):
@@ -20,9 +27,13 @@ class ListLimits(NamedTuple):
 
 
 class SetLimit(NamedTuple):
-    """Replace the override of a queue, task type or limit. With no concurrency and no rate, clear it.
+    """Change the values that are not 0 in an override. If all are 0, clear the override.
 
     scope: one of SCOPES.
+    key: only this key of the limit or, for a queue, this fairness key.
+    weight: the starts that a fairness key gets in each turn.
+    changes: if not empty, exactly these of OVERRIDE_VALUES change, and each that is 0 is cleared.
+    keeps_burst: there is no new burst. Otherwise `rate_burst` changes with the rate.
     """
 
     scope: Name
@@ -31,6 +42,44 @@ class SetLimit(NamedTuple):
     rate_count: LimitSize = 0
     rate_period_ms: RatePeriodMs = 1_000
     rate_burst: RateBurst = 1
+    key: Annotated[NameOrEmpty, _SINCE_9] = ""
+    weight: Annotated[int, Bounds(0, WEIGHT_MAX), _SINCE_9] = 0
+    changes: Annotated[_Changes, _SINCE_9] = ()
+    keeps_burst: Annotated[bool, Since(9, cluster_version=8, is_hint=True)] = False
+
+    def with_values(self, values: Mapping[str, int], rate_period_ms: int = 1_000) -> SetLimit:
+        """Return the request that changes these of OVERRIDE_VALUES. A rate is its count; 0 clears one."""
+        needs_names = not all(values.values()) or ("burst" in values and "rate" not in values)
+        return self._replace(
+            concurrency=values.get("concurrency", 0),
+            rate_count=values.get("rate", 0),
+            rate_period_ms=rate_period_ms,
+            rate_burst=values.get("burst") or 1,
+            weight=values.get("weight", 0),
+            changes=tuple(values) if needs_names else (),
+            keeps_burst=not values.get("burst"),
+        )
+
+    @property
+    def values(self) -> dict[str, int]:
+        """The new values by name, as `with_values` takes them."""
+        burst = self.rate_burst if not self.keeps_burst and (self.rate_count or self.changes) else 0
+        sent = dict(
+            zip(OVERRIDE_VALUES, (self.concurrency, self.rate_count, burst, self.weight), strict=True)
+        )
+        names = self.changes or [name for name in sent if sent[name]] or sent
+        return {name: sent[name] for name in names}
+
+    def find_error(self) -> BadRequest | None:
+        if self.scope not in SCOPES:
+            return BadRequest(f"scope is {self.scope!r}; it must be one of {', '.join(SCOPES)}")
+        if unknown := [name for name in self.changes if name not in OVERRIDE_VALUES]:
+            return BadRequest(f"changes has {unknown[0]!r}; it takes {', '.join(OVERRIDE_VALUES)}")
+        if self.key and self.scope == "type":
+            return BadRequest("key: a task type has no keys; give a queue, or the name of a limit")
+        if self.weight and not (self.key and self.scope == "queue"):
+            return BadRequest("weight: it applies to one tenant; give a queue and a fair_by key")
+        return None
 
 
 class ReopenLimit(NamedTuple):
@@ -54,7 +103,10 @@ class Reopened(NamedTuple):
 
 
 class LimitOverride(NamedTuple):
-    """An override; see `SetLimit`."""
+    """An override; see `SetLimit`. A value of 0 is not overridden.
+
+    is_unused: no task or worker that the broker knows has this target.
+    """
 
     scope: str
     name: str
@@ -62,6 +114,15 @@ class LimitOverride(NamedTuple):
     rate_count: int
     rate_period_ms: int
     rate_burst: int
+    key: Annotated[str, Since(9)] = ""
+    weight: Annotated[int, Since(9)] = 0
+    is_unused: Annotated[bool, Since(9)] = False
+
+
+class LimitSet(NamedTuple):
+    """The whole override after a `SetLimit`."""
+
+    override: Annotated[LimitOverride | None, Since(9)] = None
 
 
 class LimitKey(NamedTuple):
@@ -74,6 +135,7 @@ class LimitKey(NamedTuple):
     closed_until_ms: when the pause or cooldown ends. For a tripped key, 0 means that a task may probe.
     failures: a breaker's errors and timeouts since its last success.
     last_error, last_task_id: the latest of those failures, in one line, if this node has seen it.
+    weight: a fairness key's, if it is overridden.
     """
 
     role: str
@@ -91,6 +153,7 @@ class LimitKey(NamedTuple):
     failures: Annotated[int, Since(3)] = 0
     last_error: Annotated[LongText, Since(3)] = ""
     last_task_id: Annotated[Uuid | None, Since(3)] = None
+    weight: Annotated[int, Since(9)] = 0
 
 
 class Limits(NamedTuple):
@@ -102,3 +165,8 @@ class Limits(NamedTuple):
     keys: tuple[LimitKey, ...]
     overrides: tuple[LimitOverride, ...]
     total_keys: int
+
+
+def override_of(request: SetLimit, reply: LimitSet) -> LimitOverride:
+    """A broker that does not report the override has replaced it with the request's values."""
+    return reply.override or LimitOverride(*request[:5], request.rate_burst if request.rate_count else 0)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.bounds import Bounds
-from tq.limits import HISTORY_MINUTES_MAX
+from tq.model.bounds import Bounds
+from tq.model.limits import HISTORY_MINUTES_MAX
 
 Minutes: TypeAlias = Annotated[int, Bounds(1, HISTORY_MINUTES_MAX)]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
+from tq.model import limits
+from tq.model.bounds import Bounds
 
 _Key: TypeAlias = Annotated[str, Bounds(1, limits.TEXT_CHARS_MAX)]
 _Keys: TypeAlias = Annotated[tuple[_Key, ...], Bounds(0, limits.KV_ITEMS_MAX)]

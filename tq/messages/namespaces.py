@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds
+from tq.model import limits
+from tq.model.bounds import Bounds
 
 BROKER_RETENTION = -1
 """A retention period that follows the broker's configuration."""

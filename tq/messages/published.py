@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Annotated, NamedTuple, TypeAlias
 from unicodedata import category
 
-from tq import limits
-from tq.bounds import Bounds, Uuid
 from tq.errors import BadRequest
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
-from tq.task import COMPLETED, NameOrEmpty
+from tq.model import limits
+from tq.model.bounds import Bounds, Uuid
+from tq.model.task import COMPLETED, NameOrEmpty
 
 _Name: TypeAlias = Annotated[str, Bounds(1, limits.PUBLISHED_NAME_CHARS_MAX)]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from tq.bounds import Columns, LongText, Since, Uuid
 from tq.messages.replies import Delivery
-from tq.task import TaskView
+from tq.model.bounds import Columns, LongText, Since, Uuid
+from tq.model.task import TaskView
 
 
 class Deliver(NamedTuple):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.history import failure_rate
-from tq.task import TaskView
+from tq.model import limits
+from tq.model.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
+from tq.model.task import TaskView
 
 LeaseRef: TypeAlias = Annotated[tuple[Uuid, int], Columns("task_id", "token")]
 
@@ -43,6 +43,13 @@ class TaskRef(NamedTuple):
     state: int
 
 
+class KeyHolder(NamedTuple):
+    """The task that holds a unique key. `task_id` is None if the key is free."""
+
+    task_id: Uuid | None = None
+    task_type: str = ""
+
+
 class Watching(NamedTuple):
     """Watched tasks that had already finished, with results, and the ids that match no task."""
 
@@ -53,7 +60,8 @@ class Watching(NamedTuple):
 class TaskPage(NamedTuple):
     """One page out of `total` matching tasks. `next_cursor` is 0 on the last page.
 
-    is_total_partial: more tasks may match, because `top_level` or `awaited_signal` did not examine them all.
+    is_total_partial: more tasks may match, because a filter did not examine them all.
+    unreadable: the examined tasks whose arguments a filter could not read.
     """
 
     tasks: tuple[TaskView, ...]
@@ -62,6 +70,7 @@ class TaskPage(NamedTuple):
     offset: int
     next_cursor: int
     is_total_partial: Annotated[bool, Since(3)] = False
+    unreadable: Annotated[int, Since(9)] = 0
 
 
 class Purged(NamedTuple):
@@ -72,6 +81,7 @@ class Purged(NamedTuple):
 
     purged: int
     more: bool
+    unreadable: Annotated[int, Since(9)] = 0
 
 
 class QueueStats(NamedTuple):
@@ -316,7 +326,7 @@ class Delivery(NamedTuple):
     is_prefetched: leased beyond the capacity. The worker starts it promptly or returns it; see `Prefetch`.
     saved_steps: how many steps and signals `LoadSteps` would return.
     failures: the errors and timeouts that count toward `max_retries` so far; -1 stands for `attempt` - 1.
-    limits: the `tq.task.Limit` bits of those that it was sent with. A debounce leaves no trace once the task
+    limits: the `Limit` bits of those that it was sent with. A debounce leaves no trace once the task
     starts, so that bit is set for any flow control.
     expires_in_ms: if not 0, a worker that has not started it by then returns it, and it expires.
     is_blocking: a limit admits no further task until this one or another ends, so waiting for more is futile.

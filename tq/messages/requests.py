@@ -5,16 +5,18 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds, Columns, EpochMs, Since, Uuid
 from tq.messages.declared import DeclaredOptions
+from tq.messages.filters import Where
 from tq.messages.replies import LeaseRef
-from tq.parameters import Parameters
-from tq.retry import DELAY_MS_MAX
-from tq.task import (
+from tq.model import limits
+from tq.model.bounds import Bounds, Columns, EpochMs, Since, Uuid
+from tq.model.parameters import Parameters
+from tq.model.retry import DELAY_MS_MAX
+from tq.model.task import (
     EXPIRED,
     LIMIT_SIZE_MAX,
     RETRIES_MAX,
+    UNIQUE_KEY_CHARS_MAX,
     Cause,
     ErrorText,
     LogText,
@@ -83,6 +85,12 @@ class GetTask(NamedTuple):
     with_result: bool = True
 
 
+class FindTask(NamedTuple):
+    """Get the task that holds a unique key: the one that a submit with this key would return."""
+
+    unique_key: Annotated[str, Bounds(1, UNIQUE_KEY_CHARS_MAX)]
+
+
 class Watch(NamedTuple):
     """Subscribe this connection to TaskEnded pushes for these tasks."""
 
@@ -140,11 +148,10 @@ class ListTasks(NamedTuple):
     oldest_first: reverse the order. A cursor is valid for one order only.
     with_arguments: set `TaskView.arguments`, at the cost of reading each payload.
     top_level: leave out the members of chains and groups, and the children of tasks.
-    awaited_signal: only tasks that are suspended until a signal of this name arrives. Like `top_level`, it
-    examines a bounded number of tasks, so even an empty page need not be the last. Neither can be combined
-    with `offset` or `fingerprint`.
-    parked: only parked tasks, whether they wait for other code or for a retry. Of the other filters, it takes
-    `task_type` and `queue`, and no `offset`.
+    awaited_signal: only tasks that are suspended until a signal of this name arrives.
+    parked: only parked tasks, whether they wait for other code or for a retry.
+    where: further filters. Like the last three, they take no `offset`, and a request examines a bounded
+    number of tasks, so even an empty page need not be the last.
     """
 
     state: StateFilter = 0
@@ -162,6 +169,7 @@ class ListTasks(NamedTuple):
     top_level: Annotated[bool, Since(3)] = False
     awaited_signal: Annotated[NameOrEmpty, Since(3)] = ""
     parked: Annotated[bool, Since(5)] = False
+    where: Where = None
 
 
 class Purge(NamedTuple):
@@ -175,6 +183,7 @@ class Purge(NamedTuple):
     queue: NameOrEmpty = ""
     task_type: NameOrEmpty = ""
     limit: Annotated[int, Bounds(1, limits.PURGE_TASKS_MAX)] = 1000
+    where: Where = None
 
 
 class PauseQueue(NamedTuple):
@@ -282,7 +291,7 @@ class Register(NamedTuple):
     code: identifies the code that it runs: its release, or else a digest of its source files.
     is_draining: see `SetCapacity`.
     parking_types: the task types with `on_exhausted="park"`. If an attempt in this session would dead-letter
-    such a task after it has begun its steps, the task is parked until a retry. `tq.task.OTHER_TYPES` stands
+    such a task after it has begun its steps, the task is parked until a retry. `OTHER_TYPES` stands
     for the types outside `task_types`. `Registered.parks` says whether the broker follows this.
     parks_on_deploys: a task is also parked in that way if it has compensations, and other code has run it
     since it registered one.
@@ -290,6 +299,7 @@ class Register(NamedTuple):
     queue_order: a `QueueOrder`. `queue_weights` override it.
     task_options: the options in the definitions of its task types; see `TaskSpec.omitted`. If workers differ,
     the one that started last counts.
+    loads_results: it follows references with `LoadResults`. Otherwise a task whose input is one is parked.
     """
 
     session_id: Uuid
@@ -322,6 +332,7 @@ class Register(NamedTuple):
     task_options: Annotated[
         tuple[DeclaredOptions, ...], Bounds(0, limits.NAMES_MAX, distinct=True), _HINT_9
     ] = ()
+    loads_results: Annotated[bool, _HINT_9] = False
 
 
 class Heartbeat(NamedTuple):
@@ -377,10 +388,10 @@ class Claim(NamedTuple):
 class SettleItem(NamedTuple):
     """The outcome of one attempt.
 
-    cause: a `tq.task.Cause`. DONE carries `result`; the others carry `error`, including any traceback.
+    cause: a `tq.Cause`. DONE carries `result`; the others carry `error`, including any traceback.
     delay_ms: for ERROR, RELEASED and SNOOZED, the delay before the next attempt. -1 uses the retry policy, or
     no delay for RELEASED.
-    pause: for ERROR and SNOOZED, the name of one of the task's limits, or `tq.task.PAUSE_ALL`. No task of its
+    pause: for ERROR and SNOOZED, the name of one of the task's limits, or `PAUSE_ALL`. No task of its
     key starts until the delay has passed.
     logs: the last lines that a failed attempt logged.
     progress: for any cause but DONE, the attempt's last report, which is stored with the task.
@@ -390,6 +401,8 @@ class SettleItem(NamedTuple):
     and uses no retry. `cause` must not be DONE, and says what a broker does that cannot park.
     is_unintended: for FATAL, the task's code did not ask to end. So `Register.parking_types` applies to the
     task, and to a caller that does not catch its failure.
+    exception: for ERROR and FATAL, what the attempt raised, which the broker does not read. If the task
+    becomes a dead letter, its caller and `TaskView.exception` get it.
     """
 
     task_id: Uuid
@@ -404,6 +417,7 @@ class SettleItem(NamedTuple):
     failed_steps: Annotated[_StepNames, Since(5, cluster_version=5, is_hint=True)] = ()
     park_reason: Annotated[_ParkReason, Since(5, cluster_version=5, is_hint=True)] = ""
     is_unintended: Annotated[bool, Since(6, cluster_version=6, is_hint=True)] = False
+    exception: Annotated[bytes, Bounds(0, limits.EXCEPTION_BYTES_MAX), _HINT_9] = b""
 
 
 class Settle(NamedTuple):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds, Columns, EpochMs, LongText, Since, Uuid
 from tq.messages.workflows import WorkflowNode
-from tq.retry import DelayMs
-from tq.task import Name, NameOrEmpty, TaskSpec
+from tq.model import limits
+from tq.model.bounds import Bounds, Columns, EpochMs, LongText, Since, Uuid
+from tq.model.retry import DelayMs
+from tq.model.task import Name, NameOrEmpty, TaskSpec
 
 OVERLAP_POLICIES = ("allow", "skip")
 MISSED_POLICIES = ("once", "skip", "all")

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.bounds import Bounds, EpochMs, IntOrUnset, LongText, Since
+from tq.errors import BadRequest
+from tq.messages.admin import BulkIds
+from tq.messages.filters import SEARCH_CHARS_MAX, AsOf, Where
 from tq.messages.history import Minutes, failure_rate
 from tq.messages.requests import StateFilter
-from tq.task import NameOrEmpty, TaskView
+from tq.model.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Since, Uuid
+from tq.model.task import NameOrEmpty, TaskView
 
-SEARCH_CHARS_MAX = 255
 SEARCH_TASKS_MAX = 100
 """Matches per page, which keeps a reply small."""
+GROUPINGS = ("status", "type", "queue", "key", "release", "argument:NAME", "metadata:NAME")
 
 _SearchText: TypeAlias = Annotated[str, Bounds(0, SEARCH_CHARS_MAX)]
 
@@ -23,7 +26,7 @@ class SearchTasks(NamedTuple):
 
     text: part of the type, the arguments, the metadata or an error. Like the next two, it is literal and
     ignores case.
-    task_type, argument: part of the type, and of the arguments.
+    task_type, argument: part of the type, and of the arguments. An argument with a name is exact.
     metadata: an exact `key` or `key=value`.
     since_ms, until_ms: created at or after the first, and before the second.
     cursor: `next_cursor` of the previous page.
@@ -41,6 +44,31 @@ class SearchTasks(NamedTuple):
     limit: Annotated[int, Bounds(1, SEARCH_TASKS_MAX)] = 50
     cursor: int = 0
     published: Annotated[_SearchText, Since(7)] = ""
+    where: Where = None
+
+
+class CountTasks(NamedTuple):
+    """Count the tasks that match. Without a state or a fingerprint, those are unfinished tasks.
+
+    One request does a bounded amount of work. Repeat it with `next_cursor` and `as_of`, and add up.
+
+    by: empty, or one of GROUPINGS. `key` is the fairness key, or else the first key of a limit.
+    task_ids: count only among these.
+    with_runs: also measure the workflows that the tasks are part of.
+    """
+
+    where: Where = None
+    by: _SearchText = ""
+    cursor: int = 0
+    task_ids: BulkIds = ()
+    with_runs: bool = False
+
+
+def check_grouping(by: str) -> None:
+    """Raises BadRequest."""
+    kind, _, name = by.partition(":")
+    if by and (f"{kind}:NAME" if name else by) not in GROUPINGS:
+        raise BadRequest(f"by: {by!r} is not one of {', '.join(GROUPINGS)}")
 
 
 class GetTimings(NamedTuple):
@@ -73,6 +101,39 @@ class SearchPage(NamedTuple):
     scanned: int
     next_cursor: int
     matches: Annotated[tuple[SearchMatch, ...], Since(3)] = ()
+    unreadable: Annotated[int, Since(9)] = 0
+
+
+class RunSize(NamedTuple):
+    """A top-level task, chain or group that has members or children.
+
+    matched: its tasks that the request counted.
+    tasks, incomplete: all its tasks, and those that have not completed. A large run may have more.
+    """
+
+    run_id: Uuid
+    matched: int
+    tasks: int
+    incomplete: int
+
+
+class TaskCounts(NamedTuple):
+    """One step of a count. `next_cursor` is 0 after the last.
+
+    groups: largest first. The value is empty for tasks that have none.
+    as_of: in a filter, it keeps an action to the tasks that were counted.
+    unreadable: the tasks that are left out because their arguments cannot be read.
+    scanned, candidates: the tasks that this step examined, and those that all steps will.
+    """
+
+    total: int
+    groups: tuple[Annotated[tuple[str, int], Columns("value", "count")], ...]
+    as_of: AsOf
+    unreadable: int = 0
+    next_cursor: int = 0
+    scanned: int = 0
+    candidates: int = 0
+    runs: tuple[RunSize, ...] = ()
 
 
 class TypeTimings(NamedTuple):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tq.bounds import LongText, Uuid
-from tq.task import ErrorText, LogText
+from tq.model.bounds import LongText, Uuid
+from tq.model.task import ErrorText, LogText
 
 
 class GetStack(NamedTuple):

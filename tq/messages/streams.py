@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds, Columns, LongText, Since, Uuid
-from tq.task import COMPLETED
+from tq.model import limits
+from tq.model.bounds import Bounds, Columns, LongText, Since, Uuid
+from tq.model.task import COMPLETED
 
 StreamNote: TypeAlias = Annotated[bytes, Bounds(0, limits.STREAM_NOTE_BYTES_MAX)]
-_Value: TypeAlias = Annotated[bytes, Bounds(1, limits.STEP_BYTES_MAX)]
+_Value: TypeAlias = Annotated[bytes, Bounds(1, limits.STREAM_VALUE_BYTES_MAX)]
 _Follow: TypeAlias = Annotated[tuple[Uuid, int], Columns("child_id", "copied")]
 _SINCE_4 = Since(4, cluster_version=4)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from tq.bounds import Bounds, LongText, Since, Uuid
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
+from tq.model.bounds import Bounds, LongText, Since, Uuid
 
 
 class GetTimeline(NamedTuple):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds
+from tq.model import limits
+from tq.model.bounds import Bounds
 
 _Topic: TypeAlias = Annotated[str, Bounds(1, limits.TEXT_CHARS_MAX)]
 _Topics: TypeAlias = Annotated[tuple[_Topic, ...], Bounds(0, limits.NAMES_MAX)]

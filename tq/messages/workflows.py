@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq import limits
-from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.answers import Answer, NewAnswer
 from tq.messages.published import PublishedEntry
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL, Sender
 from tq.messages.streams import StreamNote
-from tq.retry import DELAY_MS_MAX, DelayMs
-from tq.task import Name, NameOrEmpty, TaskSpec
+from tq.model import limits
+from tq.model.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
+from tq.model.retry import DELAY_MS_MAX, DelayMs
+from tq.model.task import Name, NameOrEmpty, TaskSpec
 
 TASK, CHAIN, GROUP = 0, 1, 2
 """Roles. Chains and groups are tasks that the broker runs itself, by running their members."""
@@ -34,6 +34,7 @@ _SINCE_3, _SINCE_4 = Since(3, cluster_version=3), Since(4, cluster_version=4)
 _HINT_4 = Since(4, cluster_version=4, is_hint=True)
 _SINCE_5, _HINT_5 = Since(5, cluster_version=5), Since(5, cluster_version=5, is_hint=True)
 _SINCE_6 = Since(6, cluster_version=6)
+_HINT_9 = Since(9, cluster_version=8, is_hint=True)
 _ROWS_MAX = 2 * (limits.STEPS_MAX + limits.SIGNALS_MAX)
 """Cancelled waits can fill both limits. Signals and the compensations of calls can still be added then."""
 _DEPTH_MAX = 2**31 - 1
@@ -79,7 +80,7 @@ _Nodes: TypeAlias = Annotated[tuple[WorkflowNode, ...], Bounds(1, limits.WORKFLO
 
 
 class Compensation(NamedTuple):
-    """A workflow of at most STEP_BYTES_MAX that undoes a call. Its input is the call's result.
+    """A workflow of at most 1 MiB that undoes a call. Its input is the call's result.
 
     is_input_raw: that result is not msgpack.
     """
@@ -97,6 +98,8 @@ class StepRef(NamedTuple):
     saved steps, and -1 never resets it.
     emitted_before: which items the task has emitted outside steps since its previous step; see `SaveStep`.
     signature: the step's fingerprint, which a later run compares its code with. The broker does not read it.
+    takes_exception: in every request about a call, the worker rebuilds the exception of a failed child. Once
+    the task has gone on from a failure, every run gets it as that run did, with or without the exception.
     """
 
     task_id: Uuid
@@ -106,6 +109,7 @@ class StepRef(NamedTuple):
     depth: Annotated[int, Bounds(NO_PROGRESS, _DEPTH_MAX), _HINT_4] = 0
     emitted_before: Annotated[StreamNote, _HINT_4] = b""
     signature: Annotated[bytes, Bounds(0, limits.STEP_SIGNATURE_BYTES_MAX), _HINT_5] = b""
+    takes_exception: Annotated[bool, _HINT_9] = False
 
 
 class SubmitWorkflow(NamedTuple):
@@ -119,12 +123,14 @@ class SubmitWorkflow(NamedTuple):
     With them, a workflow that does not fit is rejected before any of it is stored.
     timeout_ms: with `caller`, the time after which the broker cancels the child; -1 for no limit.
     is_compensation: with `caller`, only save the workflow, as a step of the kind COMPENSATION. The broker
-    sends it if the caller ends without completing. It must be one part of at most STEP_BYTES_MAX.
+    sends it if the caller ends without completing. It must be one part of at most 1 MiB.
     compensation: with `caller`, in the last part. The broker saves it likewise when the workflow completes.
     replaces: with `is_compensation`, the kind of the saved step whose compensation and signature it replaces.
     A CALL that had none gets it, even if its child has completed. 0 leaves a saved compensation as it is.
     is_input_raw: for such a call; see `Compensation`.
     sender: as in `Submit`. It is ignored with `caller`.
+    awaited_id: with `caller`, in the last part. The workflow starts once this task has completed, and fails
+    if it ends otherwise. A chain without members gets that task's result.
     """
 
     workflow_id: Uuid
@@ -140,6 +146,7 @@ class SubmitWorkflow(NamedTuple):
     replaces: Annotated[int, Bounds(0, COMPENSATION), _SINCE_5] = 0
     is_input_raw: Annotated[bool, _SINCE_5] = False
     sender: Annotated[Sender | None, Since(8, is_hint=True)] = None
+    awaited_id: Annotated[Uuid | None, Since(9, cluster_version=8)] = None
 
 
 class SaveStep(NamedTuple):
@@ -183,7 +190,8 @@ class AwaitStep(NamedTuple):
     timeout_ms: the length of a sleep, or how long to wait for a signal, with -1 for no limit. It counts from
     the first request for the step.
     rejection: why the task cannot use the signal that this step received. The step is FAILED from then on.
-    If the signal was asked, this is also its answer.
+    If the signal was asked, this is also its answer. For a new sleep, it says why the task cannot use a
+    signal yet, which operators see while the task sleeps.
     is_uncaught: the task is ending with this call's failure, though other branches went on since.
     So a manual retry may run the child again.
     position: the task's code gets the outcome now, or has cancelled the wait; see `SaveStep`.
@@ -193,6 +201,8 @@ class AwaitStep(NamedTuple):
     no deadline, it also takes `timeout_ms`, counted from now.
     closes: the wait still takes a signal after its deadline. Once it has timed out, the task refuses signals,
     until it continues as new or a retry repeats the wait. It applies to a new wait, or with `updates_wait`.
+    stops_child: with `is_cancelled`, cancel the call's child, and send its compensation if it completes all
+    the same. A later request without `is_cancelled` resumes the child, unless the reply has `is_undone`.
     """
 
     step: StepRef
@@ -205,6 +215,7 @@ class AwaitStep(NamedTuple):
     signals: Annotated[tuple[Name, ...], Bounds(0, limits.SELECT_SIGNALS_MAX), _SINCE_4] = ()
     updates_wait: Annotated[bool, _HINT_5] = False
     closes: Annotated[bool, _SINCE_6] = False
+    stops_child: Annotated[bool, _HINT_9] = False
 
 
 class HoldWait(NamedTuple):
@@ -224,8 +235,8 @@ class Step(NamedTuple):
 
     state: a step, call or compensation can be FAILED, and so is a rejected signal or a cancelled wait for
     one. A call or the wait for a signal can be TIMED_OUT. A compensation is WAITING until it has ended.
-    value: the result of the step or child, a failed step's exception, or the signal's value; None if there is
-    none or it was not read.
+    value: the result of the step or child, the exception of a failed one, or the signal's value; None if
+    there is none or it was not read.
     created_ms: when it began. Below cluster version 3, that of a plain step is when it was saved.
     due_ms: when a sleep ends or a wait times out; 0 for never.
     child_id: the task, chain or group of a call, or of a compensation that has been sent.
@@ -244,6 +255,9 @@ class Step(NamedTuple):
     code asked to end. A caller that ends with this failure does not set `SettleItem.is_unintended`.
     signal_id, is_asked: those of the `Signal` that it holds.
     answer: in reply to `ListSteps`, that of an asked signal, without a value above `value_bytes_max`.
+    is_stopped: this call is FAILED because of `AwaitStep.stops_child`.
+    is_undone: in reply to `AwaitStep`, that call's work is compensated, so it needs a new call and child.
+    undo_id: the compensation that the new call must await, if it has not completed.
     """
 
     kind: int
@@ -274,6 +288,9 @@ class Step(NamedTuple):
     signal_id: Annotated[Uuid | None, Since(6)] = None
     is_asked: Annotated[bool, Since(6)] = False
     answer: Annotated[Answer | None, Since(6)] = None
+    is_stopped: Annotated[bool, Since(9)] = False
+    is_undone: Annotated[bool, Since(9)] = False
+    undo_id: Annotated[Uuid | None, Since(9)] = None
 
 
 class LoadSteps(NamedTuple):
@@ -348,6 +365,9 @@ class GetWorkflow(NamedTuple):
 
     offset: the first of the task's own members to list.
     members_max, nodes_max: members listed per task, and tasks listed in total.
+    counts_calls: a task's counts include those of its calls, unless it is listed in a chain or group.
+    failed_first: members with a failed task come first in a group, and among calls that are not all listed.
+    failed_only: list only those members. `offset` counts in the order of the list.
     """
 
     task_id: Uuid
@@ -355,6 +375,9 @@ class GetWorkflow(NamedTuple):
     members_max: Annotated[int, Bounds(0, limits.PAGE_NODES_MAX)] = 20
     nodes_max: Annotated[int, Bounds(1, limits.PAGE_NODES_MAX)] = 200
     consistency: Annotated[int, Bounds(LOCAL, LINEARIZABLE)] = LEADER
+    counts_calls: Annotated[bool, Since(9, is_hint=True)] = False
+    failed_first: Annotated[bool, Since(9, is_hint=True)] = False
+    failed_only: Annotated[bool, Since(9)] = False
 
 
 class NodeView(NamedTuple):
@@ -362,11 +385,13 @@ class NodeView(NamedTuple):
 
     depth: 0 for the task that was asked for. A node's parent is the nearest earlier one that is less deep.
     members: how many it has, listed or not. For the TASK role they are the children of its calls.
-    done, total: completed and all tasks in it, not counting chains, groups and the children of calls.
+    done, total: completed and all tasks in it, not counting chains and groups. See `counts_calls`.
     failed_id: the task whose failure is failing this chain or group.
     steps: the number of its saved steps and signals.
     step_name: the name of the call that sent it.
     started_ms: the start of its last attempt; 0 if it has had none.
+    activity: see `TaskView`.
+    failed, failed_members: how many of those tasks ended without a result, and how many members have one.
     """
 
     task_id: Uuid
@@ -383,6 +408,9 @@ class NodeView(NamedTuple):
     step_name: str = ""
     started_ms: int = 0
     ended_ms: int = 0
+    activity: Annotated[str, Since(9)] = ""
+    failed: Annotated[int, Since(9)] = 0
+    failed_members: Annotated[int, Since(9)] = 0
 
 
 class WorkflowTree(NamedTuple):

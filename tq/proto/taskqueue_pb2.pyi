@@ -164,7 +164,7 @@ class ListLimitsResponse(_message.Message):
     def __init__(self, keys: _Optional[_Iterable[_Union[LimitKey, _Mapping]]] = ..., overrides: _Optional[_Iterable[_Union[LimitOverride, _Mapping]]] = ..., total_keys: _Optional[int] = ...) -> None: ...
 
 class LimitKey(_message.Message):
-    __slots__ = ("role", "name", "key", "concurrency", "rate", "burst", "running", "waiting", "holding", "closed", "closed_until", "failures", "last_error", "last_task_id")
+    __slots__ = ("role", "name", "key", "concurrency", "rate", "burst", "running", "waiting", "holding", "closed", "closed_until", "failures", "last_error", "last_task_id", "weight")
     ROLE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -179,6 +179,7 @@ class LimitKey(_message.Message):
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
     LAST_TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
     role: str
     name: str
     key: str
@@ -193,21 +194,28 @@ class LimitKey(_message.Message):
     failures: int
     last_error: str
     last_task_id: str
-    def __init__(self, role: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., holding: _Optional[bool] = ..., closed: _Optional[str] = ..., closed_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., failures: _Optional[int] = ..., last_error: _Optional[str] = ..., last_task_id: _Optional[str] = ...) -> None: ...
+    weight: int
+    def __init__(self, role: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., holding: _Optional[bool] = ..., closed: _Optional[str] = ..., closed_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., failures: _Optional[int] = ..., last_error: _Optional[str] = ..., last_task_id: _Optional[str] = ..., weight: _Optional[int] = ...) -> None: ...
 
 class LimitOverride(_message.Message):
-    __slots__ = ("scope", "name", "concurrency", "rate", "burst")
+    __slots__ = ("scope", "name", "concurrency", "rate", "burst", "key", "weight", "unused")
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     RATE_FIELD_NUMBER: _ClassVar[int]
     BURST_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    UNUSED_FIELD_NUMBER: _ClassVar[int]
     scope: str
     name: str
     concurrency: int
     rate: str
     burst: int
-    def __init__(self, scope: _Optional[str] = ..., name: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ...) -> None: ...
+    key: str
+    weight: int
+    unused: bool
+    def __init__(self, scope: _Optional[str] = ..., name: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., key: _Optional[str] = ..., weight: _Optional[int] = ..., unused: _Optional[bool] = ...) -> None: ...
 
 class SetLimitResponse(_message.Message):
     __slots__ = ()
@@ -256,7 +264,7 @@ class RetryPolicy(_message.Message):
     def __init__(self, strategy: _Optional[_Union[RetryPolicy.Strategy, str]] = ..., base_seconds: _Optional[float] = ..., factor: _Optional[float] = ..., cap_seconds: _Optional[float] = ..., jitter: _Optional[float] = ..., delays_seconds: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("task_id", "task_type", "queue", "status", "state_reason", "priority", "created_at", "updated_at", "started_at", "ended_at", "schedule_at", "expires_at", "timeout_seconds", "max_retries", "retry_count", "worker_id", "result", "error", "attempts", "payload", "payload_bytes", "retry", "dependencies", "unique_key", "metadata", "progress", "payload_json", "result_json", "result_ttl_seconds", "run_id", "cause_id")
+    __slots__ = ("task_id", "task_type", "queue", "status", "state_reason", "priority", "created_at", "updated_at", "started_at", "ended_at", "schedule_at", "expires_at", "timeout_seconds", "max_retries", "retry_count", "worker_id", "result", "error", "attempts", "payload", "payload_bytes", "retry", "dependencies", "unique_key", "metadata", "progress", "payload_json", "result_json", "result_ttl_seconds", "run_id", "cause_id", "result_error")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -295,6 +303,7 @@ class Task(_message.Message):
     RESULT_TTL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     CAUSE_ID_FIELD_NUMBER: _ClassVar[int]
+    RESULT_ERROR_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     task_type: str
     queue: str
@@ -326,7 +335,8 @@ class Task(_message.Message):
     result_ttl_seconds: float
     run_id: str
     cause_id: str
-    def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., status: _Optional[_Union[TaskStatus, str]] = ..., state_reason: _Optional[str] = ..., priority: _Optional[int] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., schedule_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., timeout_seconds: _Optional[float] = ..., max_retries: _Optional[int] = ..., retry_count: _Optional[int] = ..., worker_id: _Optional[str] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., payload: _Optional[bytes] = ..., payload_bytes: _Optional[int] = ..., retry: _Optional[_Union[RetryPolicy, _Mapping]] = ..., dependencies: _Optional[_Iterable[str]] = ..., unique_key: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., payload_json: _Optional[str] = ..., result_json: _Optional[str] = ..., result_ttl_seconds: _Optional[float] = ..., run_id: _Optional[str] = ..., cause_id: _Optional[str] = ...) -> None: ...
+    result_error: str
+    def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., status: _Optional[_Union[TaskStatus, str]] = ..., state_reason: _Optional[str] = ..., priority: _Optional[int] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., schedule_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., timeout_seconds: _Optional[float] = ..., max_retries: _Optional[int] = ..., retry_count: _Optional[int] = ..., worker_id: _Optional[str] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., payload: _Optional[bytes] = ..., payload_bytes: _Optional[int] = ..., retry: _Optional[_Union[RetryPolicy, _Mapping]] = ..., dependencies: _Optional[_Iterable[str]] = ..., unique_key: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., payload_json: _Optional[str] = ..., result_json: _Optional[str] = ..., result_ttl_seconds: _Optional[float] = ..., run_id: _Optional[str] = ..., cause_id: _Optional[str] = ..., result_error: _Optional[str] = ...) -> None: ...
 
 class Attempt(_message.Message):
     __slots__ = ("number", "worker_id", "started_at", "ended_at", "outcome", "error", "fencing_token", "logs")

@@ -17,15 +17,15 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from tq.proto import taskqueue_pb2 as tq_dot_proto_dot_taskqueue__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tq/proto/workflows.proto\x12\x0ctaskqueue.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18tq/proto/taskqueue.proto\"\xda\x01\n\x0cWorkflowSpec\x12&\n\x04task\x18\x01 \x01(\x0b\x32\x16.taskqueue.v1.TaskSpecH\x00\x12.\n\x05\x63hain\x18\x02 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12.\n\x05group\x18\x03 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12&\n\x05input\x18\x04 \x01(\x0e\x32\x17.taskqueue.v1.InputMode\x12\x12\n\nraw_result\x18\x05 \x01(\x08\x42\x06\n\x04kind\"\xb4\x01\n\x0fWorkflowMembers\x12+\n\x07members\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12,\n\x08on_error\x18\x03 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x1a\n\x12result_ttl_seconds\x18\x04 \x01(\x01\x12\x19\n\x11return_exceptions\x18\x05 \x01(\x08\"E\n\x15SubmitWorkflowRequest\x12,\n\x08workflow\x18\x01 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\"S\n\x16SubmitWorkflowResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\x96\x01\n\x12GetWorkflowRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x14\n\x07members\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05limit\x18\x04 \x01(\r\x12.\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x19.taskqueue.v1.ConsistencyB\n\n\x08_members\"@\n\x13GetWorkflowResponse\x12)\n\x05nodes\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowNode\"\xe8\x02\n\x0cWorkflowNode\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x03 \x01(\r\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x11\n\ttask_type\x18\x05 \x01(\t\x12(\n\x06status\x18\x06 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12\x14\n\x0cstate_reason\x18\x07 \x01(\t\x12\x0f\n\x07members\x18\x08 \x01(\r\x12\x0c\n\x04\x64one\x18\t \x01(\r\x12\r\n\x05total\x18\n \x01(\r\x12\x16\n\x0e\x66\x61iled_task_id\x18\x0b \x01(\t\x12\r\n\x05steps\x18\x0c \x01(\r\x12\x11\n\tstep_name\x18\r \x01(\t\x12.\n\nstarted_at\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x95\x01\n\x10ListStepsRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x1c\n\x0fvalue_bytes_max\x18\x03 \x01(\rH\x00\x88\x01\x01\x12.\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x19.taskqueue.v1.ConsistencyB\x12\n\x10_value_bytes_max\"Z\n\x11ListStepsResponse\x12!\n\x05steps\x18\x01 \x03(\x0b\x32\x12.taskqueue.v1.Step\x12\r\n\x05total\x18\x02 \x01(\r\x12\x13\n\x0bnext_offset\x18\x03 \x01(\r\"\xb8\x03\n\x04Step\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\noccurrence\x18\x03 \x01(\r\x12\x0e\n\x06status\x18\x04 \x01(\t\x12\x0f\n\x07\x61waited\x18\x05 \x01(\x08\x12.\n\ncreated_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12*\n\x06\x64ue_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08\x63hild_id\x18\t \x01(\t\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x18\n\x0bvalue_bytes\x18\x0b \x01(\rH\x00\x88\x01\x01\x12\x12\n\x05value\x18\x0c \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\nvalue_json\x18\r \x01(\t\x12\x11\n\tcancelled\x18\x0e \x01(\x08\x12\x0e\n\x06signal\x18\x0f \x01(\t\x12\x0f\n\x07signals\x18\x10 \x03(\t\x12$\n\x06\x61nswer\x18\x11 \x01(\x0b\x32\x14.taskqueue.v1.AnswerB\x0e\n\x0c_value_bytesB\x08\n\x06_value\"w\n\x11SendSignalRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\nvalue_json\x18\x03 \x01(\tH\x00\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x11\n\tsignal_id\x18\x05 \x01(\tB\t\n\x07\x63ontent\"O\n\x12SendSignalResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\x9c\x01\n\nAskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\nvalue_json\x18\x03 \x01(\tH\x00\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\x1c\n\x0ftimeout_seconds\x18\x06 \x01(\x01H\x01\x88\x01\x01\x42\t\n\x07\x63ontentB\x12\n\x10_timeout_seconds\"K\n\x06\x41nswer\x12\x0e\n\x06status\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x12\n\nvalue_json\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"A\n\x0ePublishedValue\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x12\n\nvalue_json\x18\x03 \x01(\t\"W\n\x14ListPublishedRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12.\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x19.taskqueue.v1.Consistency\"o\n\x15ListPublishedResponse\x12(\n\x06status\x18\x01 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12,\n\x06values\x18\x02 \x03(\x0b\x32\x1c.taskqueue.v1.PublishedValue\"{\n\x14ReadPublishedRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\x0cwait_seconds\x18\x03 \x01(\x01\x12.\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x19.taskqueue.v1.Consistency\"n\n\x15ReadPublishedResponse\x12(\n\x06status\x18\x01 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12+\n\x05value\x18\x02 \x01(\x0b\x32\x1c.taskqueue.v1.PublishedValue*Q\n\tInputMode\x12\x17\n\x13INPUT_MODE_ARGUMENT\x10\x00\x12\x16\n\x12INPUT_MODE_PAYLOAD\x10\x01\x12\x13\n\x0fINPUT_MODE_NONE\x10\x02\x32\xc6\x04\n\tWorkflows\x12[\n\x0eSubmitWorkflow\x12#.taskqueue.v1.SubmitWorkflowRequest\x1a$.taskqueue.v1.SubmitWorkflowResponse\x12R\n\x0bGetWorkflow\x12 .taskqueue.v1.GetWorkflowRequest\x1a!.taskqueue.v1.GetWorkflowResponse\x12L\n\tListSteps\x12\x1e.taskqueue.v1.ListStepsRequest\x1a\x1f.taskqueue.v1.ListStepsResponse\x12O\n\nSendSignal\x12\x1f.taskqueue.v1.SendSignalRequest\x1a .taskqueue.v1.SendSignalResponse\x12\x35\n\x03\x41sk\x12\x18.taskqueue.v1.AskRequest\x1a\x14.taskqueue.v1.Answer\x12X\n\rListPublished\x12\".taskqueue.v1.ListPublishedRequest\x1a#.taskqueue.v1.ListPublishedResponse\x12X\n\rReadPublished\x12\".taskqueue.v1.ReadPublishedRequest\x1a#.taskqueue.v1.ReadPublishedResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tq/proto/workflows.proto\x12\x0ctaskqueue.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18tq/proto/taskqueue.proto\"\xda\x01\n\x0cWorkflowSpec\x12&\n\x04task\x18\x01 \x01(\x0b\x32\x16.taskqueue.v1.TaskSpecH\x00\x12.\n\x05\x63hain\x18\x02 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12.\n\x05group\x18\x03 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12&\n\x05input\x18\x04 \x01(\x0e\x32\x17.taskqueue.v1.InputMode\x12\x12\n\nraw_result\x18\x05 \x01(\x08\x42\x06\n\x04kind\"\xb4\x01\n\x0fWorkflowMembers\x12+\n\x07members\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12,\n\x08on_error\x18\x03 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x1a\n\x12result_ttl_seconds\x18\x04 \x01(\x01\x12\x19\n\x11return_exceptions\x18\x05 \x01(\x08\"E\n\x15SubmitWorkflowRequest\x12,\n\x08workflow\x18\x01 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\"S\n\x16SubmitWorkflowResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\xab\x01\n\x12GetWorkflowRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x14\n\x07members\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05limit\x18\x04 \x01(\r\x12.\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x19.taskqueue.v1.Consistency\x12\x13\n\x0b\x66\x61iled_only\x18\x06 \x01(\x08\x42\n\n\x08_members\"5\n\x12ReadResultsRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"8\n\x13ReadResultsResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x13\n\x0bnext_cursor\x18\x02 \x01(\t\"@\n\x13GetWorkflowResponse\x12)\n\x05nodes\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowNode\"\x90\x03\n\x0cWorkflowNode\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x03 \x01(\r\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x11\n\ttask_type\x18\x05 \x01(\t\x12(\n\x06status\x18\x06 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12\x14\n\x0cstate_reason\x18\x07 \x01(\t\x12\x0f\n\x07members\x18\x08 \x01(\r\x12\x0c\n\x04\x64one\x18\t \x01(\r\x12\r\n\x05total\x18\n \x01(\r\x12\x16\n\x0e\x66\x61iled_task_id\x18\x0b \x01(\t\x12\r\n\x05steps\x18\x0c \x01(\r\x12\x11\n\tstep_name\x18\r \x01(\t\x12.\n\nstarted_at\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06\x66\x61iled\x18\x10 \x01(\r\x12\x16\n\x0e\x66\x61iled_members\x18\x11 \x01(\r\"\x95\x01\n\x10ListStepsRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x1c\n\x0fvalue_bytes_max\x18\x03 \x01(\rH\x00\x88\x01\x01\x12.\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x19.taskqueue.v1.ConsistencyB\x12\n\x10_value_bytes_max\"Z\n\x11ListStepsResponse\x12!\n\x05steps\x18\x01 \x03(\x0b\x32\x12.taskqueue.v1.Step\x12\r\n\x05total\x18\x02 \x01(\r\x12\x13\n\x0bnext_offset\x18\x03 \x01(\r\"\xb8\x03\n\x04Step\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\noccurrence\x18\x03 \x01(\r\x12\x0e\n\x06status\x18\x04 \x01(\t\x12\x0f\n\x07\x61waited\x18\x05 \x01(\x08\x12.\n\ncreated_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12*\n\x06\x64ue_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08\x63hild_id\x18\t \x01(\t\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x18\n\x0bvalue_bytes\x18\x0b \x01(\rH\x00\x88\x01\x01\x12\x12\n\x05value\x18\x0c \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\nvalue_json\x18\r \x01(\t\x12\x11\n\tcancelled\x18\x0e \x01(\x08\x12\x0e\n\x06signal\x18\x0f \x01(\t\x12\x0f\n\x07signals\x18\x10 \x03(\t\x12$\n\x06\x61nswer\x18\x11 \x01(\x0b\x32\x14.taskqueue.v1.AnswerB\x0e\n\x0c_value_bytesB\x08\n\x06_value\"w\n\x11SendSignalRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\nvalue_json\x18\x03 \x01(\tH\x00\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x11\n\tsignal_id\x18\x05 \x01(\tB\t\n\x07\x63ontent\"O\n\x12SendSignalResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\x9c\x01\n\nAskRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\nvalue_json\x18\x03 \x01(\tH\x00\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x0b\n\x03key\x18\x05 \x01(\t\x12\x1c\n\x0ftimeout_seconds\x18\x06 \x01(\x01H\x01\x88\x01\x01\x42\t\n\x07\x63ontentB\x12\n\x10_timeout_seconds\"K\n\x06\x41nswer\x12\x0e\n\x06status\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x12\n\nvalue_json\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"A\n\x0ePublishedValue\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x12\n\nvalue_json\x18\x03 \x01(\t\"W\n\x14ListPublishedRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12.\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x19.taskqueue.v1.Consistency\"o\n\x15ListPublishedResponse\x12(\n\x06status\x18\x01 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12,\n\x06values\x18\x02 \x03(\x0b\x32\x1c.taskqueue.v1.PublishedValue\"{\n\x14ReadPublishedRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\x0cwait_seconds\x18\x03 \x01(\x01\x12.\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x19.taskqueue.v1.Consistency\"n\n\x15ReadPublishedResponse\x12(\n\x06status\x18\x01 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12+\n\x05value\x18\x02 \x01(\x0b\x32\x1c.taskqueue.v1.PublishedValue*Q\n\tInputMode\x12\x17\n\x13INPUT_MODE_ARGUMENT\x10\x00\x12\x16\n\x12INPUT_MODE_PAYLOAD\x10\x01\x12\x13\n\x0fINPUT_MODE_NONE\x10\x02\x32\x9a\x05\n\tWorkflows\x12[\n\x0eSubmitWorkflow\x12#.taskqueue.v1.SubmitWorkflowRequest\x1a$.taskqueue.v1.SubmitWorkflowResponse\x12R\n\x0bGetWorkflow\x12 .taskqueue.v1.GetWorkflowRequest\x1a!.taskqueue.v1.GetWorkflowResponse\x12R\n\x0bReadResults\x12 .taskqueue.v1.ReadResultsRequest\x1a!.taskqueue.v1.ReadResultsResponse\x12L\n\tListSteps\x12\x1e.taskqueue.v1.ListStepsRequest\x1a\x1f.taskqueue.v1.ListStepsResponse\x12O\n\nSendSignal\x12\x1f.taskqueue.v1.SendSignalRequest\x1a .taskqueue.v1.SendSignalResponse\x12\x35\n\x03\x41sk\x12\x18.taskqueue.v1.AskRequest\x1a\x14.taskqueue.v1.Answer\x12X\n\rListPublished\x12\".taskqueue.v1.ListPublishedRequest\x1a#.taskqueue.v1.ListPublishedResponse\x12X\n\rReadPublished\x12\".taskqueue.v1.ReadPublishedRequest\x1a#.taskqueue.v1.ReadPublishedResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tq.proto.workflows_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_INPUTMODE']._serialized_start=2874
-  _globals['_INPUTMODE']._serialized_end=2955
+  _globals['_INPUTMODE']._serialized_start=3048
+  _globals['_INPUTMODE']._serialized_end=3129
   _globals['_WORKFLOWSPEC']._serialized_start=102
   _globals['_WORKFLOWSPEC']._serialized_end=320
   _globals['_WORKFLOWMEMBERS']._serialized_start=323
@@ -35,35 +35,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SUBMITWORKFLOWRESPONSE']._serialized_start=576
   _globals['_SUBMITWORKFLOWRESPONSE']._serialized_end=659
   _globals['_GETWORKFLOWREQUEST']._serialized_start=662
-  _globals['_GETWORKFLOWREQUEST']._serialized_end=812
-  _globals['_GETWORKFLOWRESPONSE']._serialized_start=814
-  _globals['_GETWORKFLOWRESPONSE']._serialized_end=878
-  _globals['_WORKFLOWNODE']._serialized_start=881
-  _globals['_WORKFLOWNODE']._serialized_end=1241
-  _globals['_LISTSTEPSREQUEST']._serialized_start=1244
-  _globals['_LISTSTEPSREQUEST']._serialized_end=1393
-  _globals['_LISTSTEPSRESPONSE']._serialized_start=1395
-  _globals['_LISTSTEPSRESPONSE']._serialized_end=1485
-  _globals['_STEP']._serialized_start=1488
-  _globals['_STEP']._serialized_end=1928
-  _globals['_SENDSIGNALREQUEST']._serialized_start=1930
-  _globals['_SENDSIGNALREQUEST']._serialized_end=2049
-  _globals['_SENDSIGNALRESPONSE']._serialized_start=2051
-  _globals['_SENDSIGNALRESPONSE']._serialized_end=2130
-  _globals['_ASKREQUEST']._serialized_start=2133
-  _globals['_ASKREQUEST']._serialized_end=2289
-  _globals['_ANSWER']._serialized_start=2291
-  _globals['_ANSWER']._serialized_end=2366
-  _globals['_PUBLISHEDVALUE']._serialized_start=2368
-  _globals['_PUBLISHEDVALUE']._serialized_end=2433
-  _globals['_LISTPUBLISHEDREQUEST']._serialized_start=2435
-  _globals['_LISTPUBLISHEDREQUEST']._serialized_end=2522
-  _globals['_LISTPUBLISHEDRESPONSE']._serialized_start=2524
-  _globals['_LISTPUBLISHEDRESPONSE']._serialized_end=2635
-  _globals['_READPUBLISHEDREQUEST']._serialized_start=2637
-  _globals['_READPUBLISHEDREQUEST']._serialized_end=2760
-  _globals['_READPUBLISHEDRESPONSE']._serialized_start=2762
-  _globals['_READPUBLISHEDRESPONSE']._serialized_end=2872
-  _globals['_WORKFLOWS']._serialized_start=2958
-  _globals['_WORKFLOWS']._serialized_end=3540
+  _globals['_GETWORKFLOWREQUEST']._serialized_end=833
+  _globals['_READRESULTSREQUEST']._serialized_start=835
+  _globals['_READRESULTSREQUEST']._serialized_end=888
+  _globals['_READRESULTSRESPONSE']._serialized_start=890
+  _globals['_READRESULTSRESPONSE']._serialized_end=946
+  _globals['_GETWORKFLOWRESPONSE']._serialized_start=948
+  _globals['_GETWORKFLOWRESPONSE']._serialized_end=1012
+  _globals['_WORKFLOWNODE']._serialized_start=1015
+  _globals['_WORKFLOWNODE']._serialized_end=1415
+  _globals['_LISTSTEPSREQUEST']._serialized_start=1418
+  _globals['_LISTSTEPSREQUEST']._serialized_end=1567
+  _globals['_LISTSTEPSRESPONSE']._serialized_start=1569
+  _globals['_LISTSTEPSRESPONSE']._serialized_end=1659
+  _globals['_STEP']._serialized_start=1662
+  _globals['_STEP']._serialized_end=2102
+  _globals['_SENDSIGNALREQUEST']._serialized_start=2104
+  _globals['_SENDSIGNALREQUEST']._serialized_end=2223
+  _globals['_SENDSIGNALRESPONSE']._serialized_start=2225
+  _globals['_SENDSIGNALRESPONSE']._serialized_end=2304
+  _globals['_ASKREQUEST']._serialized_start=2307
+  _globals['_ASKREQUEST']._serialized_end=2463
+  _globals['_ANSWER']._serialized_start=2465
+  _globals['_ANSWER']._serialized_end=2540
+  _globals['_PUBLISHEDVALUE']._serialized_start=2542
+  _globals['_PUBLISHEDVALUE']._serialized_end=2607
+  _globals['_LISTPUBLISHEDREQUEST']._serialized_start=2609
+  _globals['_LISTPUBLISHEDREQUEST']._serialized_end=2696
+  _globals['_LISTPUBLISHEDRESPONSE']._serialized_start=2698
+  _globals['_LISTPUBLISHEDRESPONSE']._serialized_end=2809
+  _globals['_READPUBLISHEDREQUEST']._serialized_start=2811
+  _globals['_READPUBLISHEDREQUEST']._serialized_end=2934
+  _globals['_READPUBLISHEDRESPONSE']._serialized_start=2936
+  _globals['_READPUBLISHEDRESPONSE']._serialized_end=3046
+  _globals['_WORKFLOWS']._serialized_start=3132
+  _globals['_WORKFLOWS']._serialized_end=3798
 # @@protoc_insertion_point(module_scope)

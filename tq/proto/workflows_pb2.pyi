@@ -63,18 +63,36 @@ class SubmitWorkflowResponse(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., status: _Optional[_Union[_taskqueue_pb2.TaskStatus, str]] = ...) -> None: ...
 
 class GetWorkflowRequest(_message.Message):
-    __slots__ = ("task_id", "offset", "members", "limit", "consistency")
+    __slots__ = ("task_id", "offset", "members", "limit", "consistency", "failed_only")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    FAILED_ONLY_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     offset: int
     members: int
     limit: int
     consistency: _taskqueue_pb2.Consistency
-    def __init__(self, task_id: _Optional[str] = ..., offset: _Optional[int] = ..., members: _Optional[int] = ..., limit: _Optional[int] = ..., consistency: _Optional[_Union[_taskqueue_pb2.Consistency, str]] = ...) -> None: ...
+    failed_only: bool
+    def __init__(self, task_id: _Optional[str] = ..., offset: _Optional[int] = ..., members: _Optional[int] = ..., limit: _Optional[int] = ..., consistency: _Optional[_Union[_taskqueue_pb2.Consistency, str]] = ..., failed_only: _Optional[bool] = ...) -> None: ...
+
+class ReadResultsRequest(_message.Message):
+    __slots__ = ("task_id", "cursor")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    cursor: str
+    def __init__(self, task_id: _Optional[str] = ..., cursor: _Optional[str] = ...) -> None: ...
+
+class ReadResultsResponse(_message.Message):
+    __slots__ = ("data", "next_cursor")
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    NEXT_CURSOR_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    next_cursor: str
+    def __init__(self, data: _Optional[bytes] = ..., next_cursor: _Optional[str] = ...) -> None: ...
 
 class GetWorkflowResponse(_message.Message):
     __slots__ = ("nodes",)
@@ -83,7 +101,7 @@ class GetWorkflowResponse(_message.Message):
     def __init__(self, nodes: _Optional[_Iterable[_Union[WorkflowNode, _Mapping]]] = ...) -> None: ...
 
 class WorkflowNode(_message.Message):
-    __slots__ = ("task_id", "parent_id", "depth", "role", "task_type", "status", "state_reason", "members", "done", "total", "failed_task_id", "steps", "step_name", "started_at", "ended_at")
+    __slots__ = ("task_id", "parent_id", "depth", "role", "task_type", "status", "state_reason", "members", "done", "total", "failed_task_id", "steps", "step_name", "started_at", "ended_at", "failed", "failed_members")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     PARENT_ID_FIELD_NUMBER: _ClassVar[int]
     DEPTH_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +117,8 @@ class WorkflowNode(_message.Message):
     STEP_NAME_FIELD_NUMBER: _ClassVar[int]
     STARTED_AT_FIELD_NUMBER: _ClassVar[int]
     ENDED_AT_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     parent_id: str
     depth: int
@@ -114,7 +134,9 @@ class WorkflowNode(_message.Message):
     step_name: str
     started_at: _timestamp_pb2.Timestamp
     ended_at: _timestamp_pb2.Timestamp
-    def __init__(self, task_id: _Optional[str] = ..., parent_id: _Optional[str] = ..., depth: _Optional[int] = ..., role: _Optional[str] = ..., task_type: _Optional[str] = ..., status: _Optional[_Union[_taskqueue_pb2.TaskStatus, str]] = ..., state_reason: _Optional[str] = ..., members: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., failed_task_id: _Optional[str] = ..., steps: _Optional[int] = ..., step_name: _Optional[str] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    failed: int
+    failed_members: int
+    def __init__(self, task_id: _Optional[str] = ..., parent_id: _Optional[str] = ..., depth: _Optional[int] = ..., role: _Optional[str] = ..., task_type: _Optional[str] = ..., status: _Optional[_Union[_taskqueue_pb2.TaskStatus, str]] = ..., state_reason: _Optional[str] = ..., members: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., failed_task_id: _Optional[str] = ..., steps: _Optional[int] = ..., step_name: _Optional[str] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., failed: _Optional[int] = ..., failed_members: _Optional[int] = ...) -> None: ...
 
 class ListStepsRequest(_message.Message):
     __slots__ = ("task_id", "offset", "value_bytes_max", "consistency")

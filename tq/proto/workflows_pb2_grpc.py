@@ -36,6 +36,11 @@ class WorkflowsStub:
                 request_serializer=tq_dot_proto_dot_workflows__pb2.GetWorkflowRequest.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_workflows__pb2.GetWorkflowResponse.FromString,
                 _registered_method=True)
+        self.ReadResults = channel.unary_unary(
+                '/taskqueue.v1.Workflows/ReadResults',
+                request_serializer=tq_dot_proto_dot_workflows__pb2.ReadResultsRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_workflows__pb2.ReadResultsResponse.FromString,
+                _registered_method=True)
         self.ListSteps = channel.unary_unary(
                 '/taskqueue.v1.Workflows/ListSteps',
                 request_serializer=tq_dot_proto_dot_workflows__pb2.ListStepsRequest.SerializeToString,
@@ -75,6 +80,13 @@ class WorkflowsServicer:
 
     def GetWorkflow(self, request, context):
         """The tree below a chain, a group or any task.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadResults(self, request, context):
+        """A page of a completed task's result, as that of a large group requires.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -128,6 +140,11 @@ def add_WorkflowsServicer_to_server(servicer, server):
                     servicer.GetWorkflow,
                     request_deserializer=tq_dot_proto_dot_workflows__pb2.GetWorkflowRequest.FromString,
                     response_serializer=tq_dot_proto_dot_workflows__pb2.GetWorkflowResponse.SerializeToString,
+            ),
+            'ReadResults': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadResults,
+                    request_deserializer=tq_dot_proto_dot_workflows__pb2.ReadResultsRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_workflows__pb2.ReadResultsResponse.SerializeToString,
             ),
             'ListSteps': grpc.unary_unary_rpc_method_handler(
                     servicer.ListSteps,
@@ -209,6 +226,33 @@ class Workflows:
             '/taskqueue.v1.Workflows/GetWorkflow',
             tq_dot_proto_dot_workflows__pb2.GetWorkflowRequest.SerializeToString,
             tq_dot_proto_dot_workflows__pb2.GetWorkflowResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadResults(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.Workflows/ReadResults',
+            tq_dot_proto_dot_workflows__pb2.ReadResultsRequest.SerializeToString,
+            tq_dot_proto_dot_workflows__pb2.ReadResultsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -20,11 +20,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, runtime_checkable
 
-from tq.credentials import damage_of
 from tq.errors import BadRequest, PayloadTooLarge, TqError
-from tq.ids import ID_BYTES
-from tq.limits import INT_MAX, METADATA_ITEMS_MAX
-from tq.task import METADATA_BYTES_MAX
+from tq.model.credentials import damage_of
+from tq.model.ids import ID_BYTES
+from tq.model.limits import INT_MAX, METADATA_ITEMS_MAX
+from tq.model.task import METADATA_BYTES_MAX
 
 _NOT_IN_LINES = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 _NOT_IN_TEXTS = re.compile("[\ud800-\udfff]")
@@ -302,7 +302,7 @@ class Nullable:
 class ListOf:
     """A list of values of one type.
 
-    distinct, allow_copies: see `tq.bounds.Bounds`.
+    distinct, allow_copies: see `tq.model.bounds.Bounds`.
     rule: a check across two or more items; raises FieldError.
     """
 

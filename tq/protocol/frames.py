@@ -6,7 +6,7 @@ An excessive length is rejected as soon as it is read, before the body is buffer
 from __future__ import annotations
 
 import struct
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from tq.errors import ProtocolError
 
@@ -17,6 +17,14 @@ _HEADER = struct.Struct(">IB")
 
 Frame: TypeAlias = tuple[int, bytes | bytearray]
 """(type, body)"""
+
+
+class PartialFrame(NamedTuple):
+    """The type of a frame that is arriving, and its sizes with the header."""
+
+    kind: int
+    buffered_bytes: int
+    total_bytes: int
 
 
 def frame(kind: int, body: bytes) -> bytes:
@@ -37,12 +45,23 @@ class FrameReader:
         self.error: ProtocolError | None = None
         self.bad_prefix = b""
         self._held = bytearray()
-        self._wanted_bytes = LENGTH_BYTES
+        self._wanted_bytes = 0
+        """The size of the partial frame with its length, once that has arrived."""
 
     @property
     def is_between_frames(self) -> bool:
         """Whether no partial frame is buffered."""
         return not self._held
+
+    @property
+    def partial(self) -> PartialFrame | None:
+        """The frame that is arriving, once its header has."""
+        held = self._held
+        return (
+            PartialFrame(held[LENGTH_BYTES], len(held), self._wanted_bytes)
+            if len(held) >= HEADER_BYTES
+            else None
+        )
 
     def is_one_frame(self, data: bytes) -> bool:
         """Whether `feed` would return all of `data` as one frame, and keep nothing."""
@@ -54,11 +73,20 @@ class FrameReader:
         """Return the completed frames. On a bad length, set `error` and return the frames before it."""
         if self.error is not None:
             return []
+        if self._held and len(self._held) < LENGTH_BYTES:
+            data = bytes(self._held) + data
+            self._held.clear()
         if not self._held:
-            frames, offset = self._cut(data)
-            if offset < len(data) and self.error is None:
-                self._held += memoryview(data)[offset:]
-            return frames
+            return self._cut(data, 0)
+        missing = self._wanted_bytes - len(self._held)
+        self._held += memoryview(data)[:missing]
+        if len(data) < missing:
+            return []
+        # The buffer becomes the body. Deleting the start of a bytearray copies nothing.
+        body, self._held = self._held, bytearray()
+        kind = body[LENGTH_BYTES]
+        del body[:HEADER_BYTES]
+        return [(kind, body), *self._cut(data, missing)]
         self._held += data
         if len(self._held) < self._wanted_bytes:
             return []
@@ -70,23 +98,24 @@ class FrameReader:
         """Free the partial frame. A closing socket may linger for a while."""
         self._held = bytearray()
 
-    def _cut(self, data: bytes | bytearray) -> tuple[list[Frame], int]:
-        """Return the complete frames and the bytes consumed, and record how many bytes the next one needs."""
+    def _cut(self, data: bytes, start: int) -> list[Frame]:
+        """Return the complete frames from `start` on, and keep the beginning of the next."""
         frames: list[Frame] = []
-        start, end = 0, len(data)
+        end = len(data)
         while end - start >= LENGTH_BYTES:
             (length,) = _LENGTH.unpack_from(data, start)
             if not 0 < length <= self.frame_bytes_max:
                 self._refuse(length, bytes(data[start : start + LENGTH_BYTES]))
-                return frames, end
+                return frames
             stop = start + LENGTH_BYTES + length
             if stop > end:
                 self._wanted_bytes = stop - start
-                return frames, start
+                break
             frames.append((data[start + LENGTH_BYTES], data[start + HEADER_BYTES : stop]))
             start = stop
-        self._wanted_bytes = LENGTH_BYTES
-        return frames, start
+        if start < end:
+            self._held += memoryview(data)[start:]
+        return frames
 
     def _refuse(self, length: int, first: bytes) -> None:
         self.bad_prefix = first

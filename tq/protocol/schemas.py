@@ -1,4 +1,4 @@
-"""Wire schemas, derived at import from the annotations of the message classes.
+"""Wire schemas, derived on first use from the annotations of the message classes.
 
 Without `Bounds`, an int is 0 to INT_MAX, a str is one line of up to TEXT_CHARS_MAX characters, bytes hold up
 to PAYLOAD_BYTES_MAX and a list has up to PEER_LIST_ITEMS_MAX items. Requests narrow these. Replies mostly do
@@ -12,14 +12,14 @@ from functools import cache, partial
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
-from tq import limits
-from tq.bounds import UUID_BOUNDS, Bounds, Columns, marker_of
-from tq.messages import Push, Reply, SettleItem
+from tq.messages import Push, SettleItem
+from tq.model import limits
+from tq.model.bounds import UUID_BOUNDS, Bounds, Columns, marker_of
+from tq.model.options import RULES, Rule
+from tq.model.retry import CUSTOM, CUSTOM_DELAYS_MAX, RetryPolicy
+from tq.model.task import Cause, FlowSpec, TaskSpec, limits_problem
 from tq.protocol.fields import Blob, Field, FieldError, Flag, Id, Int, Line, ListOf, Metadata, Nullable, Text
 from tq.protocol.records import Record, RowRule
-from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, RetryPolicy
-from tq.task import Cause, FlowSpec, TaskSpec, limits_problem
-from tq.task_options import RULES, Rule
 
 
 def _check_custom_delays(policy: RetryPolicy) -> None:
@@ -131,5 +131,6 @@ def _high(bounds: Bounds, default: int) -> int:
     return default if bounds.high is None else bounds.high
 
 
-REPLIES: dict[type[Reply], Record] = {cls: schema_of(cls) for cls in get_args(Reply)}
+request_schema: Callable[[type], Record] = cache(partial(schema_of, is_request=True))
+reply_schema: Callable[[type], Record] = schema_of
 PUSHES: dict[type[Push], Record] = {cls: schema_of(cls) for cls in get_args(Push)}

@@ -12,14 +12,14 @@ from typing import TypeVar, cast
 
 from tq.errors import BadRequest, TqError
 from tq.messages import Request, Submit
+from tq.model.task import TaskSpec
 from tq.protocol.fields import Compound, Field, FieldError
-from tq.protocol.operations import REQUESTS
-from tq.task import TaskSpec
+from tq.protocol.schemas import request_schema
 
 ERRORS_SHOWN_MAX = 50
 """Invalid fields listed in one error."""
 
-_TASKS = REQUESTS[Submit].fields[0]
+_TASKS = request_schema(Submit).fields[0]
 
 R = TypeVar("R", bound=Request)
 
@@ -30,7 +30,7 @@ def check_request(request: R) -> R:
     Int subclasses become ints, lists become tuples and long error texts are truncated. Raises BadRequest,
     such as `limit: 2000 is out of range; 1 to 1000`, or PayloadTooLarge if size is the only problem.
     """
-    record = REQUESTS[type(request)]
+    record = request_schema(type(request))
     try:
         return cast(R, record.read(request))
     except FieldError:

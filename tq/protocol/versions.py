@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, get_args, get_type_hints
 
-from tq.bounds import Since, marker_of
-from tq.errors import Unsupported
+from tq.errors import UPGRADE_RETRY_MS, Unsupported
 from tq.messages import Request
+from tq.model.bounds import Since, marker_of
 from tq.protocol.operations import OPERATIONS
 
 
@@ -25,7 +25,8 @@ def check_supported(request: Request, version: int) -> None:
     if needed > version:
         raise Unsupported(
             f"{name} requires protocol version {needed}, but the broker supports version {version}; "
-            "upgrade the broker"
+            "upgrade the broker",
+            retry_after_ms=UPGRADE_RETRY_MS,
         )
 
 

@@ -7,11 +7,11 @@ import uuid
 from functools import lru_cache
 
 from tq.errors import BadRequest, PayloadTooLarge
-from tq.limits import SCHEDULE_BYTES_MAX
 from tq.messages.schedules import MISSED_POLICIES, OVERLAP_POLICIES, TEMPLATE_ID, ScheduleSpec
+from tq.model.limits import SCHEDULE_BYTES_MAX
+from tq.model.task import TaskSpec
 from tq.schedules.templates import check_template, tasks_of
 from tq.schedules.timing import Cron, Interval
-from tq.task import TaskSpec
 
 PARSED_CRONS_MAX = 4_096
 

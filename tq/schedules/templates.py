@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import groupby
 
-from tq import ids
 from tq.errors import BadRequest
-from tq.limits import SCHEDULE_NODES_MAX, WORKFLOW_DEPTH_MAX
 from tq.messages.workflows import CHAIN, TASK, WorkflowNode
-from tq.task import TaskSpec
-from tq.workflow import NAME_OF_ROLE, Call, Node, check_node, plan, too_deep_error
+from tq.model import ids
+from tq.model.limits import SCHEDULE_NODES_MAX, WORKFLOW_DEPTH_MAX
+from tq.model.task import TaskSpec
+from tq.workflows.tree import NAME_OF_ROLE, Call, Node, check_node, plan, too_deep_error
 
 OUTLINE_CHARS_MAX = 200
 

@@ -12,9 +12,9 @@ from zoneinfo import ZoneInfo, available_timezones
 from cronsim import CronSim, CronSimError
 
 from tq.errors import BadRequest
-from tq.limits import SCHEDULE_INTERVAL_MS_MIN
-from tq.parsing import Duration, duration_ms
-from tq.retry import DELAY_MS_MAX
+from tq.model.limits import SCHEDULE_INTERVAL_MS_MIN
+from tq.model.parsing import Duration, duration_ms
+from tq.model.retry import DELAY_MS_MAX
 
 FIELDS = 5
 SEARCH_YEARS = 50

@@ -28,8 +28,8 @@ from types import TracebackType
 from typing import Any, Literal, TextIO
 from uuid import UUID
 
-from tq import ids
 from tq.clock import Clock, SystemClock
+from tq.model import ids
 
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 """The level names that `configure` accepts, with their `logging` numbers."""

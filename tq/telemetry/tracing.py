@@ -1,4 +1,4 @@
-"""OpenTelemetry spans for submitting and running tasks.
+"""OpenTelemetry spans for submitting and running tasks, and for their steps.
 
 - OpenTelemetry is optional. Unless the application has imported it, the cost is one `sys.modules` lookup.
 - Other libraries import it too, so spans are also skipped when there is no tracer provider and no active
@@ -14,23 +14,23 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import cache, partial
 from typing import TYPE_CHECKING, TypeAlias
 
-from tq import ids
 from tq.messages import Delivery
-from tq.task import Cause, TaskSpec
-from tq.task_metadata import PROPAGATED, with_entries
+from tq.model import ids
+from tq.model.metadata import PROPAGATED, with_entries
+from tq.model.task import Cause, TaskSpec
 from tq.telemetry.logs import get_logger
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE, trace_metadata, trace_of
 from tq.version import VERSION
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
-    from opentelemetry.trace import Link
+    from opentelemetry.trace import Link, Span
 
-SUBMIT_SPAN, RUN_SPAN = "tq.submit", "tq.run"
 SYSTEM = "tq"
 _LIBRARY, _CONTEXTS = "opentelemetry.trace", "opentelemetry.context"
 _BAGGAGE_LIBRARY, _BAGGAGE = "opentelemetry.baggage", "baggage"
@@ -39,6 +39,9 @@ _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.FATAL})
 
 OutcomeRecorder: TypeAlias = Callable[[int], None]
 """Takes the Cause that an attempt ended with."""
+_Raised: TypeAlias = tuple[type[BaseException], Callable[[], str]]
+_RAISED: ContextVar[list[_Raised] | None] = ContextVar("tq_raised", default=None)
+"""Set inside the span of an attempt."""
 
 
 def is_tracing() -> bool:
@@ -96,7 +99,7 @@ def run_span(
 
 @contextmanager
 def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
-    from opentelemetry.trace import SpanKind, StatusCode, get_tracer
+    from opentelemetry.trace import SpanKind, get_tracer
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     first = tasks[0]
@@ -114,7 +117,7 @@ def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
         attributes["messaging.batch.message_count"] = len(tasks)
     tracer = get_tracer(SYSTEM, VERSION)
     with tracer.start_as_current_span(
-        SUBMIT_SPAN,
+        f"submit {first.task_type}" if all(each.task_type == first.task_type for each in tasks) else "submit",
         kind=SpanKind.PRODUCER,
         attributes=attributes,
         record_exception=False,
@@ -125,8 +128,7 @@ def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
         try:
             yield _with_trace(tasks, carrier, _propagated_entries())
         except Exception as error:
-            span.set_attribute("error.type", type(error).__qualname__)
-            span.set_status(StatusCode.ERROR, type(error).__qualname__)
+            _mark_failed(span, type(error).__qualname__)
             raise
 
 
@@ -201,7 +203,7 @@ def _with_its_trace(task: TaskSpec, trace: dict[str, str], others: dict[str, str
 
 @contextmanager
 def _run_span(delivery: Delivery, items: Sequence[Delivery]) -> Iterator[OutcomeRecorder]:
-    from opentelemetry.trace import SpanKind, StatusCode, get_tracer
+    from opentelemetry.trace import SpanKind, get_tracer
 
     attributes: dict[str, str | int] = {
         "messaging.system": SYSTEM,
@@ -218,7 +220,7 @@ def _run_span(delivery: Delivery, items: Sequence[Delivery]) -> Iterator[Outcome
     with (
         _attached(sender_context(delivery.metadata)),
         tracer.start_as_current_span(
-            RUN_SPAN,
+            f"run {delivery.task_type}",
             kind=SpanKind.CONSUMER,
             attributes=attributes,
             links=_links_to_senders(items) if items else (),
@@ -230,11 +232,56 @@ def _run_span(delivery: Delivery, items: Sequence[Delivery]) -> Iterator[Outcome
         def ended(cause: int) -> None:
             outcome = Cause(cause).name.lower()
             span.set_attribute("tq.outcome", outcome)
-            if cause in _FAILURES:
-                span.set_attribute("error.type", outcome)
-                span.set_status(StatusCode.ERROR, outcome)
+            if cause in _FAILURES and raised:
+                cls, frames = raised[-1]
+                _mark_failed(span, cls.__qualname__)
+                name = f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
+                span.add_event("exception", {"exception.type": name, "exception.stacktrace": frames()})
+            elif cause in _FAILURES:
+                _mark_failed(span, outcome)
 
-        yield ended
+        raised: list[_Raised] = []
+        outer = _RAISED.set(raised)
+        try:
+            yield ended
+        finally:
+            with suppress(ValueError):  # closed by the garbage collector, in another context
+                _RAISED.reset(outer)
+
+
+def note_exception(cls: type[BaseException], frames: Callable[[], str]) -> None:
+    """Tell the running attempt's span, if there is one, what has failed it. `frames` quotes no message."""
+    if (raised := _RAISED.get()) is not None:
+        raised.append((cls, frames))
+
+
+def is_run_traced() -> bool:
+    """Whether the calling code is in an attempt that has a span."""
+    return _RAISED.get() is not None
+
+
+@contextmanager
+def step_span(function: str, name: str) -> Iterator[Callable[[str], None]]:
+    """Open the span of a step's function. The step's name often holds an item, so it does not name the span.
+
+    Yields a function that marks it as failed, given the exception's class.
+    """
+    from opentelemetry.trace import get_tracer
+
+    with get_tracer(SYSTEM, VERSION).start_as_current_span(
+        f"step {function}",
+        attributes={"tq.step": name},
+        record_exception=False,
+        set_status_on_exception=False,
+    ) as span:
+        yield partial(_mark_failed, span)
+
+
+def _mark_failed(span: Span, error_type: str) -> None:
+    from opentelemetry.trace import StatusCode
+
+    span.set_attribute("error.type", error_type)
+    span.set_status(StatusCode.ERROR, error_type)
 
 
 def _links_to_senders(items: Sequence[Delivery]) -> list[Link]:

@@ -11,25 +11,24 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeAlias, TypeVar, cast
 
-from tq import ids
 from tq.app.app import App
-from tq.app.connection import AppConnection
-from tq.app.context import CURRENT, TaskContext
-from tq.app.definition import FALLBACK_NAME, Definition, Registry
-from tq.app.handle import Handle
+from tq.app.running import RUNNING, RunningTask
 from tq.app.schedules import AppSchedules, declared_spec
+from tq.app.sending.connection import AppConnection
+from tq.app.sending.handle import Handle
 from tq.app.steps.runner import outside_steps
-from tq.app.task_function import TaskFunction
+from tq.app.tasks.definition import FALLBACK_NAME, Definition, Registry
+from tq.app.tasks.function import TaskFunction
+from tq.app.tasks.workflows import Workflow
 from tq.app.values.classes import signature_of
 from tq.app.values.encrypted_text import give_keys
 from tq.app.values.encryption import Encryption
-from tq.app.workflows import Workflow
-from tq.client.aio import AsyncClient
+from tq.app.values.failures import typed
+from tq.client.aio.client import AsyncClient
 from tq.client.info import TaskInfo
-from tq.client.sync import Client
+from tq.client.sync.client import Client
 from tq.clock import Clock
 from tq.errors import BadRequest, InvalidStatus, TaskFailed, TaskNotFound
-from tq.limits import PAGE_NODES_MAX
 from tq.messages import (
     Declared,
     DeclareSchedules,
@@ -40,8 +39,10 @@ from tq.messages import (
     ScheduleSpec,
 )
 from tq.messages.workflows import COMPENSATION, TASK, WAITING
-from tq.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
-from tq.task import BLOCKED, COMPLETED, PENDING, Cause
+from tq.model import ids
+from tq.model.limits import PAGE_NODES_MAX
+from tq.model.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
+from tq.model.task import BLOCKED, COMPLETED, PENDING, Cause
 from tq.testing.claims import Claimer
 from tq.testing.finished_tasks import FinishedTasks
 from tq.testing.finished_tasks import Sent as Sent
@@ -50,22 +51,23 @@ from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.real_time import with_real_time
 from tq.testing.reports import describe_call, describe_tasks, describe_value
+from tq.testing.stubs import Stubs
 from tq.testing.waits import DrainTurns
-from tq.worker.attempt import FAILURES, AttemptResult, as_stored, failed_steps_of
-from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
+from tq.worker.calls.envelope import pack_batch, unpack_results
+from tq.worker.calls.invoke import invoke_async, invoke_sync
 from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.diagnostics.compensated_failures import CompensatedFailures
 from tq.worker.diagnostics.missing_limits import MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
-from tq.worker.invoke import invoke_async, invoke_sync
+from tq.worker.results import FAILURES, AttemptResult, as_stored, failed_steps_of
 
 R = TypeVar("R")
 
 RUNS_MAX = 10_000
 """`drain` assumes an infinite loop after this many tasks."""
 TIMERS_MAX = 10_000
-"""`finish` assumes an infinite loop after moving the clock this many times."""
+"""`finish` and `run_for` assume an infinite loop after moving the clock this many times."""
 SCHEDULE_STOPS_MAX = 100
 """After moving the clock this many times, `finish` passes the due times of schedules as an outage would."""
 
@@ -83,6 +85,7 @@ class AppUnderTest:
         self._connected: list[AppConnection] = []
         self._running: set[int] = set()
         self._served: dict[str, Callable[..., object]] = {}
+        self._stubs = Stubs()
         self._deploys = 0
         self._deployed_ms: dict[int, int] = {}
         """When each App first ran, as if its worker had started then."""
@@ -92,7 +95,7 @@ class AppUnderTest:
         self._declared: set[tuple[int, str]] = set()
         self._missing_limits: dict[Definition, MissingLimits] = {}
         self._finished = FinishedTasks(lambda: self.client, self._find)
-        broker.before_advance = self._finished.catch_up
+        broker.before_advance = partial(self._finished.catch_up, broker.has_tasks)
         self._namespace = SingleNamespace()
         broker.namespace_refusal = REFUSAL
         self._progress = ProgressReports()
@@ -254,6 +257,47 @@ class AppUnderTest:
             await self.adrain()
         return handle.result()
 
+    def run_for(self, duration: Duration) -> list[Sent]:
+        """Drain, and move the clock from timer to timer, until exactly this time has passed.
+
+        Returns the tasks in the order they ran. Raises RuntimeError after 10,000 timers and scheduled runs.
+        """
+        return [sent for _ in self._timers_for(duration) for sent in self.drain()]
+
+    async def arun_for(self, duration: Duration) -> list[Sent]:
+        """`run_for` for async tests."""
+        return [sent for _ in self._timers_for(duration) for sent in await self.adrain()]
+
+    def stub(self, task: AnyTask | str, function: Callable[..., object]) -> None:
+        """Run `function` in place of a task, given as its function or name, until the test ends.
+
+        The task keeps its options, and may be external. The function gets its arguments, and may be async.
+        """
+        if not callable(function):
+            raise TypeError(f"the stub is {function!r:.80}; it must be a function")
+        if not isinstance(task, str | TaskFunction):
+            raise TypeError(f"the task is {task!r:.80}; it must be a task function or a task's name")
+        if not isinstance(task, str):
+            self._register(task._app)
+        self._stubs.add(task if isinstance(task, str) else task.name, function)
+
+    def _timers_for(self, duration: Duration) -> Iterator[None]:
+        """Yield now, at each timer, and at the end."""
+        end_ms = self.clock.now_ms() + duration_ms(duration, "run_for")
+        self._resume_parked()
+        for _ in range(TIMERS_MAX):
+            yield
+            due_ms = min(
+                filter(None, (self._broker.next_timer_ms(), self._next_run_ms())), default=end_ms + 1
+            )
+            if due_ms > end_ms and self.clock.now_ms() >= end_ms:
+                return
+            self._advance_to(min(due_ms, end_ms))
+        raise RuntimeError(f"{TIMERS_MAX} timers have fired within {duration}; run for a shorter time")
+
+    def _advance_to(self, due_ms: int) -> None:
+        self.advance(timedelta(milliseconds=max(0, due_ms - self.clock.now_ms())))
+
     def _timers(self, handle: Handle[Any], within: Duration) -> Iterator[None]:
         """Yield now, and then at each timer until the task and its compensations have ended."""
         limit_ms = self.clock.now_ms() + duration_ms(within, "within")
@@ -270,7 +314,7 @@ class AppUnderTest:
             if due_ms is None or due_ms > limit_ms:
                 when = "and no timer is set" if due_ms is None else f"within {within}"
                 raise AssertionError(self._describe_stall(info, when))
-            self.advance(timedelta(milliseconds=max(0, due_ms - self.clock.now_ms())))
+            self._advance_to(due_ms)
         raise RuntimeError(f"{TIMERS_MAX} timers have fired and the task has not ended: does it loop?")
 
     def _check_not_parked(self, task_id: str) -> None:
@@ -356,6 +400,9 @@ class AppUnderTest:
         """Like `assert_sent`, but the task must have completed."""
         return self._assert_any(task, args, kwargs, status="completed")
 
+    def _check_stubs(self) -> None:
+        self._stubs.check_names(lambda: [each.task_type for each in self.tasks()])
+
     def close(self) -> None:
         """Close the sync resources and the blocking client. Use `aclose` for a running loop's client."""
         for app in self._apps.values():
@@ -413,7 +460,7 @@ class AppUnderTest:
                 return ran
             self._finish_ticks()
             served = Registry({name: definition for name, (_, definition) in registry.items()})
-            if not (deliveries := await claimer.claim(served, self._code_of(served))):
+            if not (deliveries := await claimer.claim(served, self._code_of())):
                 return ran
             entry = registry.get(deliveries[0].task_type) or registry[FALLBACK_NAME]
             ran += await self._run_claimed(claimer, *entry, deliveries, call_sync)
@@ -421,9 +468,9 @@ class AppUnderTest:
                 return ran
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 
-    def _code_of(self, served: Registry) -> str:
+    def _code_of(self) -> str:
         """Return the `Register.code`. If a task has another function now, parked tasks resume."""
-        functions = {name: definition.function for name, definition in served.items()}
+        functions = {name: definition.function for name, (_, definition) in self._own_registry().items()}
         if any(self._served.get(name, each) is not each for name, each in functions.items()):
             self._deploys += 1
             self._resume_parked()
@@ -458,7 +505,7 @@ class AppUnderTest:
                 ran.append(self._finished.read(ids.to_text(delivery.task_id)))
                 (self._parked.add if own.park_reason else self._parked.discard)(ran[-1].task_id)
                 if own.cause in (Cause.ERROR, Cause.FATAL) or own.park_reason:
-                    self._failures.append(_failure(ran[-1], own))
+                    self._failures.append(_failure(ran[-1], own, definition))
         return ran
 
     async def _start_apps(self, hooks: AsyncExitStack) -> None:
@@ -482,7 +529,10 @@ class AppUnderTest:
             self.advance(0)
 
     def _registry(self) -> dict[str, tuple[App, Definition]]:
-        """Map each task type to its App and definition."""
+        """Map each task type to its App and the definition that runs it."""
+        return self._stubs.apply(self._own_registry(), self._apps.values())
+
+    def _own_registry(self) -> dict[str, tuple[App, Definition]]:
         return {
             name: (app, definition)
             for app in self._apps.values()
@@ -497,12 +547,12 @@ class AppUnderTest:
             self._missing_limits[definition] = MissingLimits(app.registry())
         self._missing_limits[definition].check(deliveries)
         if definition.batch is None:
-            context: TaskContext = PollingContext(deliveries[0], self._progress, self.clock, self.client)
+            context: RunningTask = PollingContext(deliveries[0], self._progress, self._broker, self.client)
         else:
-            context = TaskContext(
+            context = RunningTask(
                 pack_batch(deliveries), self._progress, self.clock, self.clock.monotonic_ms()
             )
-        if CURRENT.get(None) is None:
+        if RUNNING.get(None) is None:
             note_own_streams()  # pytest replaces them from test to test
         capture_task_logs()
         payload = context.delivery.payload
@@ -553,6 +603,8 @@ class AppUnderTest:
         return "it is due; tq_app.drain() runs it"
 
 
-def _failure(sent: Sent, result: AttemptResult) -> TaskFailed:
+def _failure(sent: Sent, result: AttemptResult, definition: Definition) -> TaskFailed:
     text, cause = f"{describe_call(sent)} failed: {result.error}", Cause(result.cause).name.lower()
-    return TaskFailed(text, task_id=sent.task_id, status=sent.status, cause=cause, error=result.error)
+    failure = TaskFailed(text, task_id=sent.task_id, status=sent.status, cause=cause, error=result.error)
+    failure._exception = result.exception
+    return typed(failure, definition.types, definition.encryption)

@@ -6,12 +6,10 @@ import warnings
 from contextlib import suppress
 from typing import cast
 
-from tq import ids
-from tq.app.batch_policy import BatchPolicy
-from tq.app.definition import Registry
-from tq.client.transport.aio_connection import ClientConnection
+from tq.app.tasks.batch_policy import BatchPolicy
+from tq.app.tasks.definition import Registry
+from tq.client.aio.connection import ClientConnection
 from tq.errors import LeaseLost
-from tq.limits import CLAIM_TASKS_MAX, HEARTBEAT_MS_MAX, NAMES_MAX
 from tq.messages import (
     SETTLED_UNKNOWN_LIMIT,
     Claim,
@@ -28,14 +26,15 @@ from tq.messages import (
     Register,
     Settle,
     Settled,
-    SettleItem,
 )
+from tq.model import ids
+from tq.model.limits import CLAIM_TASKS_MAX, HEARTBEAT_MS_MAX, NAMES_MAX
 from tq.version import VERSION
-from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.batches.backlog import Backlog
 from tq.worker.declared_options import task_options
 from tq.worker.diagnostics.compensated_failures import CompensatedFailures
 from tq.worker.link.result_sender import LeaseKey, describe_unknown_limit
+from tq.worker.results import DONE, AttemptResult
 
 NAME = "tq.testing"
 
@@ -53,6 +52,8 @@ class Claimer:
         self._compensated_failures = compensated_failures
         self._received: list[Delivery] = []
         self._recalled: set[LeaseKey] = set()
+        self._announced: tuple[str, frozenset[str]] | None = None
+        """The code and the task types of the last claim. Other ones can make tasks due by registering."""
 
     async def open(self, address: str) -> None:
         self._connection = await ClientConnection.open(
@@ -65,7 +66,11 @@ class Claimer:
 
     async def claim(self, served: Registry, code: str) -> list[Delivery]:
         """Return one task, one batch or nothing. Batches come last, so that they fill up."""
-        queues = await self._queues_to_serve(served)
+        due_queues = await self._due_queues(served)
+        announced, self._announced = self._announced, (code, frozenset(served))
+        if not due_queues and announced == self._announced:
+            return []
+        queues = tuple(dict.fromkeys((*served.queues, *due_queues)))[:NAMES_MAX]
         sessions = [(task_types, each.batch) for each, task_types in served.batch_types.items()]
         if served.ordinary_types:
             # A fallback's session would also receive the items of batches.
@@ -88,6 +93,7 @@ class Claimer:
                     parks_on_deploys=parks_on_deploys,
                     deploy_exceptions=deploy_exceptions,
                     task_options=task_options(served, task_types),
+                    loads_results=True,
                 )
             )
             if deliveries := await (self._claim(1) if batch is None else self._claim_batch(batch)):
@@ -103,15 +109,8 @@ class Claimer:
     ) -> None:
         """Sends one request each, because together they may exceed a frame."""
         for delivery, result in outcomes:
-            item = SettleItem(
-                delivery.task_id,
-                delivery.token,
-                *result[:-2],
-                None if result.cause == DONE else progress,
-                failed_steps,
-                result.park_reason,
-                result.is_unintended,
-            )
+            report = None if result.cause == DONE else progress
+            item = result.as_item((delivery.task_id, delivery.token), report, failed_steps)
             try:
                 reply = cast("Settled", await self._connection.request(Settle((item,))))
             except LeaseLost:
@@ -157,14 +156,16 @@ class Claimer:
         elif isinstance(push, Recall):
             self._recalled.update(push.leases)
 
-    async def _queues_to_serve(self, served: Registry) -> tuple[str, ...]:
-        """Return the declared queues, and any other in which a task of a known type is due."""
-        queues, after = dict.fromkeys(served.queues), ""
+    async def _due_queues(self, served: Registry) -> list[str]:
+        """Return the queues in which a task may be due: any declared one, or one with a known type."""
+        queues, after = [], ""
         while True:
             page = cast("Queues", await self._connection.request(ListQueues(after)))
             for stats, task_types in page.queues:
-                if any(each.pending and each.task_type in served for each in task_types):
-                    queues[stats.queue] = None
+                if (stats.pending and stats.queue in served.queues) or any(
+                    each.pending and each.task_type in served for each in task_types
+                ):
+                    queues.append(stats.queue)
             if not page.omitted_queues:
-                return tuple(queues)[:NAMES_MAX]
+                return queues
             after = page.queues[-1].stats.queue

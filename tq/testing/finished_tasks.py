@@ -7,16 +7,17 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import NamedTuple
 
-from tq.app.definition import Definition
+from tq.app.tasks.definition import Definition
 from tq.app.values.encrypted_text import decrypt_reply
 from tq.app.values.encryption import DecryptionFailed
 from tq.app.values.object_store import OffloadFailed
 from tq.app.values.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.values.stored import from_stored
 from tq.client.info import TaskInfo
-from tq.client.sync import Client
+from tq.client.sync.client import Client
 from tq.errors import BadRequest, TaskNotFound
-from tq.workflow import WORKFLOW_QUEUE
+from tq.model.task import CANCELLED, DEAD_LETTER, EXPIRED, STATUS_OF_STATE
+from tq.workflows.tree import WORKFLOW_QUEUE
 
 PAGE = 1_000
 FIRST_PAGE = 10
@@ -63,10 +64,11 @@ class FinishedTasks:
         ]
         return [each for each in found if each.task_id in matching or status in ("", each.status)]
 
-    def catch_up(self) -> None:
+    def catch_up(self, has_tasks: Callable[[int], bool]) -> None:
         """Record the new tasks and those that ended without running. `read` has recorded the others."""
         self._add_new()
-        for status in ("dead_letter", "cancelled", "expired"):
+        for state in filter(has_tasks, (DEAD_LETTER, CANCELLED, EXPIRED)):
+            status = STATUS_OF_STATE[state]
             for each in self._list(status=status):
                 if self._known.get(each.task_id, each).status != status:
                     self._refresh(each.task_id)

@@ -25,7 +25,7 @@ from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 from tq.messages import CreateNamespace, Reply
-from tq.parsing import Duration, duration_ms
+from tq.model.parsing import Duration, duration_ms
 from tq.testing.real_time import with_real_time
 
 START_SECONDS = 10.0
@@ -105,6 +105,14 @@ class MemoryBroker:
 
         return self._in_thread(read())
 
+    def is_unfinished(self, task_id: bytes) -> bool:
+        """Whether a task of the default namespace is unfinished. It is cheaper than a request."""
+        return task_id in self._backend._state.live_tasks
+
+    def has_tasks(self, state: int) -> bool:
+        """Whether a task of the default namespace is in this state. It is cheaper than a request."""
+        return self._backend._state.totals[state] > 0
+
     # Internals
 
     def _run(self) -> None:
@@ -121,7 +129,8 @@ class MemoryBroker:
         disk = DiskThread(self._loop, self._fatal)
         disk.start()
         events = EventBus(EVENTS_KEPT)
-        settings = EngineSettings(queue_depth_threshold=Limits().queue_depth_max)
+        # A drain waits for each reply, and a commit costs no fsync, so no command should linger.
+        settings = EngineSettings(queue_depth_threshold=Limits().queue_depth_max, wal_sync_interval_ms=1)
         self._backend = backend = NativeBackend(
             MemoryStore(), MemoryLog(), disk, self.clock, self._loop, settings, self._fatal, events
         )

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tq.app.connection import AppConnection
-from tq.app.context import CURRENT
 from tq.app.hints import warn_once
+from tq.app.running import RUNNING
+from tq.app.sending.connection import AppConnection
 from tq.client.environment import DEFAULT_BROKER
-from tq.namespaces import DEFAULT_NAMESPACE
-from tq.parsing import namespace_in
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.parsing import namespace_in
 
 REFUSAL = (
     "under tq_app, the test's one namespace is at tq_app.address, without a path; "
@@ -32,7 +32,7 @@ class SingleNamespace:
     def admit(self, app: AppConnection) -> None:
         """Fail the test if the App is in another namespace than an earlier one."""
         settings = app.dialing()
-        if settings["addresses"] == DEFAULT_BROKER and CURRENT.get(None) is not None:
+        if settings["addresses"] == DEFAULT_BROKER and RUNNING.get(None) is not None:
             return  # in a task, an App without an address follows the worker
         api_key = settings["api_key"] or ""
         name = namespace_in(settings["addresses"]) or ("" if api_key else DEFAULT_NAMESPACE)

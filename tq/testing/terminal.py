@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from tq.client import stalled_waits
-from tq.client.sync import Client
+from tq.client.sync.client import Client
 from tq.errors import TqError
 from tq.testing import waits
 

@@ -9,7 +9,7 @@ from hashlib import blake2b
 from itertools import islice
 from pathlib import Path
 
-from tq.app.definition import Definition
+from tq.app.tasks.definition import Definition
 from tq.app.values.classes import underlying
 
 FILES_MAX = 10_000

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from string import Formatter
 
-from tq.app.definition import TRIAL_ID, Definition, Registry
-from tq.app.key_templates import key_signature
+from tq.app.tasks.definition import Definition, Registry
+from tq.app.tasks.key_templates import key_signature
 from tq.client.flow import Rate, listed
 from tq.clock import SystemClock
-from tq.limits import DECLARED_DEFAULTS_MAX, TEXT_CHARS_MAX
 from tq.messages.declared import DeclaredOptions
-from tq.parsing import duration_ms
+from tq.model.limits import DECLARED_DEFAULTS_MAX, TEXT_CHARS_MAX
+from tq.model.parsing import duration_ms
 from tq.protocol.fields import FieldError
 from tq.protocol.schemas import schema_of
 
@@ -32,7 +32,7 @@ def task_options(registry: Registry, task_types: tuple[str, ...]) -> tuple[Decla
 
 def _options_of(task_type: str, definition: Definition) -> DeclaredOptions:
     options = definition.options
-    spec = options.task(definition.name, b"", new_id=TRIAL_ID, clock=SystemClock()).spec_with(b"")
+    spec = options.spec(definition.name, b"", new_id=b"", clock=SystemClock())
     literal_name = definition.name.replace("{", "{{").replace("}", "}}")
     expires = options.expires_after
     declared = DeclaredOptions(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 
-from tq.worker.attempt import DONE, AttemptResult
+from tq.worker.results import DONE, AttemptResult
 
 
 class DeferredResult(AttemptResult):

@@ -1,6 +1,6 @@
 """The public API for running a worker inside another program's event loop."""
 
-from tq.parsing import Address
+from tq.model.parsing import Address
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, Worker, WorkerOptions
 

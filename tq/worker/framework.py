@@ -11,13 +11,13 @@ from typing import NamedTuple, Protocol
 
 from tq.app.app import App
 from tq.app.context import TaskContext
-from tq.app.definition import ExecutorKind
-from tq.app.parameters import parameters_of
+from tq.app.tasks.definition import ExecutorKind
+from tq.app.tasks.parameters import parameters_of
 from tq.messages import Delivery, QueueOrder
-from tq.parameters import Parameters
-from tq.worker.attempt import AttemptResult, truncate_error
+from tq.model.parameters import Parameters
 from tq.worker.deferred import DeferredResult
-from tq.worker.redirection import redirect_output
+from tq.worker.output.redirection import redirect_output
+from tq.worker.results import AttemptResult, truncate_error
 
 __all__ = [
     "AttemptResult",

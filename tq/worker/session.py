@@ -15,21 +15,21 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from tq import ids
-from tq.app.connection import ConnectionSettings
+from tq.app.sending.connection import ConnectionSettings
 from tq.clock import SystemClock
 from tq.errors import BrokerUnavailable, TqError
 from tq.host import new_worker_loop
-from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
 from tq.messages import Delivery, Drain, QueueOrder
+from tq.model import ids
+from tq.model.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
 from tq.version import VERSION
-from tq.worker.attempt import DONE, AttemptResult
-from tq.worker.cli.settings import connect_options
 from tq.worker.link.claims import ClaimSender
 from tq.worker.link.connection import WorkerIdentity
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.session_prefetch import SessionPrefetch
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
+from tq.worker.results import DONE, AttemptResult
+from tq.worker.settings import connect_options
 
 __all__ = ["FLUSH_SECONDS", "LeaseKey", "QueueOrder", "Session", "SessionListener"]
 

@@ -10,14 +10,14 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from tq.app.app import App
-from tq.app.connection import ConnectionSettings
 from tq.app.loading import load_app
+from tq.app.sending.connection import ConnectionSettings
 from tq.client.role import declare_worker_process
 from tq.client.tls import TlsFiles, following_context
-from tq.credentials import masked_repr
-from tq.parsing import namespace_in, parse_location
+from tq.model.credentials import masked_repr
+from tq.model.parsing import namespace_in, parse_location
 from tq.worker.diagnostics.crash_file import install_fault_handler
-from tq.worker.output import application_logging
+from tq.worker.output.capture import application_logging
 
 INDEX_VARIABLE = "TQ_PROCESS_INDEX"
 """Numbers a process among its siblings, so that an App can choose a GPU or a port when it is imported."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, STEPS, Ask, Caller, increment
 from tq import App, current
-from tq.app.task_function import TaskFunction
+from tq.app.tasks.function import TaskFunction
 
 app = App(os.environ["PEERS_ADDRESS"])
 

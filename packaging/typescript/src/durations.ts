@@ -1,4 +1,4 @@
-/** Durations, in the forms that `tq.parsing` takes. */
+/** Durations, in the forms that `tq.model.parsing` takes. */
 
 import { BadRequest } from "./errors.js";
 import { show, warnOnce } from "./text.js";

@@ -18,18 +18,21 @@ export class TaskFailed extends TqError {
   readonly status: string;
   /** Why the last attempt ended, such as `error` or `timeout`. Empty if the task never ran. */
   override readonly cause: string;
+  /** The error that the task threw, if any, with its `name`, `message` and plain properties. */
+  declare readonly exception?: Error & Record<string, unknown>;
   /** The worker's error text, with its stack. */
   readonly error: string;
 
   constructor(
     message: string,
-    details: Partial<Record<"taskId" | "status" | "cause" | "error", string>> = {},
+    details: Partial<Pick<TaskFailed, "taskId" | "status" | "cause" | "exception" | "error">> = {},
   ) {
     super(message);
     this.taskId = details.taskId ?? "";
     this.status = details.status ?? "";
     this.cause = details.cause ?? "";
     this.error = details.error ?? "";
+    if (details.exception) this.exception = details.exception;
   }
 }
 

@@ -37,7 +37,7 @@ export type { CallOptions, Retry, TaskOptions } from "./sending/options.js";
 export type { ReadOptions } from "./sending/reading.js";
 export type { ScheduleOptions } from "./sending/schedules.js";
 export { type SendOptions, Task } from "./sending/task.js";
-export { chain, group, Workflow, type WorkflowOptions } from "./sending/workflows.js";
+export { chain, group, type SharedOptions, Workflow, type WorkflowOptions } from "./sending/workflows.js";
 export type { TlsOptions } from "./transport/settings.js";
 export type { Saved } from "./values/saved.js";
 export type { Schema } from "./values/schemas.js";

@@ -22,6 +22,7 @@ interface Span {
   spanContext(): { traceId: string; spanId: string; traceFlags: number };
   setAttribute(name: string, value: string): void;
   setStatus(status: { code: number; message: string }): void;
+  addEvent(name: string, attributes: Carrier): void;
   end(): void;
 }
 
@@ -51,21 +52,33 @@ const ACCESSOR = {
 };
 
 /** Send within a producer span. `send` passes each task through `withTrace`. */
-export function traceSend<T>(first: TaskSpec | undefined, count: number, send: () => Promise<T>): Promise<T> {
-  const api = providers();
+export function traceSend<T>(tasks: TaskSpec[], send: () => Promise<T>): Promise<T> {
+  const [api, [first], count] = [providers(), tasks, tasks.length];
   if (!api || !first) return send();
   const attributes = {
     ...attributesOf(first, "submit", "send"),
     ...(count > 1 && { "messaging.batch.message_count": count, "messaging.message.id": undefined }),
   };
+  const isMixed = tasks.some(({ taskType }) => taskType !== first.taskType);
+  return inSpan(api, isMixed ? "submit" : `submit ${first.taskType}`, { kind: PRODUCER, attributes }, send);
+}
+
+/** Call a step's function within a span. The step's name often holds an item, so it does not name the span. */
+export function traceStep(name: string, work: () => unknown): () => unknown {
+  const api = providers();
+  if (!api) return work;
+  const options = { attributes: { "tq.step": name } };
+  return () => inSpan(api, `step ${work.name || "<anonymous>"}`, options, async () => await work());
+}
+
+function inSpan<T>(api: Providers, name: string, options: object, work: () => Promise<T>): Promise<T> {
   const parent = api.context.active();
-  const span = api.trace
-    .getTracer("tq", VERSION)
-    .startSpan("tq.submit", { kind: PRODUCER, attributes }, parent);
+  const span = api.trace.getTracer("tq", VERSION).startSpan(name, options, parent);
   return api.context
-    .with(parent.setValue(SPAN, span), send)
+    .with(parent.setValue(SPAN, span), work)
     .catch((error: unknown) => {
-      markFailed(span, error instanceof Error ? error.name : "Error");
+      const type = error instanceof Error ? error.name : "Error";
+      if (type !== "Snooze") markFailed(span, type);
       throw error;
     })
     .finally(() => span.end());
@@ -95,8 +108,16 @@ export function withTrace(task: TaskSpec): TaskSpec {
   return fits ? { ...task, metadata } : task;
 }
 
+/** The class and the stack of an error, without its message. */
+export interface Thrown {
+  type: string;
+  frames: string;
+}
+
+export type EndSpan = (cause: number, thrown: Thrown | undefined) => void;
+
 /** Start an attempt in a consumer span, a child of its sender's. Returns a function that ends it with a Cause. */
-export function traceRun(delivery: Delivery, start: () => void): ((cause: number) => void) | undefined {
+export function traceRun(delivery: Delivery, start: () => void): EndSpan | undefined {
   const api = providers();
   if (!api) {
     start();
@@ -104,12 +125,17 @@ export function traceRun(delivery: Delivery, start: () => void): ((cause: number
   }
   const attributes = { ...attributesOf(delivery, "run", "process"), "tq.attempt": delivery.attempt };
   const parent = senderContext(api, delivery.metadata);
-  const span = api.trace.getTracer("tq", VERSION).startSpan("tq.run", { kind: CONSUMER, attributes }, parent);
+  const span = api.trace
+    .getTracer("tq", VERSION)
+    .startSpan(`run ${delivery.taskType}`, { kind: CONSUMER, attributes }, parent);
   api.context.with(parent.setValue(SPAN, span), start);
-  return (cause) => {
+  return (cause, thrown) => {
     const [name = ""] = Object.entries(Cause).find(([, number]) => number === cause) ?? [];
     span.setAttribute("tq.outcome", name.toLowerCase());
-    if (["ERROR", "TIMEOUT", "FATAL"].includes(name)) markFailed(span, name.toLowerCase());
+    if (thrown && ["ERROR", "FATAL"].includes(name)) {
+      markFailed(span, thrown.type);
+      span.addEvent("exception", { "exception.type": thrown.type, "exception.stacktrace": thrown.frames });
+    } else if (["ERROR", "TIMEOUT", "FATAL"].includes(name)) markFailed(span, name.toLowerCase());
     span.end();
   };
 }

@@ -9,6 +9,7 @@ import { z } from "zod";
 
 import { gate, reaches, until } from "./serving.mjs";
 
+const START = { start: true };
 const echo = (message) => message.reply(message.value);
 
 /** A handler that gives each message to `handle`, and ends at "bye". */
@@ -69,14 +70,14 @@ describe("asking", { concurrency: true }, () => {
       answering((message) => (message.value ? echo(message) : message.reject("empty"))),
     );
 
-    assert.deepEqual(await Promise.all([1, 2, 3].map((n) => session.ask("say", n))), [1, 2, 3]);
+    assert.deepEqual(await Promise.all([1, 2, 3].map((n) => session.ask("say", n, START))), [1, 2, 3]);
     await assert.rejects(
-      session.ask("say"),
+      session.ask("say", null, START),
       (error) => error instanceof tq.Rejected && error.reason === "empty",
     );
-    assert.equal(await session.ask("say", "7", { schema: z.coerce.number() }), 7);
-    await assert.rejects(session.ask("say", "7", { schema: z.number() }), tq.InvalidInput);
-    await assert.rejects(session.ask("say", "bye"), tq.NoReply);
+    assert.equal(await session.ask("say", "7", { schema: z.coerce.number(), start: true }), 7);
+    await assert.rejects(session.ask("say", "7", { schema: z.number(), start: true }), tq.InvalidInput);
+    await assert.rejects(session.ask("say", "bye", START), tq.NoReply);
   });
 
   test("a key names the message as it does in Python", async (t) => {
@@ -101,7 +102,7 @@ describe("asking", { concurrency: true }, () => {
       return answering((message) => (heard.push(message.value), message.reply(heard)))(input, ctx);
     });
 
-    const handle = await session.signal("say", 1, { key: "a" });
+    const handle = await session.signal("say", 1, { key: "a", start: true });
     await handle.ask("say", 2, { key: "b" });
     for (const receiver of [session, handle]) {
       for (const key of ["a", "b"]) await receiver.signal("say", "again", { key });
@@ -134,11 +135,14 @@ describe("asking", { concurrency: true }, () => {
     const schemas = { say: z.object({ count: z.number().default(1) }), big: z.string().transform(BigInt) };
     const { session } = serve(t, answering(echo, schemas));
 
-    await assert.rejects(session.ask("say", { count: "2" }), {
+    await assert.rejects(session.ask("say", { count: "2" }, START), {
       reason: /does not fit its schema: value\.count/,
     });
-    await assert.rejects(session.ask("big", "x"), { reason: /SyntaxError/ });
-    assert.deepEqual([await session.ask("say", {}), await session.ask("big", "2")], [{ count: 1 }, 2]);
+    await assert.rejects(session.ask("big", "x", START), { reason: /SyntaxError/ });
+    assert.deepEqual(
+      [await session.ask("say", {}, START), await session.ask("big", "2", START)],
+      [{ count: 1 }, 2],
+    );
   });
 
   test("a closed task refuses signals until it has ended, and then another starts", async (t) => {
@@ -154,10 +158,10 @@ describe("asking", { concurrency: true }, () => {
 
     await assert.rejects(first.ask("say"), { name: "InvalidStatus", message: /has closed/ });
     await assert.rejects(
-      session.signal("say", 1, { timeout: "50ms" }),
+      session.signal("say", 1, { timeout: "50ms", start: true }),
       /no other task could start within 0.05 s/,
     );
-    const asking = session.ask("say", 1, { timeout: null });
+    const asking = session.ask("say", 1, { timeout: null, start: true });
     open.open();
 
     assert.notEqual(await asking, first.id);
@@ -165,22 +169,22 @@ describe("asking", { concurrency: true }, () => {
 
   test("uniqueTtl is named at once", async (t) => {
     const { session } = serve(t, answering(echo), { uniqueTtl: "1d" });
-    await (await session.signal("say", "bye")).result();
+    await (await session.signal("say", "bye", START)).result();
 
-    await assert.rejects(session.signal("say", 1, { timeout: null }), /uniqueTtl/);
+    await assert.rejects(session.signal("say", 1, { timeout: null, start: true }), /uniqueTtl/);
   });
 
   test("a bad call starts no task", async () => {
     const [app, taskId] = [new tq.App(), randomUUID()];
     const session = app.external("unserved", { unique: "{user}" }).s({ user: taskId }, { taskId });
     const calls = [
-      [() => session.ask("say", 1, { key: "" }), /key is ''/],
-      [() => session.ask("say", 1, { key: "k".repeat(201) }), /1 to 200/],
-      [() => session.ask(""), /name is ''/],
-      [() => session.ask("say", 1, { schema: Number }), /Standard Schema/],
-      [() => session.ask("say", 1, { timeout: "soon" }), /timeout/],
-      [() => session.signal("say", 1, { key: "" }), /key is ''/],
-      [() => session.signal("say", new Error()), /the signal 'say'/],
+      [() => session.ask("say", 1, { key: "", start: true }), /key is ''/],
+      [() => session.ask("say", 1, { key: "k".repeat(201), start: true }), /1 to 200/],
+      [() => session.ask("", null, START), /name is ''/],
+      [() => session.ask("say", 1, { schema: Number, start: true }), /Standard Schema/],
+      [() => session.ask("say", 1, { timeout: "soon", start: true }), /timeout/],
+      [() => session.signal("say", 1, { key: "", start: true }), /key is ''/],
+      [() => session.signal("say", new Error(), START), /the signal 'say'/],
       [() => tq.chain(session).ask("say"), /chain or group/],
       [() => app.external("unserved").s({}, { taskId }).signal("say"), /has no unique key/],
     ];
@@ -212,8 +216,8 @@ describe("asking", { concurrency: true }, () => {
       message.reply("x".repeat(message.value)).catch(({ name }) => message.reject(name));
     const { session } = serve(t, answering(sized));
 
-    await assert.rejects(session.ask("say", 2 ** 21), { reason: "PayloadTooLarge" });
-    assert.equal(await session.ask("say", 1), "x");
+    await assert.rejects(session.ask("say", 11 * 2 ** 20, START), { reason: "PayloadTooLarge" });
+    assert.equal(await session.ask("say", 1, START), "x");
   });
 
   test("large values and replies are offloaded", async (t) => {
@@ -229,16 +233,16 @@ describe("asking", { concurrency: true }, () => {
     );
     const large = "x".repeat(2 ** 21);
 
-    assert.ok((await session.ask("say", large)) === `${large}!`);
+    assert.ok((await session.ask("say", large, START)) === `${large}!`);
   });
 
   test("a second answer is ignored with a warning, and a plain signal needs none", async (t) => {
     const twice = async (message) => (await echo(message), message.reject("late"));
     const { session, log } = serve(t, answering(twice));
 
-    assert.equal(await session.ask("say", 1), 1);
-    await session.signal("say", 2);
-    await (await session.signal("say", "bye")).result();
+    assert.equal(await session.ask("say", 1, START), 1);
+    await session.signal("say", 2, START);
+    await (await session.signal("say", "bye", START)).result();
 
     assert.deepEqual(log, [
       "answer_ignored: the message 'say' already has an answer, so its caller does not get this one",
@@ -252,7 +256,7 @@ describe("asking", { concurrency: true }, () => {
     ).session;
     const { session, log } = serve(t, async (_, ctx) => {
       const error = await ctx
-        .step("add", () => other.ask("say", 1, { key: ctx.taskId }))
+        .step("add", () => other.ask("say", 1, { key: ctx.taskId, start: true }))
         .catch((error) => error);
       await ctx.waitForSignal("go");
       return error instanceof tq.Rejected && error.reason;
@@ -277,7 +281,7 @@ describe("a deploy", { concurrency: true }, () => {
   for (const verb of ["ask", "signal"]) {
     test(`of a stricter schema parks a task that has used the value of ${verb}`, async (t) => {
       const { session, deploy, logged } = serve(t, replying("old"));
-      await session[verb]("say", 1);
+      await session[verb]("say", 1, START);
       const handle = await session.send();
       await reaches(handle, "blocked");
 
@@ -295,7 +299,7 @@ describe("a deploy", { concurrency: true }, () => {
       t,
       once((ctx) => ctx.waitForSignal("say")),
     );
-    await assert.rejects(session.ask("say", 1, { key: "k", timeout: 0 }), tq.TimeoutError);
+    await assert.rejects(session.ask("say", 1, { key: "k", timeout: 0, start: true }), tq.TimeoutError);
     await logged(/message_not_answered/);
     const handle = await session.send();
     await reaches(handle, "blocked");
@@ -339,9 +343,9 @@ describe("with the test helper", () => {
     });
     const session = task.s({ user: "ann" });
     broker.connect(app);
-    const handle = await session.signal("say", "one");
-    await session.signal("say", 2);
-    await session.signal("stop");
+    const handle = await session.signal("say", "one", START);
+    await session.signal("say", 2, START);
+    await session.signal("stop", null, START);
     await broker.serve(app);
 
     assert.equal(await broker.finish(handle), 2);

@@ -277,7 +277,7 @@ test("many values are all stored before the task completes", async (t) => {
 test("tq's own errors never reach the handler", async (t) => {
   const mistakes = {
     "its result is a WeakMap": (ctx) => ctx.step("post", () => new WeakMap()),
-    "its result takes more than 1048576 bytes": (ctx) => ctx.step("post", () => "x".repeat(2 << 20)),
+    "its result takes more than 10485760 bytes": (ctx) => ctx.step("post", () => "x".repeat(11 << 20)),
     "the value is a WeakMap": (ctx) => ctx.step("post", () => ctx.emit(new WeakMap())),
     "its duration is 'soon'": (ctx) => ctx.sleep("nap", "soon"),
     "its name is ''": (ctx) => ctx.step("", () => 1),
@@ -308,7 +308,7 @@ test("an uncaught timeout or failed child is not retried, and a manual retry res
   });
   await assert.rejects(resultOf(tasks.waiter), { cause: "fatal", message: /TimeoutError/ });
   const handle = await tasks.parent.send();
-  await assert.rejects(handle.result(), { cause: "fatal", message: /broken/ });
+  await assert.rejects(handle.result(), ({ exception }) => `${exception}` === "Fatal: broken");
   isBroken = false;
   await handle.retry();
   assert.equal(await handle.result(), "recovered");

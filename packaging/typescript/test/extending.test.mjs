@@ -152,7 +152,12 @@ test("a trace and its baggage continue from a send through a task to its child",
   t.after(() => [trace, context, propagation].forEach((api) => api.disable()));
   const [{ task, work }, inChild] = [setUp(t), gate()];
   const child = task("child", () => inChild.open(propagation.getActiveBaggage()?.getEntry("tenant").value));
-  const parent = task("parent", (_, ctx) => ctx.call("child", child.s()).then(() => assert.fail("s3cret")));
+  const quote = () => 1;
+  const parent = task("parent", async (_, ctx) => {
+    await ctx.step("quote 7", quote);
+    await ctx.call("child", child.s());
+    assert.fail("s3cret");
+  });
   const plain = task("plain", () => trace.getActiveSpan().spanContext().traceId);
   const baggage = propagation.setBaggage(
     context.active(),
@@ -165,16 +170,20 @@ test("a trace and its baggage continue from a send through a task to its child",
   });
 
   const spans = exporter.getFinishedSpans();
-  const label = (span) => span && `${span.name} ${span.attributes["tq.task_type"]}`;
+  const label = (span) => span?.name;
   const parentOf = (span) =>
     spans.find((each) => each.spanContext().spanId === span.parentSpanContext.spanId);
   assert.equal(await inChild, "acme");
   assert.ok(spans.every((span) => span.spanContext().traceId === traceId));
-  assert.equal(label(parentOf(spans.find((span) => label(span) === "tq.run child"))), "tq.run parent");
+  assert.equal(label(parentOf(spans.find((span) => label(span) === "run child"))), "run parent");
   assert.deepEqual(
     [label(parentOf(spans.at(-1))), spans.at(-1).status],
-    ["tq.submit parent", { code: 2, message: "error" }],
+    ["submit parent", { code: 2, message: "AssertionError" }],
   );
+  const [step, ...others] = spans.filter((span) => span.attributes["tq.step"] === "quote 7");
+  assert.deepEqual([step.name, label(parentOf(step)), others], ["step quote", "run parent", []]);
+  assert.equal(spans.at(-1).events[0].attributes["exception.type"], "AssertionError");
+  assert.doesNotMatch(JSON.stringify(spans.map((span) => span.events)), /s3cret/);
   assert.notEqual(await resultOf(plain), traceId);
 
   propagation.disable();

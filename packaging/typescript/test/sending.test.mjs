@@ -112,7 +112,7 @@ test("calls and groups that need several requests are split", async (t) => {
   assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [3 << 20, 4 << 20, 5 << 20]);
   const handle = await tq.group(Array(1_500).fill(size.s({ data: "ab" }))).send();
   assert.deepEqual(await handle.result(), Array(1_500).fill(2));
-  assert.deepEqual(await handle.progress(), { done: 1_500, total: 1_500, fraction: 1, text: "" });
+  assert.deepEqual(await handle.progress(), { done: 1_500, total: 1_500, failed: 0, fraction: 1, text: "" });
 });
 
 test("a call that has its first argument cannot follow a task", async () => {
@@ -161,7 +161,7 @@ test("a unique task may send itself its own call or a signal, and no other work"
   const [own, queue] = [new tq.App({ logger: { info() {}, warn() {}, error() {} } }), randomUUID()];
   const sends = {
     same: (input) => crawl.send(input),
-    signal: (input) => crawl.s({ ...input, page: 2 }).signal("more", null, { key: "k" }),
+    signal: (input) => crawl.s({ ...input, page: 2 }).signal("more", null, { key: "k", start: true }),
     other: (input) => crawl.send({ ...input, page: 2 }),
     delayed: (input) => crawl.send(input, { delay: "1m" }),
     durable: (input, ctx) => ctx.send("next", crawl.s({ ...input, page: 2 })),

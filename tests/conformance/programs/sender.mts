@@ -56,8 +56,8 @@ const scenarios: Record<string, () => Promise<unknown>> = {
 
   async asking() {
     const [session, line] = [cart.s({ user: randomUUID() }), (sku: string, count = 1) => ({ sku, count })];
-    const seen = [await session.ask("add", line("tea", 2), { key: "first" }), await session.ask("add", line("tea", 9), { key: "first" })];
-    const handle = await session.signal("add", line("milk"));
+    const seen = [await session.ask("add", line("tea", 2), { key: "first", start: true }), await session.ask("add", line("tea", 9), { key: "first", start: true })];
+    const handle = await session.signal("add", line("milk"), { start: true });
     const errorOf = (name: string, value?: object) => handle.ask<never>(name, value).catch((error: Rejected) => error);
     return [
       ...seen,
@@ -67,7 +67,7 @@ const scenarios: Record<string, () => Promise<unknown>> = {
       (await errorOf("leave")).name,
       await handle.result(),
       (await errorOf("leave")).name,
-      await session.ask("add", line("tea"), { key: "first" }),
+      await session.ask("add", line("tea"), { key: "first", start: true }),
     ];
   },
 

@@ -65,8 +65,8 @@ def error_of(ask, *arguments):
 
 def asking():
     session = cart.s(str(uuid.uuid4()))
-    seen = [session.ask("add", Line("tea", count), key="first") for count in (2, 9)]
-    handle = session.signal("add", Line("milk", 1))
+    seen = [session.ask("add", Line("tea", count), key="first", start=True) for count in (2, 9)]
+    handle = session.signal("add", Line("milk", 1), start=True)
     return [
         *seen,
         handle.ask("add", Line("jam", 3)),
@@ -75,7 +75,7 @@ def asking():
         type(error_of(handle.ask, "leave")).__name__,
         handle.result(),
         type(error_of(handle.ask, "leave")).__name__,
-        session.ask("add", Line("tea"), key="first"),
+        session.ask("add", Line("tea"), key="first", start=True),
     ]
 
 

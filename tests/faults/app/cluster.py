@@ -23,7 +23,7 @@ from tq import Client
 from tq.broker.backup.archive import Archive, Generation
 from tq.client.tls import client_context
 from tq.messages import CreateNamespace
-from tq.parsing import to_epoch_ms
+from tq.model.parsing import to_epoch_ms
 
 NODES = ("n1", "n2", "n3")
 DISK_BYTES = 300 * 1024**2

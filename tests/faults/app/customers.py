@@ -99,6 +99,7 @@ class Customers:
         order = Order(*self._choose_id_and_tenant(rng), pages)
         is_approved = rng.choices((True, False, None), (7, 1.5, 1.5))[0]
         cancels = rng.choices(("never", "at any time", "after the review"), (7, 1.5, 1.5))[0]
+        order.will_be_cancelled = cancels != "never"
         path = f"/tenants/{order.tenant}/documents/{order.id}"
 
         self.orders.append(order)

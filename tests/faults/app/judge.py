@@ -37,6 +37,8 @@ class Order:
     reviewed_at: datetime | None = None
     """When the review was acknowledged."""
     is_cancelled: bool = False
+    will_be_cancelled: bool = False
+    """Known from the start, so that a late cancel withdraws no evidence that the campaign has counted."""
     told: Status | None = None
     """The final status that the service reported to the customer."""
     previews: set[int] = field(default_factory=set)
@@ -300,7 +302,8 @@ def _accepted_analyses(history: History) -> list[Entry]:
 
 def _uncancelled_analyses(history: History) -> list[Entry]:
     """Calls for readable pages of documents that nobody cancelled: their outcomes reach the broker."""
-    words = {word for order in history.orders if not order.is_cancelled for word in order.index}
+    orders = (order for order in history.orders if not (order.is_cancelled or order.will_be_cancelled))
+    words = {word for order in orders for word in order.index}
     return [entry for entry in history.ledger if entry.path == "/analyses" and entry.excerpt.strip() in words]
 
 

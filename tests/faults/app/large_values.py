@@ -13,7 +13,7 @@ import tq
 from examples.document_pipeline.app import OFFLOAD_ABOVE_BYTES
 from lab.processes import wait_until
 from tests.faults.app.gates import Gate
-from tq.app.task_function import Sender
+from tq.app.tasks.function import Sender
 
 VALUE_BYTES = OFFLOAD_ABOVE_BYTES + 1
 OBJECTS_PER_TASK = 3

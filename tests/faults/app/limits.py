@@ -12,7 +12,7 @@ from itertools import groupby
 from examples.document_pipeline.fake_vendor import Entry
 from examples.document_pipeline.tasks import BREAKER, CHARACTERS_BURST
 from examples.document_pipeline.vendor import ANALYSES_PER_SECOND, ANALYSES_PER_TENANT, CHARACTERS_PER_SECOND
-from tq.parsing import duration_ms
+from tq.model.parsing import duration_ms
 
 TENANTS = ("acme", "globex", "initech")
 PAGE_CHARS_MAX = 4_000

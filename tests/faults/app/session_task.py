@@ -42,7 +42,7 @@ def handle(ledger, text, position):
         "position": position,
         "attempt": ctx.attempt,
         # A warm wait that gets no outcome ends the run, so any time in one shows that this run has continued.
-        "was_warm": ctx._warmth is not None and ctx._warmth.waited_ms > 0,
+        "was_warm": ctx._running.warmth is not None and ctx._running.warmth.waited_ms > 0,
         "receipt": secrets.token_hex(4),
     }
     with Path(ledger).open("a") as file:

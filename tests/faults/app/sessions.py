@@ -161,15 +161,16 @@ class SessionUsers:
     def _signal(self, session, call):
         """A signal has no key, so it is sent only once. If that fails, it may or may not have arrived."""
         try:
-            call.accepted_by = session.signal("say", call.text, ASK_SECONDS).id
+            call.accepted_by = session.signal("say", call.text, ASK_SECONDS, start=True).id
         except (tq.TqError, TimeoutError) as error:
             if not _is_passing(error):
                 raise
 
     def _ask(self, target, text, key):
+        starting = {"start": True} if isinstance(target, tq.Signature) else {}
         while True:
             try:
-                return target.ask("say", text, ASK_SECONDS, key=key) | {"is_rejection": False}
+                return target.ask("say", text, ASK_SECONDS, key=key, **starting) | {"is_rejection": False}
             except tq.Rejected as rejection:
                 with suppress(json.JSONDecodeError):
                     return json.loads(rejection.reason) | {"is_rejection": True}

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import tq
 from lab.processes import wait_until
-from tq.app.task_function import Sender
+from tq.app.tasks.function import Sender
 
 STARTED, POINT_PASSED, SENT, RESTORED = "started", "point passed", "sent", "restored"
 STREAM = ["before the restore point", "in the lost period", "after the restore"]

@@ -16,11 +16,11 @@ from typing import TypeAlias
 import grpc
 
 from lab.network import NodeAddress
-from tq import ids
 from tq.errors import Outcome
+from tq.model import ids
+from tq.model.task import TaskSpec
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
-from tq.task import TaskSpec
 
 SubmitFunction: TypeAlias = Callable[[NodeAddress, str, TaskSpec], Outcome | None]
 """Takes a namespace, or "" to name none. None = acknowledged."""

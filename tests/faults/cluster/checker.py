@@ -6,8 +6,9 @@ from lab.verification import drained, partial_batches, views_of
 from tests.faults.cluster.history import History
 from tests.faults.cluster.register import Register
 from tests.faults.cluster.workloads import QUEUE
-from tq import AsyncClient, ids
-from tq.task import Cause, State, TaskView
+from tq import AsyncClient
+from tq.model import ids
+from tq.model.task import Cause, State, TaskView
 
 DRAIN_SECONDS_MAX = 90.0
 LEFT_MAX = 3

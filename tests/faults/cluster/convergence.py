@@ -11,7 +11,7 @@ from pathlib import Path
 
 from lab.cluster import Brokers
 from tests.faults.cluster.history import History
-from tq.client.transport.aio_connection import ClientConnection
+from tq.client.aio.connection import ClientConnection
 from tq.errors import TqError
 from tq.messages import Cluster, GetCluster
 

@@ -12,8 +12,8 @@ from http.client import HTTPConnection, HTTPException
 from lab.network import NodeAddress
 from tests.faults.cluster.api_submits import by_rest
 from tests.faults.cluster.history import History
-from tq import ids
-from tq.task import TaskSpec
+from tq.model import ids
+from tq.model.task import TaskSpec
 
 QUEUE = "health"
 ASK_SECONDS = 2.0

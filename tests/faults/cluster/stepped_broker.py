@@ -5,6 +5,7 @@ Monotonic time is unchanged, as in a real clock step, and so are the timestamps 
 second is added to every sync, also to one that is under way.
 
 With CHAOS_SHORT_LOG, it keeps an eighth of the usual log, so that few writes leave a follower behind it.
+With CHAOS_SLOW_STORE, each write and sync of the store also takes ten times as long as a sync of the journal.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from struct import Struct
 
 VARIABLE = "CHAOS_CLOCK"
 SHORT_LOG_VARIABLE = "CHAOS_SHORT_LOG"
+SLOW_STORE_VARIABLE = "CHAOS_SLOW_STORE"
+SLOW_STORE_SECONDS_MAX = 0.1
 NANOSECONDS = Struct("<q")
 OFFSET_AT, DELAY_AT = 0, NANOSECONDS.size
 FILE_BYTES = 2 * NANOSECONDS.size
@@ -65,11 +68,37 @@ def shorten_log() -> None:
     cache.TRIM_BYTES_MIN //= 8
 
 
+def slow_down_store() -> None:
+    from tq.broker.replication.journal.rocks import Journal
+    from tq.broker.storage.rocks import RocksStore
+
+    sync_written, last_s = Journal._sync_written, 0.0
+
+    def timed(journal: Journal, began_ns: int) -> None:
+        nonlocal last_s
+        began_s = time.monotonic()
+        sync_written(journal, began_ns)
+        last_s = time.monotonic() - began_s
+
+    def delayed(job: Callable[..., None]) -> Callable[..., None]:
+        def wait_and_run(*arguments: object) -> None:
+            time.sleep(min(10 * last_s, SLOW_STORE_SECONDS_MAX))
+            job(*arguments)
+
+        return wait_and_run
+
+    Journal._sync_written = timed
+    for name in ("_write", "sync"):
+        setattr(RocksStore, name, delayed(getattr(RocksStore, name)))
+
+
 if __name__ == "__main__":
     shift_time(Path(os.environ[VARIABLE]))
     delay_syncs(Path(os.environ[VARIABLE]))
     if SHORT_LOG_VARIABLE in os.environ:
         shorten_log()
+    if SLOW_STORE_VARIABLE in os.environ:
+        slow_down_store()
     from tq.broker.main import main  # import after patching the clock
 
     sys.exit(main())

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgpack
 
 from tests.faults.cluster.syscalls import Call
-from tq.limits import PEER_FRAME_BYTES_MAX
+from tq.model.limits import PEER_FRAME_BYTES_MAX
 from tq.protocol.frames import FrameReader
 from tq.protocol.operations import FrameType
 

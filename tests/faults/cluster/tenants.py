@@ -14,10 +14,11 @@ from typing import TypeVar
 
 from tests.faults.cluster.history import History
 from tests.faults.cluster.workloads import CALL_SECONDS, KEEPALIVE_SECONDS, QUEUE, TASK_TYPE
-from tq import AsyncClient, ids
+from tq import AsyncClient
 from tq.errors import NamespaceNotFound, TqError, Unsupported
 from tq.messages import CreateNamespace, DeleteNamespace, NamespaceSettings
-from tq.task import TaskSpec
+from tq.model import ids
+from tq.model.task import TaskSpec
 
 BUSY, IDLE = "busy", "idle"
 KEY = "owner"

@@ -16,11 +16,11 @@ from lab.processes import program
 from tests.faults.cluster.sync_order import Unproven, answered_at, synced_at, unproven
 from tests.faults.cluster.syscalls import STRACE, Call, calls
 from tests.support.waiting import DEADLINE_S
-from tq import ids
 from tq.messages import Ping, Submit, Submitted
+from tq.model import ids
+from tq.model.task import TaskSpec
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import ReplyReceived
-from tq.task import TaskSpec
 
 NODES = ("n1", "n2", "n3")
 ACKNOWLEDGEMENTS = 2_000

@@ -16,7 +16,7 @@ from tests.faults.cluster.partitions import SHAPES, leaves_majority
 from tests.faults.cluster.register import Register
 from tests.faults.cluster.sync_order import BLOCK_BYTES, FRAGMENT, synced_at, unproven
 from tests.faults.cluster.syscalls import Call
-from tq import ids
+from tq.model import ids
 
 LOG = "/data/journal/000004.log"
 FULL, FIRST, LAST = 1, 2, 4

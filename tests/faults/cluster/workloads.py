@@ -12,10 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 from lab.network import NodeAddress
 from tests.faults.cluster.api_submits import APIS
 from tests.faults.cluster.history import History
-from tq import AsyncClient, ids
+from tq import AsyncClient
 from tq.errors import Outcome, TaskNotFound, TqError
 from tq.messages import GetTask
-from tq.task import TaskSpec, TaskView
+from tq.model import ids
+from tq.model.task import TaskSpec, TaskView
 
 QUEUE, TASK_TYPE = "chaos", "fenced"
 BATCH_TASKS_MAX = 20

@@ -10,9 +10,9 @@ from tests.faults.crash.connection import REQUEST_SECONDS_MAX
 from tests.faults.crash.exact_worker import ExactWorker
 from tests.faults.crash.history import History
 from tests.faults.crash.load import ORDERED, WORK
-from tq.client.transport.aio_connection import ClientConnection
+from tq.client.aio.connection import ClientConnection
 from tq.messages import Reply, Request
-from tq.task import Cause, State, TaskView
+from tq.model.task import Cause, State, TaskView
 
 DRAIN_SECONDS_MAX = 120.0
 EXPECTED = {

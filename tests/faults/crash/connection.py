@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.faults.crash.history import History
-from tq.client.transport.aio_connection import ClientConnection
+from tq.client.aio.connection import ClientConnection
 from tq.errors import BrokerUnavailable, Outcome, TqError
 from tq.messages import Reply, Request
 

@@ -11,8 +11,7 @@ import time
 
 from tests.faults.crash.connection import DIAL_SECONDS, REQUEST_SECONDS_MAX
 from tests.faults.crash.history import History
-from tq import ids
-from tq.client.transport.aio_connection import ClientConnection
+from tq.client.aio.connection import ClientConnection
 from tq.errors import TqError
 from tq.messages import (
     SETTLED_OK,
@@ -26,7 +25,8 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
-from tq.task import Cause
+from tq.model import ids
+from tq.model.task import Cause
 
 FLAKY_FAILURES = 2
 FLAKY_DELAY_MS = 30

@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable
 
 from tests.faults.crash.connection import RawConnection
 from tests.faults.crash.history import History
-from tq import ids
 from tq.errors import OutcomeUnknown
 from tq.messages import Reply, Submit, Submitted
-from tq.task import PRIORITY_MAX, TaskSpec
+from tq.model import ids
+from tq.model.task import PRIORITY_MAX, TaskSpec
 
 WORK, ORDERED, HELD = "work", "ordered", "held"
 BATCH_TASKS_MAX = 40

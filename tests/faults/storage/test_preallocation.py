@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from tests.support.background_work import copy_open_database
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.rocksdb import preallocation
 from tq.broker.rocksdb.files import wal_files
@@ -66,7 +67,7 @@ class Killed:
         self.after = self.log.read_bytes()
         self.last_witness = (path / FILE_NAME).read_bytes()
         self.copy = path.with_name("copy")
-        shutil.copytree(path, self.copy, ignore=shutil.ignore_patterns(self.log.name))
+        copy_open_database(path, self.copy, ignore=shutil.ignore_patterns(self.log.name))
         journal.close()
 
     def _fill(self, journal: Journal, starts_at: int) -> None:

@@ -24,7 +24,7 @@ app.task("order", async ({ kind, moment }, ctx) => {
   if (moment === "before") await hold();
   if (kind === "task") await ctx.send(moment, mail.s({ label, at }));
   else if (kind === "group") await ctx.send(moment, tq.group(mail.s({ label, at })));
-  else await ctx.sendSignal(moment, kind === "handle" ? running : session.s({ label }), "say", at);
+  else await ctx.sendSignal(moment, kind === "handle" ? running : session.s({ label }), "say", at, { start: kind !== "handle" });
   await ctx.sleep("replay", "20ms");
 });
 await app.work({ concurrency: 20 });

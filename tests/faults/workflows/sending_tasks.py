@@ -54,5 +54,7 @@ def order(kind, moment):
     elif kind == "group":
         ctx.send(moment, tq.group(mail.s(label, at)))
     else:
-        ctx.send_signal(moment, running if kind == "handle" else session.s(label), "say", at)
+        ctx.send_signal(
+            moment, running if kind == "handle" else session.s(label), "say", at, start=kind != "handle"
+        )
     ctx.sleep("replay", 0.02)

@@ -18,8 +18,9 @@ from tests.support.release import (
     upgrades_since,
 )
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import Client, ids
+from tq import Client
 from tq.messages.workflows import CALL, SIGNAL, WAITING
+from tq.model import ids
 
 TURN = ["same", "inside", "same", "outside"]
 STREAM = [*TURN, "one", *TURN, "two"]

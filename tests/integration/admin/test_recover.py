@@ -6,6 +6,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from msgpack import packb
 
 import tq
 from tests.integration.compatibility import recordings
@@ -13,14 +14,17 @@ from tests.integration.compatibility.application import task_id
 from tests.integration.compatibility.broker import NAMESPACE, RECORDED_AT_MS, serving
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.admin import Admin
-from tests.support.release import LAST_RELEASE, RELEASES, unpack
+from tests.support.release import LAST_RELEASE, unpack
 from tests.support.waiting import wait_until
-from tq import Client, TaskNotFound, ids, messages
+from tq import Client, TaskNotFound, messages
+from tq.broker.machine.workflows import passes
 from tq.clock import ManualClock, SystemClock
 from tq.messages.namespaces import CreateNamespace, DeleteNamespace, ListNamespaces, NamespaceSettings
-from tq.task import COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, Cause, FlowSpec, TaskSpec
-from tq.task_metadata import RESTARTS
-from tq.workflow import Call, Composite, plan
+from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, GROUP
+from tq.model import ids
+from tq.model.metadata import RESTARTS
+from tq.model.task import COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, Cause, FlowSpec, TaskSpec
+from tq.workflows.tree import Call, Composite, plan, plan_compensation
 
 HOUR_MS = 3_600_000
 
@@ -91,7 +95,7 @@ def view(client, name):
 
 
 def run_next(client, queue, session="session", **outcome):
-    client.call(messages.Register(id_of(session), "worker", (queue,), ("job",), 0))
+    client.call(messages.Register(id_of(session), "worker", (queue,), ("job",), 0, loads_results=True))
     (task,) = client.call(messages.Claim(1)).tasks
     client.call(messages.Settle((messages.SettleItem(task.task_id, task.token, **outcome),)))
 
@@ -102,6 +106,57 @@ def counts(report):
         for name in ("waiting", "workflow", "finished", "schedule", "existing")
         if report[name]
     }
+
+
+@pytest.mark.parametrize("shape", ["task", "chain"])
+def test_the_compensation_of_a_cancelled_call_keeps_its_input_or_is_reported(cluster, shape):
+    shop = cluster.create("shop")
+    submit(shop, "order")
+    shop.call(messages.Register(id_of("session"), "worker", ("default",), ("job",), 0))
+    (order,) = shop.call(messages.Claim(1)).tasks
+    step, pay = messages.StepRef(order.task_id, order.token, "pay"), Call(TaskSpec(id_of("pay"), "job"))
+    refund = Call(TaskSpec(id_of("refund"), "job", packb([[], {}]), "idle"), AS_ARGUMENT)
+    undo = refund if shape == "task" else Composite(CHAIN, (refund,), task_id=id_of("chain"))
+    shop.call(plan(pay, bytes, step)[0]._replace(compensation=plan_compensation(undo, bytes, pay)))
+    (child,) = shop.call(messages.Claim(1)).tasks
+    shop.call(messages.Settle((messages.SettleItem(child.task_id, child.token, result=packb("receipt")),)))
+    shop.call(messages.AwaitStep(step, CALL, position=1, is_cancelled=True, stops_child=True))
+    cluster.back_up()
+    cluster.default.call(DeleteNamespace("shop"))
+
+    report = cluster.recover("shop")
+
+    if shape == "task":
+        assert view(cluster.connect("shop"), "refund").payload == packb([["receipt"], {}])
+    else:
+        assert "undoes a cancelled child" in report["left_out"][ids.to_text(id_of("chain"))]
+
+
+def test_a_large_result_and_a_dead_letter_that_refers_to_one_are_reported(cluster, monkeypatch):
+    monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 5)
+    shop = cluster.create("shop")
+    submit(shop, "order")
+    shop.call(messages.Register(id_of("session"), "worker", ("default",), ("job",), 0))
+    (order,) = shop.call(messages.Claim(1)).tasks
+    step = messages.StepRef(order.task_id, order.token, "pay")
+    pay, report = (
+        Composite(GROUP, (Call(TaskSpec(id_of(f"in {name}"), "job")),), task_id=id_of(name))
+        for name in ("pay", "report")
+    )
+    refund = Call(TaskSpec(id_of("refund"), "job", packb([[], {}])), AS_ARGUMENT)
+    shop.call(plan(pay, bytes, step)[0]._replace(compensation=plan_compensation(refund, bytes, pay)))
+    shop.call(plan(report, bytes)[0])
+    for _ in range(2):
+        run_next(shop, "default", result=packb("receipt"))
+    shop.call(messages.AwaitStep(step, CALL, position=1, is_cancelled=True, stops_child=True))
+    run_next(shop, "default", cause=Cause.FATAL, error="Declined")
+    cluster.back_up()
+    cluster.default.call(DeleteNamespace("shop"))
+
+    left_out = cluster.recover("shop")["left_out"]
+
+    assert "its result is too large to copy" in left_out[ids.to_text(id_of("report"))]
+    assert "undoes a cancelled child" in left_out[ids.to_text(id_of("refund"))]
 
 
 def test_a_deleted_namespace_returns_and_its_neighbour_is_not_rolled_back(cluster):
@@ -374,7 +429,7 @@ def test_nothing_changes_for_an_unknown_namespace_a_corrupt_backup_or_without_co
 
 @pytest.mark.parametrize(
     ("release", "namespace"),
-    [*((each, "default") for each in RELEASES), ("0.3.0", NAMESPACE), (LAST_RELEASE, NAMESPACE)],
+    [*((each, "default") for each in recordings.RECORDED), ("0.3.0", NAMESPACE), (LAST_RELEASE, NAMESPACE)],
 )
 def test_each_task_in_the_backup_of_a_release_is_recovered_or_reported(tmp_path, release, namespace):
     unpack((recordings.directory_of(release) / "directories.tar.xz").read_bytes(), tmp_path)

@@ -12,7 +12,7 @@ from tq.client import clusters
 from tq.client.clusters import mixed_clusters_warning
 from tq.errors import PermissionDenied
 from tq.messages import Cluster, Member
-from tq.parsing import parse_addresses
+from tq.model.parsing import parse_addresses
 from tq.testing.memory_broker import MemoryBroker
 
 WARNING = "--broker-addr names different clusters"

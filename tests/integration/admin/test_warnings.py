@@ -3,9 +3,10 @@
 import pytest
 
 from tests.support.admin import Admin
-from tq import Client, Concurrency, ids
+from tq import Client, Concurrency
 from tq.admin.names import closest
 from tq.messages import Register
+from tq.model import ids
 from tq.testing.memory_broker import MemoryBroker
 
 PURGE = "purge --status completed --older-than 1d --yes"

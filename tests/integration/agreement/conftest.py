@@ -12,7 +12,7 @@ from tests.support.logged import logged
 from tests.support.nodes import config, node
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App
-from tq.client.routing import parse_addresses
+from tq.dialling.selector import parse_addresses
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 

@@ -13,22 +13,11 @@ import msgpack
 import pytest
 
 from tests.support.waiting import wait_until
-from tq import (
-    Breaker,
-    Concurrency,
-    Fatal,
-    InvalidStatus,
-    Rate,
-    Retry,
-    Snooze,
-    TaskFailed,
-    current,
-    group,
-    ids,
-)
+from tq import Breaker, Concurrency, Fatal, InvalidStatus, Rate, Retry, Snooze, TaskFailed, current, group
 from tq.broker.api.rest.models.workflows import read_workflow
 from tq.messages import SubmitWorkflow
 from tq.messages.workflows import COMPENSATION, WAITING
+from tq.model import ids
 from tq.protocol.validate import check_request
 
 SOON = 0.01

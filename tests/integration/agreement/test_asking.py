@@ -20,10 +20,12 @@ def test_a_cart_answers_concurrent_callers(world):
                 message.reply([message.value, len(items)])
         return items
 
-    handle = cart.s("ann").signal("add", "tea")
+    handle = cart.s("ann").signal("add", "tea", start=True)
     world.until(lambda: handle.status() == "blocked")
     with ThreadPoolExecutor(4) as pool:
-        replies = list(pool.map(lambda item: cart.s("ann").ask("add", item, DEADLINE_S, key=item), "abcd"))
+        replies = list(
+            pool.map(lambda item: cart.s("ann").ask("add", item, DEADLINE_S, key=item, start=True), "abcd")
+        )
 
     assert [item for item, _ in replies] == list("abcd")
     assert sorted(count for _, count in replies) == [2, 3, 4, 5]

@@ -3,7 +3,7 @@
 import pytest
 
 from tq import Fatal, Retry, RetryLater, current
-from tq.task import Cause
+from tq.model.task import Cause
 
 FULL = {"wait": "1h"}
 """The batch starts only with all its items, so the calls do not depend on timing."""

@@ -16,7 +16,7 @@ def test_concurrent_branches_send_and_signal_once(world):
         return sorted(iter(lambda: current().wait_for_signal("item"), None))
 
     async def branch(number):
-        await current().asend_signal(f"tell {number}", collect.s(), "item", number)
+        await current().asend_signal(f"tell {number}", collect.s(), "item", number, start=True)
         await current().asleep(f"pause {number}", 0.02)
         return (await current().asend(f"mail {number}", group(mail.s(number)))).id
 

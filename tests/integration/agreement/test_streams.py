@@ -9,10 +9,11 @@ from datetime import date
 import pytest
 
 from tests.support.waiting import DEADLINE_S
-from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current, ids
+from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current
 from tq.app.streams import late
 from tq.app.streams.buffer import BUFFER_VALUES_MAX
-from tq.limits import STEP_BYTES_MAX
+from tq.model import ids
+from tq.model.limits import STREAM_VALUE_BYTES_MAX
 
 SOON = 0.01
 
@@ -68,7 +69,7 @@ def test_values_keep_their_order_and_types(world, task, streamed):
 def test_more_values_than_the_buffer_holds(task, streamed):
     values = [
         *range(2 * BUFFER_VALUES_MAX + 5),
-        *(bytes([n]) * (STEP_BYTES_MAX - 9) for n in range(4)),
+        *(bytes([n]) * (STREAM_VALUE_BYTES_MAX - 9) for n in range(4)),
         "end",
     ]
 
@@ -124,7 +125,8 @@ def test_a_failed_task_gives_its_values_and_then_its_error(world, task):
 
 
 @pytest.mark.parametrize(
-    ("value", "problem"), [(object, "cannot serialize the value"), (bytes(STEP_BYTES_MAX), "the limit is")]
+    ("value", "problem"),
+    [(object, "cannot serialize the value"), (bytes(STREAM_VALUE_BYTES_MAX), "the limit is")],
 )
 def test_a_bad_value_fails_the_task_at_once(world, task, value, problem):
     handle = task(lambda: emit(value)).send()

@@ -18,8 +18,8 @@ from tq import (
     TaskFailed,
     current,
 )
-from tq.ids import from_text
 from tq.messages import ListSteps
+from tq.model.ids import from_text
 
 
 @dataclass
@@ -47,10 +47,10 @@ def echo(message):
 def test_values_and_replies_are_converted_to_their_types(tq_app, app):
     session = serving(app, lambda message: message.reply([message.value]), {"say": Item})
 
-    assert session.ask("say", Item("tea", 1), type=list[Item]) == [Item("tea", 1)]
-    assert session.ask("say", {"name": "tea", "count": 2}, type=list[Item]) == [Item("tea", 2)]
+    assert session.ask("say", Item("tea", 1), type=list[Item], start=True) == [Item("tea", 1)]
+    assert session.ask("say", {"name": "tea", "count": 2}, type=list[Item], start=True) == [Item("tea", 2)]
     with pytest.raises(Rejected, match=r"does not fit the type Item.*count") as refusal:
-        session.ask("say", {"name": "tea"})
+        session.ask("say", {"name": "tea"}, start=True)
     assert refusal.value.reason == str(refusal.value)
 
 
@@ -59,7 +59,7 @@ def test_bytes_that_are_no_such_value_are_rejected_and_the_task_goes_on(tq_app, 
     session = serving(app, echo, {"say": str})
 
     assert tq_app.client.answers.ask(session.send().id, "say", value).reason
-    assert session.ask("say", "tea") == "tea"
+    assert session.ask("say", "tea", start=True) == "tea"
 
 
 async def test_the_async_forms(tq_app, app):
@@ -68,8 +68,10 @@ async def test_the_async_forms(tq_app, app):
         while message := await current().areceive("next", ["say"]):
             await (message.areply(message.id) if message.value else message.areject("empty"))
 
-    handle = await session.s("ann").asignal("say", 1)
-    first, second, again = await asyncio.gather(*(session.s("ann").aask("say", 1, key=key) for key in "aba"))
+    handle = await session.s("ann").asignal("say", 1, start=True)
+    first, second, again = await asyncio.gather(
+        *(session.s("ann").aask("say", 1, key=key, start=True) for key in "aba")
+    )
 
     assert first == again != second
     with pytest.raises(Rejected, match="empty"):
@@ -93,7 +95,7 @@ def test_the_message_outlives_a_timeout_and_the_error_names_its_key(tq_app, app,
 
 def test_a_closed_task_refuses_until_it_has_ended_and_then_another_starts(tq_app, app):
     session = serving(app, echo)
-    first = session.signal("say", "lost?")
+    first = session.signal("say", "lost?", start=True)
     tq_app.drain()
     tq_app.advance("1h")
     tq_app.drain()
@@ -101,9 +103,9 @@ def test_a_closed_task_refuses_until_it_has_ended_and_then_another_starts(tq_app
     with pytest.raises(InvalidStatus, match="has closed"):
         first.signal("say")
     with pytest.raises(InvalidStatus, match="no other task could start within 0.05 s"):
-        session.ask("say", timeout=0.05)
+        session.ask("say", timeout=0.05, start=True)
     tq_app.finish(first)
-    assert session.signal("say") != first
+    assert session.signal("say", start=True) != first
 
 
 def test_unique_ttl_is_named_at_once(tq_app, app):
@@ -111,18 +113,18 @@ def test_unique_ttl_is_named_at_once(tq_app, app):
     tq_app.finish(session.send())
 
     with pytest.raises(InvalidStatus, match="unique_ttl"):
-        session.signal("say", timeout=None)
+        session.signal("say", timeout=None, start=True)
 
 
 @pytest.mark.parametrize(
     ("call", "error"),
     [
-        (lambda session: session.ask("say", key=""), "key: must be a string of 1 to 200"),
-        (lambda session: session.ask("say", key=17), "key: must be a string"),
-        (lambda session: session.ask("", 1), "name"),
-        (lambda session: session.ask("say", type="int"), "must be a class"),
-        (lambda session: session.signal("say", object()), "the signal's value"),
-        (lambda session: session.ask("say", timeout="soon"), "timeout"),
+        (lambda session: session.ask("say", key="", start=True), "key: must be a string of 1 to 200"),
+        (lambda session: session.ask("say", key=17, start=True), "key: must be a string"),
+        (lambda session: session.ask("", 1, start=True), "name"),
+        (lambda session: session.ask("say", type="int", start=True), "must be a class"),
+        (lambda session: session.signal("say", object(), start=True), "the signal's value"),
+        (lambda session: session.ask("say", timeout="soon", start=True), "timeout"),
     ],
 )
 def test_a_bad_call_starts_no_task(tq_app, app, call, error):
@@ -164,8 +166,8 @@ def test_a_task_can_reject_what_it_cannot_reply(tq_app, app):
 
     session = serving(app, reply_with_size, replay="strict")
     with pytest.raises(Rejected, match="too large"):
-        session.ask("say", 2 * 1024 * 1024)
-    assert session.ask("say", 1) == b"\0"
+        session.ask("say", 11 * 1024 * 1024, start=True)
+    assert session.ask("say", 1, start=True) == b"\0"
 
 
 def test_answers_are_encrypted_and_offloaded(tq_app, tmp_path):
@@ -173,14 +175,17 @@ def test_answers_are_encrypted_and_offloaded(tq_app, tmp_path):
     session = serving(app, lambda message: echo(message) if message.value else message.reject("secret"))
     large = "secret" * 400_000
 
-    assert (session.ask("say", "secret"), session.ask("say", large)) == ("secret", large)
+    assert (session.ask("say", "secret", start=True), session.ask("say", large, start=True)) == (
+        "secret",
+        large,
+    )
     with pytest.raises(Rejected, match=r"^secret$"):
-        session.ask("say")
+        session.ask("say", start=True)
     assert "secret" not in repr(tq_app.client.call(ListSteps(from_text(session.send().id))))
 
 
 def test_a_plain_signal_needs_no_answer_and_saves_none(tq_app, app):
-    handle = serving(app, echo).signal("say", 1)
+    handle = serving(app, echo).signal("say", 1, start=True)
     tq_app.drain()
 
     assert [step.name for step in tq_app.client.list_steps(handle.id)] == ["next", "next"]
@@ -189,7 +194,7 @@ def test_a_plain_signal_needs_no_answer_and_saves_none(tq_app, app):
 def test_a_second_answer_is_ignored_with_one_warning(tq_app, app, warnings):
     session = serving(app, lambda message: (echo(message), message.reject("late")), replay="strict")
 
-    assert (session.ask("say", 1), session.signal("say", 2).ask("say", 3)) == (1, 3)
+    assert (session.ask("say", 1, start=True), session.signal("say", 2, start=True).ask("say", 3)) == (1, 3)
     assert len(warnings("answer_ignored")) == 2
 
 
@@ -200,10 +205,10 @@ def test_a_task_asks_another_inside_a_step(tq_app, app):
     def asker():
         ctx = current()
         try:
-            ctx.step("empty", lambda: session.ask("say", key=f"{ctx.task_id} empty"))
+            ctx.step("empty", lambda: session.ask("say", key=f"{ctx.task_id} empty", start=True))
         except Rejected as error:
             reason = error.reason
-        reply = ctx.step("ask", lambda: session.ask("say", "tea"))
+        reply = ctx.step("ask", lambda: session.ask("say", "tea", start=True))
         ctx.sleep("pause", 1)
         with pytest.raises(BadRequest, match="cannot ask itself"):
             app.handle(ctx.task_id).ask("say")
@@ -263,7 +268,7 @@ def test_a_stricter_type_parks_the_task_instead_of_rejecting_what_it_has_used(de
 
 def test_a_reply_of_another_type_says_that_the_task_has_acted(tq_app, app):
     with pytest.raises(BadRequest, match="has handled the message and replied, but .* type int"):
-        serving(app, echo).ask("say", "tea", type=int)
+        serving(app, echo).ask("say", "tea", type=int, start=True)
 
 
 @pytest.mark.parametrize("error", [OSError, Fatal])

@@ -60,11 +60,11 @@ def test_an_approval_that_is_malformed_second_or_late_does_not_count(guide):
 
 def test_the_counter_keeps_its_total_and_its_answers_when_it_continues_as_new(tq_app, guide):
     counter = guide.counter.s("visits")
-    assert counter.ask("add", 1, key="first") == 1
+    assert counter.ask("add", 1, key="first", start=True) == 1
     for _ in range(50):
-        handle = counter.signal("add", 1)
+        handle = counter.signal("add", 1, start=True)
 
-    assert (counter.ask("add", 1), counter.ask("add", 1, key="first")) == (52, 1)
+    assert (counter.ask("add", 1, start=True), counter.ask("add", 1, key="first", start=True)) == (52, 1)
     assert tq_app.finish(handle) == 52
 
 

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.waiting import async_wait_until, wait_until
-from tq.app.asyncio_internals import has_unread_exception
+from tq.app.interpreter.asyncio_internals import has_unread_exception
 from tq.app.steps.run import stuck_function
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tq import App, BadRequest
-from tq.app.connection import AppConnection
+from tq.app.sending.connection import AppConnection
 from tq.worker.startup import StartupSettings
 
 ELSEWHERE = "nowhere.invalid:1"

@@ -4,7 +4,7 @@ import pytest
 
 from tests.model.conversations.search import check
 from tq.broker.machine.workflows import inboxes, past_signals, signals
-from tq.client import aio_answers
+from tq.client.aio import answers as aio_answers
 from tq.messages import LEADER
 
 

@@ -144,14 +144,3 @@ def test_a_race_followed_by_a_return_is_not_reported(tq_app, app, warnings):
     tq_app.finish(run(tq_app, app, code))
 
     assert warnings() == []
-
-
-def test_a_cancelled_call_says_that_its_child_runs_on(tq_app, app, warnings):
-    slow = app.task(name="slow")(lambda: current().sleep("long", "1d"))
-
-    async def code():
-        await race(current().acall("hedge", slow.s()), current().asleep("short", 1))
-
-    tq_app.finish(run(tq_app, app, code))
-
-    assert "the child runs on" in warnings("call_not_cancelled")[0]

@@ -9,7 +9,7 @@ import pytest
 
 from tq import App, Encryption, TaskFailed, current
 from tq.app.steps.saved import digests
-from tq.limits import PARK_REASON_CHARS_MAX
+from tq.model.limits import PARK_REASON_CHARS_MAX
 from tq.testing import inline
 
 
@@ -128,7 +128,9 @@ def test_a_step_may_pass_the_fencing_token(deploys):
 
 
 def test_a_number_that_only_equals_the_token_is_compared(deploys):
-    deploys.start(lambda ctx: [ctx.step("write", abs, ctx.delivery.token), ctx.wait_for_signal("go")])
+    deploys.start(
+        lambda ctx: [ctx.step("write", abs, ctx._running.delivery.token), ctx.wait_for_signal("go")]
+    )
     deploys.wake()
 
     assert "other arguments" in deploys.cause
@@ -206,7 +208,7 @@ def test_a_send_in_a_finally_block_parks_at_the_first_wait(deploys, mail, effect
 
 def test_a_send_in_a_finally_block_waits_for_the_run_after_a_drain(deploys, mail, effects):
     def code(ctx):
-        ctx.is_draining = not effects
+        ctx._running.is_draining = not effects
         effects("run")
         try:
             ctx.step("work", int)
@@ -225,7 +227,7 @@ def test_an_ask_needs_a_key_before_a_wait(deploys, effects, key):
         while message := current().receive("next", ["add"]):
             message.reply(effects("add"))
 
-    deploys.start(lambda ctx: [counter.s().ask("add", key=key), ctx.wait_for_signal("go")])
+    deploys.start(lambda ctx: [counter.s().ask("add", key=key, start=True), ctx.wait_for_signal("go")])
     deploys.wake()
 
     assert ("asks another task" in deploys.cause, effects) == (key is None, ["add"])

@@ -20,8 +20,8 @@ from tq.app.control import Misconfigured
 from tq.app.steps.deploys import checker
 from tq.app.steps.deploys.advice import warning_of
 from tq.app.steps.deploys.verdicts import Code, Difference, Kind, Verdict, judge
-from tq.ids import from_text, new_id
 from tq.messages import Signal
+from tq.model.ids import from_text, new_id
 
 VECTORS = json.loads((ROOT / "tests/conformance/vectors/deploys.json").read_text())
 EVENTS = ("replay_mismatch", "step_not_reached", "step_function_changed", "step_arguments_changed")

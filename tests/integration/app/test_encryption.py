@@ -9,8 +9,8 @@ import tq
 from tq import App, Debounce, DecryptionFailed, Encryption, PayloadTooLarge, Task, TaskFailed, group
 from tq.app.hints import warn_once
 from tq.app.values.encryption import encrypt
-from tq.limits import PAYLOAD_BYTES_MAX, STEP_BYTES_MAX
-from tq.payloads import encryption_key_id
+from tq.model.limits import PAYLOAD_BYTES_MAX, STEP_BYTES_MAX
+from tq.model.payloads import encryption_key_id
 
 KEYS = {"k1": b"1" * 32, "k2": b"2" * 32}
 

@@ -8,9 +8,9 @@ import pytest
 from tq import App, Fatal, Rate, RetryLater, Snooze, current
 from tq.app.control import Stopped, mark_final
 from tq.app.outcomes import is_snooze
-from tq.task import PAUSE_ALL
-from tq.worker.attempt import ERROR, FATAL, RELEASED, SNOOZED, result_from_exception
+from tq.model.task import PAUSE_ALL
 from tq.worker.diagnostics import sentry
+from tq.worker.results import ERROR, FATAL, RELEASED, SNOOZED, result_from_exception
 
 MEMBERS = {
     "fatal": lambda: Fatal("fatal"),

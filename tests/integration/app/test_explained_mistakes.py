@@ -10,10 +10,12 @@ import pytest
 
 from lab.ports import ReservedPort
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import App, BadRequest, BrokerUnavailable, Client, Handle, TaskFailed, ids
+from tq import App, BadRequest, BrokerUnavailable, Client, Handle, TaskFailed
 from tq.client import stalled_waits
-from tq.client.transport import aio_pool, sync_pool
+from tq.client.aio import pool as aio_pool
+from tq.client.sync import pool as sync_pool
 from tq.messages import Register
+from tq.model import ids
 
 
 @pytest.fixture

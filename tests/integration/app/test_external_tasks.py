@@ -8,8 +8,8 @@ import pytest
 from pydantic import VERSION, BaseModel, Field
 
 import tq
-from tq.payloads import call_form
-from tq.task_metadata import CONVERT, INPUT_NAME, JSON_ARGUMENTS
+from tq.model.metadata import CONVERT, INPUT_NAME, JSON_ARGUMENTS
+from tq.model.payloads import call_form
 
 app, other_language = tq.App(), tq.App()
 
@@ -27,7 +27,7 @@ def render(url: str, dpi: int = 300) -> Page: ...
 
 @other_language.handler("render")
 def render_elsewhere(payload):
-    name = tq.current().delivery.metadata.get(INPUT_NAME)
+    name = tq.current()._running.delivery.metadata.get(INPUT_NAME)
     return msgpack.packb({"on": "2026-01-02", "call": msgpack.unpackb(payload), "input_name": name})
 
 
@@ -56,7 +56,7 @@ def relay(on: date) -> list:
 
 @app.task
 def metadata() -> dict:
-    return dict(tq.current().delivery.metadata)
+    return dict(tq.current()._running.delivery.metadata)
 
 
 class Profile(BaseModel):

@@ -66,8 +66,11 @@ SELF_SENDS = {
     "a durable send": (lambda crawl: current().send("next", crawl.s("a", 2)), True),
     "the same call": (lambda crawl: crawl.send("a"), False),
     "the same call by keyword": (lambda crawl: crawl.send(page=1, site="a"), False),
-    "a signal": (lambda crawl: crawl.s("a", 2).signal("more", key="k"), False),
-    "a durable signal": (lambda crawl: current().send_signal("more", crawl.s("a", 2), "more"), False),
+    "a signal": (lambda crawl: crawl.s("a", 2).signal("more", key="k", start=True), False),
+    "a durable signal": (
+        lambda crawl: current().send_signal("more", crawl.s("a", 2), "more", start=True),
+        False,
+    ),
 }
 
 

@@ -19,8 +19,8 @@ from tq import App, BadRequest, Encryption, Offload, OffloadFailed, PayloadTooLa
 from tq.app.hints import warn_once
 from tq.app.values.object_store import ObjectStore
 from tq.app.values.serialization import is_unknown_class, unpack_arguments
-from tq.limits import BATCH_PAYLOAD_BYTES_MAX, OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
-from tq.payloads import OFFLOADED_PREFIX
+from tq.model.limits import BATCH_PAYLOAD_BYTES_MAX, OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
+from tq.model.payloads import OFFLOADED_PREFIX
 
 BIG = "large " * 400
 KEYS = Encryption({"k1": bytes(32)})
@@ -204,7 +204,7 @@ def test_a_value_above_256_mib_is_refused_and_nothing_is_written(tq_app, store):
     for send in (app.echo.send, app.upper.send):
         with pytest.raises(PayloadTooLarge, match="268,?435,?456"):
             send(value)
-    with pytest.raises(TaskFailed, match=r"PayloadTooLarge.*268435456"):
+    with pytest.raises(TaskFailed, match=r"PayloadTooLarge.*268,435,456"):
         tq_app.finish(returns)
     assert (len(tq_app.tasks()), store.objects()) == (1, [])
 
@@ -229,7 +229,7 @@ def test_steps_signals_children_and_streams_replay(tq_app, app, name):
     assert tq_app.finish(handle) == [True, BIG + "signal", BIG + "child"]
     assert list(handle.stream()) == [BIG + "emitted"]
     assert app.calls == ["draft", "echo"]
-    steps = tq_app.client.call(tq.messages.ListSteps(tq.ids.from_text(handle.id))).steps
+    steps = tq_app.client.call(tq.messages.ListSteps(tq.model.ids.from_text(handle.id))).steps
     values = [*(step.value for step in steps), *tq_app.client.streams.read(handle.id)]
     assert [value.startswith(OFFLOADED_PREFIX) for value in values] == [True] * 4
 
@@ -357,7 +357,7 @@ async def test_the_loop_runs_during_a_transfer_and_a_cancelled_step_is_still_sav
 
     handle = await cancels.asend()
     assert await tq_app.afinish(handle) == 1
-    (step,) = tq_app.client.call(tq.messages.ListSteps(tq.ids.from_text(handle.id))).steps
+    (step,) = tq_app.client.call(tq.messages.ListSteps(tq.model.ids.from_text(handle.id))).steps
     assert step.value.startswith(OFFLOADED_PREFIX)
     await tq_app.aclose()
 
@@ -602,23 +602,3 @@ def test_apps_with_different_stores_are_warned_about(tq_app, tmp_path, caplog, o
     offload = {"none": None, "memory": Offload(MemoryStore()), "same": Offload(LocalStore(tmp_path))}[other]
     (deploy(Offload(tmp_path.as_uri())).echo.s(1) | deploy(offload).aecho.s()).send()
     assert ("do not offload to the same store" in caplog.text) == is_warned
-
-
-@pytest.mark.parametrize("is_chained", [False, True])
-@pytest.mark.parametrize("has_store", [False, True])
-def test_a_group_with_too_many_inline_results_says_to_lower_the_threshold(tq_app, has_store, is_chained):
-    app = App(offload=Offload(MemoryStore()) if has_store else None)
-
-    @app.task
-    def page():
-        return bytes(500_000)
-
-    @app.task
-    def count(pages):
-        return len(pages)
-
-    pages = group(page.s() for _ in range(17))
-    with pytest.raises(TaskFailed, match="too large to pass on") as caught:
-        tq_app.finish((pages | count.s() if is_chained else pages).send())
-
-    assert ("lower `above` in tq.Offload from 524,288 bytes" in str(caught.value)) == has_store

@@ -16,9 +16,9 @@ from tq import App, BadRequest, Offload, OffloadFailed, group
 from tq.app.hints import warn_once
 from tq.app.values import object_cache, store_registry, transfer_time
 from tq.app.values.object_store import MARKER
-from tq.limits import PAYLOAD_BYTES_MAX
-from tq.object_stores import open_store
-from tq.payloads import OFFLOADED_PREFIX
+from tq.model.limits import PAYLOAD_BYTES_MAX
+from tq.model.payloads import OFFLOADED_PREFIX
+from tq.object_stores.access import open_store
 
 BIG = "large " * 400
 PLACES = ("argument", "step", "signal", "child", "batch")

@@ -8,10 +8,11 @@ from enum import Enum
 
 import pytest
 
-from tq import App, Encryption, Fatal, RetryLater, Snooze, TaskFailed, current, group, ids, if_uncaught
+from tq import App, Encryption, Fatal, RetryLater, Snooze, TaskFailed, current, group, if_uncaught
 from tq.app.steps.deploys import branch_waiter
 from tq.errors import BadRequest
 from tq.messages import GetTask, ListSteps
+from tq.model import ids
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ import pytest
 from tq import App, BadRequest, DecryptionFailed, Encryption, Offload, PayloadTooLarge, TaskFailed, current
 from tq.app.steps.primitives import publish_thread
 from tq.app.steps.primitives.run_values import RunValues
-from tq.client.sync_published import PublishedReader
-from tq.limits import PUBLISHED_BYTES_MAX
+from tq.client.sync.published import PublishedReader
 from tq.messages import LINEARIZABLE, SearchTasks
+from tq.model.limits import PUBLISHED_BYTES_MAX
 
 
 class Stage(StrEnum):
@@ -246,7 +246,7 @@ def test_a_step_that_is_saved_after_a_cancel_keeps_its_values(tq_app, app):
 
 def test_a_stopped_step_that_is_not_saved_publishes_nothing_more(tq_app, app, writes):
     def ship(ctx):
-        ctx.mark_stopped("timed out")  # unlike a cancel, this leaves the lease
+        ctx._running.mark_stopped("timed out")  # unlike a cancel, this leaves the lease
         ctx.publish("parcel", 1)
         raise ConnectionError
 

@@ -14,7 +14,7 @@ runs = []
 
 def note_run():
     ctx = tq.current()
-    runs.append((ctx, weakref.ref(ctx.steps.replay)))
+    runs.append((ctx, weakref.ref(ctx._running.steps.replay)))
 
 
 @app.task

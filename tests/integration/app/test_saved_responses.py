@@ -14,8 +14,9 @@ from multidict import CIMultiDict, CIMultiDictProxy
 
 from tests.support.release import extract_release
 from tq import current
-from tq.app.steps.saved.exceptions import HEADERS_CHARS_MAX, pack_exception, unpack_exception
 from tq.app.values import classes, serialization
+from tq.app.values.exceptions import HEADERS_CHARS_MAX, pack_exception, unpack_exception
+from tq.model import limits
 
 URL = "http://vendor.invalid/"
 SECRETS = ("Set-Cookie", "Cookie", "Authorization", "Proxy-Authorization", "X-Api-Key", "X-Auth-Token")
@@ -141,6 +142,7 @@ def test_another_attribute_says_to_read_it_inside_the_step(types):
 def test_a_record_of_0_3_0_is_read(tmp_path, monkeypatch, types, make):
     monkeypatch.setitem(sys.modules, "tq.app.serialization", serialization)
     monkeypatch.setitem(sys.modules, "tq.app.value_types", classes)
+    monkeypatch.setitem(sys.modules, "tq.limits", limits)
     path = "tq/app/steps/exceptions.py"
     old = runpy.run_path(str(extract_release(tmp_path, "0.3.0", [path]).path / path))
 

@@ -14,10 +14,11 @@ from tq.app.hints import warn_once
 from tq.app.idempotency import derive_id, derive_key
 from tq.app.steps.exchanges import EndRun
 from tq.app.steps.runner import Steps
-from tq.client.aio import AsyncClient
-from tq.client.sync import Client
+from tq.app.tasks.workflows import Signature
+from tq.client.aio.client import AsyncClient
+from tq.client.sync.client import Client
 from tq.errors import OutcomeUnknown, QueueFull
-from tq.ids import to_text
+from tq.model.ids import to_text
 
 BIG = "large " * 400
 
@@ -47,17 +48,17 @@ def lost_saves(monkeypatch):
 def start(request, tq_app):
     """Starts a task that makes one call of `ctx`, with new arguments each run, and waits twice."""
 
-    def start(app, method, arguments):
+    def start(app, method, arguments, **options):
         def blocking():
             current().renamed("once", to="once")
-            handle = getattr(current(), method)("once", *arguments())
+            handle = getattr(current(), method)("once", *arguments(), **options)
             current().sleep("first", 1)
             current().sleep("second", 1)
             return handle and handle.id
 
         async def not_blocking():
             current().renamed("once", to="once")
-            handle = await getattr(current(), f"a{method}")("once", *arguments())
+            handle = await getattr(current(), f"a{method}")("once", *arguments(), **options)
             await asyncio.gather(current().asleep("first", 1), current().asleep("second", 2))
             return handle and handle.id
 
@@ -117,7 +118,9 @@ def test_a_signal_arrives_once_although_its_receiver_has_ended_by_the_repeat(
     running = to != "absent" and session.send("ada")
     receiver = running if to == "handle" else running.id if to == "id" else session.s("ada")
 
-    tq_app.finish(start(app, "send_signal", lambda: [receiver, "say", time.monotonic_ns()]))
+    tq_app.finish(
+        start(app, "send_signal", lambda: [receiver, "say", time.monotonic_ns()], start=to == "absent")
+    )
 
     assert len(effects) == 1
     assert [each.status for each in tq_app.tasks(session)] == ["completed"]
@@ -130,7 +133,7 @@ def test_a_signal_for_a_closed_task_goes_to_the_next_one_once(tq_app, app, start
     tq_app.advance("10s")
     tq_app.drain()
 
-    tq_app.finish(start(app, "send_signal", lambda: [session.s("ada"), "say", "hello"]))
+    tq_app.finish(start(app, "send_signal", lambda: [session.s("ada"), "say", "hello"], start=True))
 
     assert effects == ["hello"]
     assert len(tq_app.tasks(session)) == 2
@@ -147,7 +150,9 @@ def test_another_task_is_started_if_the_first_ends_before_the_signal(
         client.signal(task_id, *args, **options)
 
     monkeypatch.setattr(Client, "signal", cancel_first)
-    app.task(name="order")(lambda: current().send_signal("tell", session.s("ada"), "say", "hello")).send()
+    app.task(name="order")(
+        lambda: current().send_signal("tell", session.s("ada"), "say", "hello", start=True)
+    ).send()
     tq_app.drain()
 
     assert (effects, len(tq_app.tasks(session))) == (["hello"], 2)
@@ -198,7 +203,9 @@ def test_values_are_encrypted_and_offloaded(tq_app, start, effects, tmp_path, me
         effects(given or current().wait_for_signal("text"))
 
     tq_app.finish(
-        start(app, method, lambda: [read.s(text)] if method == "send" else [read.s(), "text", text])
+        start(app, method, lambda: [read.s(text)])
+        if method == "send"
+        else start(app, method, lambda: [read.s(), "text", text], start=True)
     )
 
     assert effects == [text]
@@ -336,7 +343,10 @@ def test_a_replay_whose_loop_would_signal_other_tasks_is_parked(tq_app, deploys,
     def signalling(names):
         targets = [session.s(name) if by == "key" else handles[name] for name in names]
         return lambda ctx: (
-            [ctx.send_signal("tell", each, "say", "hello") for each in targets],
+            [
+                ctx.send_signal("tell", each, "say", "hello", start=isinstance(each, Signature))
+                for each in targets
+            ],
             ctx.wait_for_signal("go"),
         )
 
@@ -405,7 +415,7 @@ def advice():
         ("mail.send_many([(1,)])", "sends mail"),
         ("app.submit_many([mail.prepare(1)])", "sends mail"),
         ("group(mail.s(1)).send()", "sends a group"),
-        ("session.s('ada').signal('say', 1)", "signals 'say'"),
+        ("session.s('ada').signal('say', 1, start=True)", "signals 'say'"),
         ("session.options(unique_ttl='1d').send('ada').signal('say', 1)", "signals 'say'"),
         ("mail.options(unique_key='k').send(1)", "sends mail"),
         ("mail.options(unique_key='k').s(1).send()", "sends mail"),
@@ -418,7 +428,7 @@ def advice():
         ("mail.named(7).send(1)", None),
         ("mail.named(7).s(1).send()", None),
         ("app.submit_many([mail.named(7).prepare(1)])", None),
-        ("session.s('ada').signal('say', 1, key='k')", None),
+        ("session.s('ada').signal('say', 1, key='k', start=True)", None),
         ("current().step('send', lambda: mail.send(1).id)", None),
         ("current().send('send', mail.s(1))", None),
     ],

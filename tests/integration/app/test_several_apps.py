@@ -6,12 +6,12 @@ import pytest
 from celery import Celery
 
 from tq import App, BadRequest, Client, Encryption, TaskFailed, current, group
-from tq.app.connection import AppConnection
 from tq.app.hints import warn_once
+from tq.app.sending.connection import AppConnection
 from tq.integrations.celery.endpoint import endpoint_of
 from tq.integrations.celery.tq_worker.app import CeleryApp
 from tq.messages import CreateNamespace
-from tq.parsing import parse_location
+from tq.model.parsing import parse_location
 from tq.worker.embedded import EXIT_OK, ConnectOptions, Worker, WorkerOptions
 from tq.worker.startup import StartupSettings
 

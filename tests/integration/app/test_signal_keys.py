@@ -24,7 +24,7 @@ def send(request, tq_app):
 
     def send(*arguments, **options):
         sent = getattr(wallet.send("ann") if form == "handle" else wallet.s("ann"), method)(
-            *arguments, **options
+            *arguments, **options, **({"start": True} if form == "call" else {})
         )
         if method == "asignal":
             asyncio.run(closing(sent))
@@ -48,7 +48,7 @@ def test_only_a_repeated_key_is_dropped(tq_app, send):
 
 def test_a_step_that_runs_again_deposits_once(tq_app):
     def deposit():
-        wallet.s("ann").signal("deposit", 300, key=f"{current().task_id} refund")
+        wallet.s("ann").signal("deposit", 300, key=f"{current().task_id} refund", start=True)
         if current().attempt == 1:
             raise ConnectionError
 
@@ -68,7 +68,7 @@ def test_a_task_knows_the_key_of_an_ask_even_after_it_has_ended(tq_app):
 @pytest.mark.parametrize("key", ["", "k" * 201, 7])
 def test_a_bad_key_starts_no_task(tq_app, key):
     with pytest.raises(BadRequest, match="1 to 200 characters"):
-        wallet.s("ann").signal("deposit", 1, key=key)
+        wallet.s("ann").signal("deposit", 1, key=key, start=True)
 
     assert not tq_app.tasks(wallet)
 
@@ -77,6 +77,6 @@ def test_a_replaced_client_method_need_not_take_a_key(tq_app, monkeypatch):
     names = []
     monkeypatch.setattr(Client, "signal", lambda self, task_id, name, value: names.append(name))
 
-    wallet.s("ann").signal("deposit").signal("refund")
+    wallet.s("ann").signal("deposit", start=True).signal("refund")
 
     assert names == ["deposit", "refund"]

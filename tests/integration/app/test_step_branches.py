@@ -242,7 +242,7 @@ def test_an_uncaught_call_is_reported_only_beside_other_branches(tq_app, app, fl
                 reports.append(request)
             return await call(client, request, **options)
 
-        if ctx.delivery.saved_steps:
+        if ctx._running.delivery.saved_steps:
             monkeypatch.setattr(type(app.async_client), "call", noting_reports)
         await asyncio.gather(ctx.acall("a", flaky.si("a")), *(ctx.astep("b", int) for _ in range(siblings)))
 

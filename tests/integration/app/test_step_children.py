@@ -6,7 +6,7 @@ import pytest
 
 from tq import Fatal, TaskFailed, current, group
 from tq.errors import InvalidStatus
-from tq.task import METADATA_BYTES_MAX
+from tq.model.task import METADATA_BYTES_MAX
 
 TRACE = "not valid"  # a valid one would reach the children anyway, once OpenTelemetry is loaded
 
@@ -53,7 +53,7 @@ def test_a_compensated_task_starts_over(tq_app, app, effects, undo):
 def test_a_cancel_during_the_saves_of_an_async_task_leaks_nothing(tq_app, app, effects, undo):
     def reserve():
         app.handle(current().task_id).cancel(force=True)
-        current().mark_stopped("cancelled")
+        current()._running.mark_stopped("cancelled")
         asyncio.current_task().cancel()  # as the executor does; it arrives during the save
         return effects("room")
 
@@ -89,7 +89,7 @@ def test_a_direct_call_registers_nothing(app, effects, undo):
 
 
 def test_children_and_compensations_inherit_metadata(tq_app, app, effects):
-    report = app.task(name="report")(lambda *_: effects(current().delivery.metadata))
+    report = app.task(name="report")(lambda *_: effects(current()._running.delivery.metadata))
 
     @app.task
     def parent():
@@ -138,5 +138,6 @@ def test_a_failed_member_survives_a_step_and_a_result(tq_app, app):
 
     failure, half = tq_app.finish(parent.send())
 
-    assert (type(failure), failure.status, half) == (TaskFailed, "dead_letter", 0.5)
+    assert (failure.status, half) == ("dead_letter", 0.5)
+    assert isinstance(failure, TaskFailed) and isinstance(failure, ZeroDivisionError)
     assert "ZeroDivisionError" in failure.error

@@ -5,8 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from tq import Fatal, RetryLater, Snooze, TaskFailed, current, limits
+from tq import Fatal, RetryLater, Snooze, TaskFailed, current
 from tq.messages.workflows import DONE
+from tq.model import limits
 
 
 @pytest.mark.parametrize("result", [object(), bytes(limits.STEP_BYTES_MAX)], ids=["object", "large"])

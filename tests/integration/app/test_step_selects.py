@@ -3,7 +3,7 @@
 import pytest
 
 from tq import TaskFailed, current
-from tq.limits import SELECT_SIGNALS_MAX
+from tq.model.limits import SELECT_SIGNALS_MAX
 
 
 @pytest.mark.parametrize("is_early", [False, True])

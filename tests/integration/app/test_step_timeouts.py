@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tq import TaskFailed, current
-from tq.parsing import from_epoch_ms
+from tq.model.parsing import from_epoch_ms
 
 HOUR = timedelta(hours=1)
 

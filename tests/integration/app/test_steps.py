@@ -12,7 +12,7 @@ from functools import cache, partial
 import pytest
 
 from tests.integration.app import parcels
-from tq import AsyncClient, Client, Snooze, current, group, limits
+from tq import AsyncClient, Client, Snooze, current, group
 from tq.app.steps import POSTPONE_MS, REQUEST_TRIES_MAX
 from tq.errors import (
     AuthenticationFailed,
@@ -23,6 +23,7 @@ from tq.errors import (
     QueueFull,
     TaskFailed,
 )
+from tq.model import limits
 
 HOUR_MS = 3_600_000
 
@@ -545,7 +546,10 @@ async def nothing():
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        (lambda ctx: ctx.step("big", bytes, limits.STEP_BYTES_MAX), "step 'big': .* limit is 1,048,576"),
+        (
+            lambda ctx: ctx.step("big", bytes, limits.STEP_BYTES_MAX),
+            "step 'big': .* limit is 10,485,760; give the App an object store",
+        ),
         (lambda ctx: ctx.step("odd", object), r"step 'odd': cannot serialize the result \(object\)"),
         (lambda ctx: ctx.wait_for_signal("x" * 256), "255"),
         (lambda ctx: ctx.wait_for_signal("a\nb"), "no control characters"),
@@ -573,7 +577,7 @@ def test_an_error_that_a_retry_would_repeat_dead_letters_at_once(tq_app, app, bo
 def test_an_invalid_signal_is_refused(tq_app, double):
     handle = double.send(1)
 
-    with pytest.raises(PayloadTooLarge, match="limit is 1,048,576"):
+    with pytest.raises(PayloadTooLarge, match="limit is 10,485,760; give the App an object store"):
         handle.signal("big", bytes(limits.STEP_BYTES_MAX))
     with pytest.raises(BadRequest, match="name"):
         handle.signal("")

@@ -8,7 +8,7 @@ from tq import Fatal, RetryLater, Snooze, current
 from tq.broker.engine.queries import timeline_reader, views
 from tq.broker.machine import finalize, timeline
 from tq.errors import TaskNotFound
-from tq.task import Cause
+from tq.model.task import Cause
 
 SECOND_MS, HOUR_MS = 1_000, 3_600_000
 

@@ -44,7 +44,7 @@ def test_a_deadline_and_a_later_expiry_are_accepted(tq_app, options, status):
 
 
 def sweep(limit=0):
-    return [limit, current().delivery.queue]
+    return [limit, current()._running.delivery.queue]
 
 
 def test_a_declared_call_keeps_its_arguments_and_options(tq_app):

@@ -9,11 +9,11 @@ import pytest
 # Steps beside a failure
 
 
-@pytest.mark.parametrize("trigger", ["event", "queue", "wait", "new task"])
-def test_a_failing_branch_can_trigger_a_clean_up(deploys, effects, trigger):
+@pytest.mark.parametrize("trigger", ["event", "queue", "new task"])
+def test_a_branch_that_a_failing_one_wakes_starts_no_step(deploys, effects, warnings, trigger):
     async def code(ctx):
         event, queue, tasks = asyncio.Event(), asyncio.Queue(), []
-        waits = {"event": event.wait, "queue": queue.get, "wait": lambda: asyncio.wait(tasks[:1])}
+        waits = {"event": event.wait, "queue": queue.get}
 
         async def work():
             try:
@@ -34,65 +34,29 @@ def test_a_failing_branch_can_trigger_a_clean_up(deploys, effects, trigger):
 
     deploys.start(code)
 
-    assert effects == ["work", "clean up"]
+    assert effects == ["work"]
+    assert "step 'clean up' is not started in this run" in warnings("step_not_started")[0]
 
 
-@pytest.mark.parametrize("manager", [AsyncExitStack, asyncio.Semaphore])
-def test_a_clean_up_can_share_a_wrapper_and_take_a_lock_of_its_own(deploys, effects, manager):
-    async def request():
-        async with asyncio.Lock():
-            await asyncio.sleep(0)
-            effects.failing("work")
-
-    async def logged(branch):
-        try:
-            await branch
-        finally:
-            print("ended")
-
+@pytest.mark.parametrize("block", ["except", "finally"])
+def test_a_failing_branch_can_clean_up_itself(deploys, effects, block):
     async def code(ctx):
-        has_ended = asyncio.Event()
-
         async def work():
             try:
-                await ctx.astep("work", request)
+                await ctx.astep("work", effects.failing, "work")
+            except ConnectionError:
+                if block == "except":
+                    await ctx.astep("clean up", effects, "clean up")
+                raise
             finally:
-                has_ended.set()
+                if block == "finally":
+                    await ctx.astep("clean up", effects, "clean up")
 
-        async def clean_up():
-            await has_ended.wait()
-            async with manager():
-                await ctx.astep("clean up", effects, "clean up")
-
-        await asyncio.gather(logged(work()), logged(clean_up()))
+        await asyncio.gather(work(), ctx.asleep("other", 1))
 
     deploys.start(code)
 
     assert effects == ["work", "clean up"]
-
-
-def test_a_clean_up_starts_before_its_task_group_cancels_it(deploys, effects):
-    async def code(ctx):
-        has_ended = asyncio.Event()
-
-        async def validate():
-            async with asyncio.timeout(None):
-                await ctx.astep("load", int)
-                has_ended.set()
-                raise ValueError("invalid")
-
-        async def clean_up():
-            async with asyncio.timeout(None):
-                await has_ended.wait()
-                await ctx.astep("clean up", effects, "clean up")
-
-        async with asyncio.TaskGroup() as group:
-            group.create_task(validate())
-            group.create_task(clean_up())
-
-    deploys.start(code)
-
-    assert effects == ["clean up"]
 
 
 def test_a_step_after_a_tolerated_error_starts_without_yielding(tq_app, deploys, effects):
@@ -203,7 +167,10 @@ def test_a_step_that_another_overtakes_beside_an_error_is_reported(deploys, effe
             async with nullcontext():
                 await ctx.astep(name, effects, name)
 
-        await asyncio.gather(work(), mail("first"), mail("second"), return_exceptions=is_returned)
+        mails = asyncio.gather(mail("first"), mail("second"))
+        with suppress(ConnectionError):
+            await asyncio.gather(work(), return_exceptions=is_returned)
+        await mails
 
     deploys.start(code)
 
@@ -303,7 +270,7 @@ def test_a_plain_wait_saves_no_fingerprint(tq_app, deploys):
     async def code(ctx):
         await asyncio.gather(ctx.astep("plan", int))
         await ctx.asleep("pause", 1)
-        return ctx.steps.replay.history.rows[-1].signature
+        return ctx._running.steps.replay.history.rows[-1].signature
 
     assert tq_app.finish(deploys.start(code)) == b""
 

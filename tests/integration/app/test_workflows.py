@@ -9,7 +9,8 @@ from uuid import uuid4
 
 import pytest
 
-from tq import App, BadRequest, Concurrency, TaskFailed, chain, group, limits
+from tq import App, BadRequest, Concurrency, TaskFailed, chain, group
+from tq.model import limits
 
 app = App("nowhere.invalid:1")
 broken = set()

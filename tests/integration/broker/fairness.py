@@ -21,12 +21,12 @@ from tq.broker.lifecycle import Fatal
 from tq.clock import SystemClock
 from tq.config import load_broker
 from tq.errors import TqError
-from tq.ids import new_id, to_text
-from tq.limits import HEARTBEAT_MS_MAX
+from tq.model.ids import new_id, to_text
+from tq.model.limits import HEARTBEAT_MS_MAX
+from tq.model.task import COMPLETED
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.protocol.events import Welcomed
-from tq.task import COMPLETED
 
 QUOTA = 20
 """Waiting tasks in each namespace."""

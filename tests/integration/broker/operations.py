@@ -18,8 +18,8 @@ from tq.broker.service import Caller, Service
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import BrokerUnavailable, QueueFull, TqError, Unsupported
-from tq.ids import new_id
 from tq.messages.workflows import SIGNAL
+from tq.model.ids import new_id
 from tq.protocol.operations import OPERATIONS
 
 RESERVE_MIB = 100

@@ -11,11 +11,11 @@ from tq.broker.engine.backend import EngineSettings
 from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.output.message_size import message_bytes
 from tq.errors import TqError, Unsupported
-from tq.ids import new_id
-from tq.messages.workflows import GROUP, SIGNAL
+from tq.messages.workflows import AS_PAYLOAD, CHAIN, GROUP, SIGNAL
+from tq.model.ids import new_id
+from tq.model.task import Cause
 from tq.protocol.operations import Resource
-from tq.task import Cause
-from tq.workflow import Call, Composite, plan
+from tq.workflows.tree import Call, Composite, plan
 
 VALUE = bytes(2 * SMALL_BYTES)
 NAMES = tuple(f"{number:03}{'n' * 100}" for number in range(60))
@@ -33,6 +33,11 @@ async def grow(broker):
     state.completed, state.value_bytes = done.task_id, len(VALUE)
     (part,) = plan(Composite(GROUP, tuple(Call(spec(task_type=name)) for name in NAMES)), new_id)
     state.group, state.group_size = (await call(part)).task_id, len(NAMES)
+    first, receiver = Call(spec(task_type=NAMES[0], queue=NAMES[0])), Call(spec(payload=b""), AS_PAYLOAD)
+    await call(*plan(Composite(CHAIN, (first, receiver)), new_id))
+    (running,) = await worker.delivered(1)
+    await engine.call(m.Settle((m.SettleItem(running.task_id, running.token, result=VALUE),)), worker)
+    state.receiver = receiver.task.task_id
     for name in NAMES:
         await call(m.SetLimit("queue", name, 1))
         await call(m.SetSchedule(m.ScheduleSpec(name, spec(), "@daily")))

@@ -23,11 +23,11 @@ from tq.broker.api.rest import stream_values
 from tq.broker.metrics.samples import LABELS_MAX
 from tq.broker.storage.rocks import RocksStore
 from tq.errors import BadRequest, QueueFull
-from tq.ids import new_id, to_text
 from tq.messages.workflows import GROUP
+from tq.model.ids import new_id, to_text
+from tq.model.task import Cause
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.operations import OPERATIONS, Idempotency, Permission, Resource, Scope
-from tq.task import Cause
 
 KIB, MIB = 1024, 1024 * 1024
 PORT_MAX = 48

@@ -13,7 +13,7 @@ import pytest
 from tests.integration.broker.api.rest.serving import running
 from tests.support.admin import Admin
 from tests.support.logged import logged
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import AsyncClient
 from tq.broker.engine.admin.backup_schedule import RETRY_MS, BackupSchedule
 from tq.clock import ManualClock
@@ -30,7 +30,10 @@ def names(directory):
 @asynccontextmanager
 async def schedules(tmp_path, clock, rewrite=lambda reply: reply):
     """Yield a factory of schedules that keep two backups, as successive broker processes would."""
-    async with running(tmp_path) as broker, AsyncClient(broker.addresses["tcp"]) as client:
+    async with (
+        running(tmp_path) as broker,
+        AsyncClient(broker.addresses["tcp"], timeout=DEADLINE_S) as client,
+    ):
 
         async def send(request):
             return rewrite(await client.call(request))

@@ -10,8 +10,8 @@ from typing import Any, Self
 
 import uvloop
 
-from tq.client.aio import AsyncClient
-from tq.client.sync import Client
+from tq.client.aio.client import AsyncClient
+from tq.client.sync.client import Client
 
 FLAVOURS = ("threads", "asyncio", "uvloop")
 

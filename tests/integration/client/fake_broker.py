@@ -19,9 +19,9 @@ from lab.ports import ReservedPort
 from tests.support.waiting import DEADLINE_S
 from tq import messages
 from tq.errors import InvalidStatus, TaskNotFound, TqError, Unsupported, WorkerNotFound
+from tq.model.task import CANCELLED, COMPLETED, PENDING, TaskSpec, TaskView
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import NO_CLUSTER, CloseReceived, Failed, HelloReceived, RequestReceived
-from tq.task import CANCELLED, COMPLETED, PENDING, TaskSpec, TaskView
 
 
 class Fault(Enum):

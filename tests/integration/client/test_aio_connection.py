@@ -12,10 +12,10 @@ import uvloop
 
 from tests.integration.client.fake_broker import FakeBroker, Fault
 from tests.support.waiting import wait_until
-from tq import ids, limits, messages
-from tq.client.aio import AsyncClient
+from tq import messages
+from tq.client.aio.client import AsyncClient
+from tq.client.aio.connection import UNSENT_REQUESTS_MAX, ClientConnection
 from tq.client.task import Task
-from tq.client.transport.aio_connection import UNSENT_REQUESTS_MAX, ClientConnection
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -26,7 +26,8 @@ from tq.errors import (
     TqError,
 )
 from tq.messages import Reply
-from tq.task import TaskSpec, TaskView
+from tq.model import ids, limits
+from tq.model.task import TaskSpec, TaskView
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

@@ -27,10 +27,10 @@ from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker
 from tests.support.waiting import DEADLINE_S
 from tq import AsyncClient, Client, messages
-from tq.client.routing import NodeSelector, parse_addresses
-from tq.client.transport import aio_connection
-from tq.client.transport.sync_connection import ClientConnection
+from tq.client.aio import connection as aio_connection
+from tq.client.sync.connection import ClientConnection
 from tq.dialling.routes import REPEATS_MAX
+from tq.dialling.selector import NodeSelector, parse_addresses
 from tq.errors import AuthenticationFailed, BrokerUnavailable, NotLeader
 
 pytestmark = pytest.mark.usefixtures("linux")

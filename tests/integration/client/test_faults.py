@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker, Fault
-from tq import ids, messages
+from tq import messages
 from tq.client.task import Task
 from tq.errors import (
     AuthenticationFailed,
@@ -24,6 +24,7 @@ from tq.errors import (
     QueueFull,
     TooManyConnections,
 )
+from tq.model import ids
 
 pytestmark = pytest.mark.parametrize("flavour", FLAVOURS)
 

@@ -15,10 +15,11 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from tq import AsyncClient, BadRequest, BrokerUnavailable, Client, PayloadTooLarge, QueueFull
 from tq.broker.engine import subscriptions
 from tq.broker.service import Service
-from tq.client.transport import sync_stream, sync_writer
+from tq.client.sync import watches as sync_stream
+from tq.client.sync import writer as sync_writer
 from tq.errors import PermissionDenied, RateLimited
-from tq.limits import PAYLOAD_BYTES_MAX, TOPIC_PAYLOAD_BYTES_MAX
 from tq.messages import Ping
+from tq.model.limits import PAYLOAD_BYTES_MAX, TOPIC_PAYLOAD_BYTES_MAX
 from tq.testing.memory_broker import MemoryBroker
 
 

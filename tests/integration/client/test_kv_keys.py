@@ -5,8 +5,8 @@ import pytest
 from tests.support.admin import Admin
 from tq import AsyncClient, BadRequest, Client
 from tq.broker.storage.memory import MemoryStore
-from tq.limits import TEXT_CHARS_MAX
 from tq.messages import KvList
+from tq.model.limits import TEXT_CHARS_MAX
 
 KEYS = ["a", "b", "b:1", "b:2", "b:é", "b:\U0010ffff", "c"]
 

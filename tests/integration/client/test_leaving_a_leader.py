@@ -13,10 +13,11 @@ import pytest
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.trio import Trio
 from tests.support.waiting import DEADLINE_S, async_wait_until
-from tq import AsyncClient, Client, ids, messages
-from tq.client.routing import NodeSelector, parse_addresses
-from tq.client.transport.aio_connection import ClientConnection
+from tq import AsyncClient, Client, messages
+from tq.client.aio.connection import ClientConnection
+from tq.dialling.selector import NodeSelector, parse_addresses
 from tq.errors import AuthenticationFailed, BrokerUnavailable, OutcomeUnknown
+from tq.model import ids
 from tq.protocol.events import NO_CLUSTER
 
 every_flavour = pytest.mark.parametrize("flavour", FLAVOURS)
@@ -148,7 +149,7 @@ def test_the_next_call_asks_a_question_that_an_interrupted_one_has_left(trio, mo
         client.ping()
         trio.replace_old(messages.Submit, messages.Submit)
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-            patch.setattr("tq.client.transport.sync_connection.connect", interrupt)
+            patch.setattr("tq.client.sync.connection.connect", interrupt)
             client.submit_task("mail")
         client.submit_task("mail")
     assert len(trio.new.order) == 1
@@ -165,7 +166,7 @@ def test_asking_starts_no_thread(trio, monkeypatch):
 
 
 async def test_an_idle_client_that_has_left_goes_straight_to_the_new_leader(trio, monkeypatch):
-    monkeypatch.setattr("tq.client.transport.aio_connection.IDLE_SECONDS", 0.1)
+    monkeypatch.setattr("tq.client.aio.connection.IDLE_SECONDS", 0.1)
     async with AsyncClient(trio.addresses, keepalive=6) as client:
         await client.ping()
         trio.replace_old()

@@ -8,10 +8,11 @@ import pytest
 
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker
-from tq import ids, messages
+from tq import messages
 from tq.client.task import Task
 from tq.errors import BadRequest, InvalidStatus, TaskFailed, TaskNotFound, WorkerNotFound
-from tq.task import CANCELLED, DEAD_LETTER
+from tq.model import ids
+from tq.model.task import CANCELLED, DEAD_LETTER
 from tq.version import VERSION
 
 pytestmark = pytest.mark.parametrize("flavour", FLAVOURS)

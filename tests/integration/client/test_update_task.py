@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.integration.client.driver import FLAVOURS, ClientDriver
-from tq import ids
 from tq.errors import BadRequest, InvalidStatus, TaskNotFound
 from tq.messages import UpdateTask
+from tq.model import ids
 from tq.testing.memory_broker import MemoryBroker
 
 

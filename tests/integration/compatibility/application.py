@@ -9,14 +9,13 @@ from enum import Enum
 from fractions import Fraction
 from ipaddress import ip_network
 from pathlib import PurePosixPath
-from types import SimpleNamespace
 from typing import Any
 from uuid import NAMESPACE_URL, UUID, uuid5
 from zoneinfo import ZoneInfo
 
 import tq
+from tests.integration.compatibility.remote_worker import remote_worker
 from tq.clock import ManualClock
-from tq.testing.app_under_test import AppUnderTest
 
 
 class Size(Enum):
@@ -53,8 +52,7 @@ class Shop:
         self.app = app = tq.App(address)
         self.calls: list[str] = []
         self.is_broken = False
-        broker = SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None)
-        self._worker = AppUnderTest(broker)
+        self._worker = remote_worker(address, clock)
 
         @app.task(name="echo", queue="shop")
         def echo(order: Order) -> Order:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import tq
 from tests.integration.compatibility.application import task_id
+from tests.integration.compatibility.remote_worker import remote_worker
 from tests.integration.compatibility.travel import KEYS
 from tq.clock import ManualClock
-from tq.testing.app_under_test import AppUnderTest
 
 OBJECTS = "objects"
 """The directory of offloaded values."""
@@ -28,7 +27,7 @@ class Auction:
         self.app = tq.App(address, encryption=tq.Encryption(keys=KEYS), offload=offload)
         self.app.on_shutdown(self.app.aclose)
         self.calls: list[str] = []
-        self._worker = AppUnderTest(SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None))
+        self._worker = remote_worker(address, clock)
         self._define_sale()
         self._define_race()
         self._define_catalogue()

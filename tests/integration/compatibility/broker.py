@@ -25,6 +25,10 @@ NAMESPACE = "team"
 KV_KEYS = tuple(f"{queue}-{name}" for queue in ("one", "two") for name in ("fields", "deleted"))
 
 
+def named_id(queue: str, name: str) -> bytes:
+    return f"{queue}-{name}".encode().ljust(16, b".")
+
+
 @asynccontextmanager
 async def serving(
     data_dir: Path, clock: ManualClock, *, rest: bool = False, backup: Path | None = None
@@ -118,7 +122,8 @@ async def _read_namespace(client: AsyncClient) -> dict[str, set[str]]:
     for item in (await client.call(messages.KvGet(KV_KEYS))).items:
         contents[f"kv/{item.key}/{item.field}"] = _facts("", item)
     for override in limits.overrides:
-        contents[f"override/{override.scope}/{override.name}"] = _facts("", override)
+        of_key = f"/{override.key}" if override.key else ""
+        contents[f"override/{override.scope}/{override.name}{of_key}"] = _facts("", override)
     for key in limits.keys:
         key = key._replace(last_error="", last_task_id=None)  # only in the memory of the node that saw it
         contents[f"limit/{key.role}/{key.name}/{key.key}"] = _facts("", key)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from types import SimpleNamespace
 from typing import Any
 
 import tq
 from tests.integration.compatibility.application import task_id
+from tests.integration.compatibility.remote_worker import remote_worker
 from tests.support.waiting import DEADLINE_S
 from tq.clock import ManualClock
-from tq.testing.app_under_test import AppUnderTest
 
 IDLE_S = 300
 """How long a tab waits for an order before it closes, and then until it ends."""
@@ -22,7 +21,7 @@ class Cafe:
     def __init__(self, address: str, clock: ManualClock) -> None:
         self.app = tq.App(address, replay="strict")
         self.calls: list[str] = []
-        self.worker = AppUnderTest(SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None))
+        self.worker = remote_worker(address, clock)
         self._is_broken = False
 
     def __enter__(self) -> Cafe:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from pathlib import Path
-from types import SimpleNamespace
 
 import tq
+from tests.integration.compatibility.remote_worker import remote_worker
 from tests.integration.compatibility.rental import HISTORIES
+from tq.app.context import TaskContext
 from tq.clock import ManualClock
-from tq.testing.app_under_test import AppUnderTest
 from tq.worker.replay_check.command import CheckOptions, check_replay
 
+START = {"start": True} if "start" in inspect.signature(TaskContext.send_signal).parameters else {}
 IN_TRANSIT, LOST = "in transit", "lost"
 """The names of the recorded parcels. The task of the first waits, and that of the second has failed."""
 
@@ -25,7 +27,7 @@ class Courier:
     def __init__(self, address: str, clock: ManualClock) -> None:
         self.app = tq.App(address, replay="strict")
         self.notices: list[str] = []
-        self.worker = AppUnderTest(SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None))
+        self.worker = remote_worker(address, clock)
         self._is_broken = False
 
     def __enter__(self) -> Courier:
@@ -52,8 +54,8 @@ class Courier:
         def ship(parcel: str) -> str:
             context = tq.current()
             notice = context.send("notify", notify.s(parcel))
-            context.send_signal("start tracking", track.s(parcel), "scan", "depot")
-            context.send_signal("go on tracking", track.s(parcel), "scan", "van")
+            context.send_signal("start tracking", track.s(parcel), "scan", "depot", **START)
+            context.send_signal("go on tracking", track.s(parcel), "scan", "van", **START)
             if self._is_broken:
                 raise tq.Fatal("the van is broken")
             context.wait_for_signal("delivered")

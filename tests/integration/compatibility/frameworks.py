@@ -9,13 +9,12 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 from uuid import UUID
 
 import tq
+from tests.integration.compatibility.remote_worker import remote_worker
 from tq.clock import SystemClock
 from tq.messages import ForgetMany
-from tq.testing.app_under_test import AppUnderTest
 from tq.version import VERSION
 
 app = tq.App()
@@ -91,7 +90,7 @@ def credit(celery, _):
     def top_up(cents: int) -> str:
         return once.step("credit", lambda cents: f"{cents} credited by {VERSION}", cents)
 
-    worker = AppUnderTest(SimpleNamespace(address=address, clock=SystemClock(), next_timer_ms=lambda: None))
+    worker = remote_worker(address, SystemClock())
     with closing(bank), closing(worker):
         worker.serve(bank)
         handle = top_up.named(7).send(500)

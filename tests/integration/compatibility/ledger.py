@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from sqlalchemy import MetaData, create_engine, orm
 
 import tq
+from tests.integration.compatibility.remote_worker import remote_worker
 from tests.integration.compatibility.rental import HISTORIES
 from tq.clock import ManualClock
 from tq.integrations.sqlalchemy import Once
-from tq.testing.app_under_test import AppUnderTest
 from tq.worker.replay_check.command import CheckOptions, check_replay
 
 DATABASE = "ledger.db"
@@ -31,7 +30,7 @@ class Ledger:
         self.app = tq.App(address, replay="strict")
         self.charges: list[str] = []
         self.writes: list[int | str] = []
-        self.worker = AppUnderTest(SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None))
+        self.worker = remote_worker(address, clock)
         self._engine = create_engine(f"sqlite:///{directory / DATABASE}")
         self._once = Once(orm.sessionmaker(self._engine), MetaData())
         self._is_broken = False

@@ -1,8 +1,8 @@
-"""Records the last release: `python -m tests.integration.compatibility.record`.
+"""Records a release: `python -m tests.integration.compatibility.record data` or `surface`.
 
-Run it only to pin a release, never to make a test pass. It runs on the release's code, so the module paths
-here and in `stored_state` are the release's own. Needs `unshare`, because RocksDB writes the host name
-into its table files, and `make typescript`.
+Run it only for a release, never to make a test pass. `data` records the tree before it is released, and needs
+`unshare`, because RocksDB writes the host name into its table files. `surface` runs on the code of the last
+release, and needs `make typescript`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from tempfile import TemporaryDirectory
 
 from tests.integration.compatibility import recordings, rows, surface
 from tests.integration.compatibility.recordings import Description
-from tests.integration.compatibility.stored_state import DIRECTORIES, write_directories
 from tests.support.paths import ROOT
-from tests.support.release import LAST_RELEASE, build_typescript, extract_release
+from tests.support.release import LAST_RELEASE, RELEASES, Release, build_typescript, extract_release
+from tq.version import VERSION
 
+ANONYMOUS = ("unshare", "--map-root-user", "--uts", "sh", "-c", 'hostname localhost && exec "$@"', "sh")
 WHOLE_PACKAGES = ("tq.messages", "tq.integrations.rustq")
 """The manual names their exports without a path."""
 WHOLE_PARTS = ("messages", "entry_points", "routes", "grpc")
@@ -105,33 +106,35 @@ def record_surface() -> None:
 
 
 def record_data() -> None:
-    recordings.save(LAST_RELEASE, "rows", {kind: set() for kind in rows.declared_kinds()})
+    # It imports modules that the last release may lack.
+    from tests.integration.compatibility.stored_state import DIRECTORIES, write_directories
+
+    recordings.directory_of(VERSION).mkdir(exist_ok=True)
+    recordings.save(VERSION, "rows", {kind: set() for kind in rows.declared_kinds()})
     asyncio.run(write_directories())
     # RocksDB's info logs are left out because they contain absolute paths.
     options = ["--exclude=LOG*", "--exclude=LOCK", "--sparse", "--sort=name", "--numeric-owner", "--mtime=@0"]
-    archive = recordings.directory_of(LAST_RELEASE) / "directories.tar.xz"
+    archive = recordings.directory_of(VERSION) / "directories.tar.xz"
     subprocess.run(["tar", *options, "-cJf", archive, *DIRECTORIES], check=True)
 
 
-def main() -> int:
-    recordings.directory_of(LAST_RELEASE).mkdir(exist_ok=True)
+def main(arguments: list[str]) -> int | str:
+    if arguments not in (["data"], ["surface"]):
+        return __doc__
+    if arguments == ["data"] and VERSION in RELEASES:
+        return f"{VERSION} is released, so its data must stay as it is; raise tq/version.py first"
+    program = ["-B", "-c", f"from {__spec__.name} import *; record_{arguments[0]}()"]
     with TemporaryDirectory() as directory:
-        release = extract_release(
-            Path(directory), LAST_RELEASE, ("tq", "lab", "scripts", "docs", "README.md")
-        )
+        release, prefix = Release(Path(directory)), ()
+        if arguments == ["data"]:
+            prefix = ANONYMOUS
+            for package in ("tq", "lab"):  # so that stored tracebacks do not name this checkout
+                (release.path / package).symlink_to(ROOT / package)
+        else:
+            extract_release(release.path, LAST_RELEASE, ("tq", "lab", "scripts", "docs", "README.md"))
         (release.path / "tests").symlink_to(ROOT / "tests")
-        anonymous = [
-            "unshare",
-            "--map-root-user",
-            "--uts",
-            "sh",
-            "-c",
-            'hostname localhost && exec "$@"',
-            "sh",
-        ]
-        program = f"from {__spec__.name} import *; record_surface(); record_data()"
-        return subprocess.call([*anonymous, *release.python, "-B", "-c", program], cwd=directory)
+        return subprocess.call([*prefix, *release.python, *program], cwd=directory)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

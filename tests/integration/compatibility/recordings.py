@@ -8,11 +8,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.support.release import RELEASES
+
 Description = Mapping[str, set[str]]
+RECORDED = [*RELEASES, "0.10.0"]
 
 
 def directory_of(release: str) -> Path:
     return Path(__file__).with_name(f"v{release}")
+
+
+def recorded_since(release: str) -> list[str]:
+    """The release and all later ones that have data. The tree's own is recorded before it is released."""
+    return RECORDED[RECORDED.index(release) :]
 
 
 def save(release: str, part: str, description: Description) -> None:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import tq
 from tests.integration.compatibility.application import task_id
+from tests.integration.compatibility.remote_worker import remote_worker
 from tq.clock import ManualClock
-from tq.testing.app_under_test import AppUnderTest
 from tq.worker.replay_check.command import CheckOptions, check_replay
 
 HISTORIES = "histories"
@@ -24,7 +23,7 @@ class Rental:
         self.calls: list[str] = []
         self._address = address
         self._apps: list[tq.App] = []
-        self._worker = AppUnderTest(SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None))
+        self._worker = remote_worker(address, clock)
 
     def __enter__(self) -> Rental:
         return self

@@ -1,14 +1,14 @@
-"""Writes every kind of state that the last release can store. `record` runs it on that release's code."""
+"""Writes every kind of state that this tree can store. `record` runs it before a release."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 from unittest.mock import patch
 
 from msgpack import packb
@@ -20,30 +20,36 @@ from tests.integration.compatibility.broker import (
     NAMESPACE,
     RECORDED_AT_MS,
     address_of,
+    named_id,
     read_contents,
     serving,
 )
 from tests.integration.compatibility.cafe import Cafe
 from tests.integration.compatibility.courier import Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup
+from tests.integration.compatibility.hotel import Hotel
 from tests.integration.compatibility.ledger import DATABASE, Ledger
 from tests.integration.compatibility.rental import HISTORIES, Rental
+from tests.integration.compatibility.stopped_calls import CALLS, write_calls
 from tests.integration.compatibility.travel import Travel
-from tests.support.release import LAST_RELEASE
 from tests.support.waiting import async_wait_until
 from tq import AsyncClient, Cause, OutcomeUnknown, RetryPolicy, State, messages
 from tq.broker.engine.reporting.history.recorder import SAVE_SECONDS
 from tq.broker.machine.commands import COMMAND_CODES
 from tq.broker.machine.machine import Machine
 from tq.clock import ManualClock
+from tq.messages.declared import DeclaredOptions
+from tq.messages.requests import QueueOrder
 from tq.messages.workflows import SIGNAL
-from tq.parameters import Parameters
-from tq.task import BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
+from tq.model.bounds import Since, marker_of
+from tq.model.parameters import Parameters
+from tq.model.task import OMITS_ALL, BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
+from tq.version import CLUSTER_VERSION, VERSION
 
 CONTINUOUS = "continuous"
 DIRECTORIES = (
     *("stopped", "crashed", "backup", "interrupted", "application"),
-    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS, DATABASE),
+    *(CONTINUOUS, GENERATIONS, HISTORIES, OBJECTS, DATABASE, CALLS),
 )
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 BACKLOG = 2_500
@@ -57,10 +63,6 @@ LOWERED_THRESHOLDS = {
     "limits.lease_limit.LeaseLimiter._wanted_limit": lambda _: 1_024,
 }
 """They make the leader log its rare commands for a small state. The state machine is not patched."""
-
-
-def named_id(queue: str, name: str) -> bytes:
-    return f"{queue}-{name}".encode().ljust(16, b".")
 
 
 async def write_tasks(client: AsyncClient, queue: str) -> None:
@@ -133,6 +135,64 @@ async def write_flow_control(client: AsyncClient, name: str) -> None:
     await client.set_limit(queue=f"{name}-capped", concurrency=9)
     await client.set_limit(task_type=f"{name}-capped", rate="5/m")
     await client.set_limit(name=f"{name}-shared", concurrency=4)
+
+
+async def write_declared_options(client: AsyncClient, name: str) -> None:
+    """Leave a type's options, a task that was sent before them, and a session with an order of queues."""
+    queue, task_id = f"{name}-options", partial(named_id, name)
+    early = TaskSpec(task_id("undeclared"), f"{name}-declared", queue=f"{name}-early", omitted=OMITS_ALL)
+    await client.call(
+        messages.Submit((early, TaskSpec(task_id("brief"), "run", queue=queue, result_ttl_ms=1_000)))
+    )
+    flow = FlowSpec(concurrency=2, concurrency_key="{tenant}")
+    options = DeclaredOptions(
+        early.task_type,
+        queue,
+        priority=9,
+        timeout_ms=7 * MINUTE_MS,
+        max_retries=8,
+        retry=RetryPolicy(base_ms=2_000),
+        expires_ms=HOUR_MS,
+        result_ttl_ms=HOUR_MS,
+        unique="report {tenant}",
+        unique_ttl_ms=MINUTE_MS,
+        flow=flow._replace(rate_count=9, rate_period_ms=1_000, rate_burst=9),
+        costs=("{pages}",),
+        parameters=Parameters(("tenant", "pages"), 0),
+        defaults=(("pages", "1"),),
+    )
+    worker = messages.Register(
+        task_id("in turn"), queue, (queue, f"{name}-other"), ("run", early.task_type), 0
+    )
+    await client.call(
+        worker._replace(
+            task_options=(options,),
+            queue_order=QueueOrder.IN_TURN,
+            parks_on_deploys=True,
+            deploy_exceptions=("run",),
+        )
+    )
+    (task,) = (await client.call(messages.Claim(1))).tasks
+    await client.call(
+        messages.Settle((messages.SettleItem(task.task_id, task.token),))
+    )  # retention deletes it
+
+
+async def write_tenants(client: AsyncClient, name: str) -> None:
+    """Leave overrides of single keys and values, and a tenant in the middle of its turn."""
+    queue, task_id = f"{name}-tenants", partial(named_id, name)
+    await client.set_limit(queue=queue, key="acme", weight=3)
+    await client.set_limit(queue=queue, key="globex", concurrency=2, rate="9/s")
+    await client.set_limit(name=f"{name}-shared", key="acme", burst=5)
+    specs = (
+        TaskSpec(task_id(f"{key}{number}"), "tenants", b"", queue, flow=FlowSpec(fair_key=key))
+        for key, count in (("acme", 4), ("globex", 1))
+        for number in range(count)
+    )
+    await client.call(messages.Submit(tuple(specs)))
+    await client.call(messages.Register(task_id("tenants"), queue, (queue,), ("tenants",), 0))
+    (task,) = (await client.call(messages.Claim(1))).tasks
+    await client.call(messages.Settle((messages.SettleItem(task.task_id, task.token),)))
 
 
 async def write_keys(client: AsyncClient, name: str) -> None:
@@ -279,25 +339,45 @@ async def write_namespaces(client: AsyncClient, name: str) -> None:
 
 
 async def write_directories() -> None:
-    """Write DIRECTORIES, and check that the log of `stopped` uses every command.
+    """Write DIRECTORIES, and check that the log of `stopped` uses every command and every new field.
 
     `stopped`, `backup`, `continuous` and `crashed` have the same contents. `crashed` is what a power failure
     leaves: the state named `one` is in its store, and `two` only in its journal.
     """
-    used, apply = set(), Machine.apply
+    logged, apply = [], Machine.apply
 
     def note_commands(machine: Machine, index: int, now_ms: int, commands: Any) -> Any:
-        used.update(map(type, commands))
+        logged.extend(commands)
         return apply(machine, index, now_ms, commands)
 
     with patch.object(Machine, "apply", note_commands), ExitStack() as stack:
         for target, value in LOWERED_THRESHOLDS.items():
             stack.enter_context(patch(f"tq.broker.engine.{target}", value))
         await write_twice(Path("stopped"), Path("crashed"))
-    assert used == COMMAND_CODES.keys(), COMMAND_CODES.keys() - used
+    unused = COMMAND_CODES.keys() - set(map(type, logged))
+    assert not unused, unused
+    fields = set(new_fields_in(logged))
+    unset = {name for name, _ in fields if (name, True) not in fields}
+    assert not unset, unset
+    await write_calls(Path(CALLS))
     await write_application(Path("application"))
     await write_interrupted(Path("interrupted"))
     await SharedBackup(Path(GENERATIONS)).write_conflict()
+
+
+def new_fields_in(row: Any) -> Iterator[tuple[str, bool]]:
+    """Yield each field of the newest cluster version, however deeply it is nested, and whether it is set."""
+    for name in _new_fields(type(row)):
+        yield f"{type(row).__name__}.{name}", getattr(row, name) != row._field_defaults[name]
+    for value in row if isinstance(row, tuple | list) else ():
+        yield from new_fields_in(value)
+
+
+@cache
+def _new_fields(cls: type) -> list[str]:
+    hints = get_type_hints(cls, include_extras=True) if hasattr(cls, "_fields") else {}
+    marks = {name: marker_of(hint, Since) for name, hint in hints.items()}
+    return [name for name, since in marks.items() if since and since.cluster_version == CLUSTER_VERSION]
 
 
 async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> None:
@@ -307,6 +387,8 @@ async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> Non
         write_closures,
         write_diagnostics,
         write_stopped_attempts,
+        write_declared_options,
+        write_tenants,
         write_keys,
         write_schedules,
     ):
@@ -325,15 +407,15 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
             await write_namespaces(client, name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger, Courier):
+            for application in (Shop, Travel, Auction, Rental, Cafe, Ledger, Courier, Hotel):
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
-            clock.advance(3_000)
+            clock.advance(now_ms - clock.now_ms())
             await asyncio.sleep(SAVE_SECONDS + 2)  # for the leader's periodic jobs
             if name == "two":
                 shutil.copytree(stopped / "journal", crashed / "journal")
                 await client.backup(str(Path.cwd() / "backup"))
-                recordings.save(LAST_RELEASE, "contents", await read_contents(at))
+                recordings.save(VERSION, "contents", await read_contents(at))
         if name == "one":
             shutil.copytree(stopped, crashed, ignore=shutil.ignore_patterns("journal"))
 

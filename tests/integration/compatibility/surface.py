@@ -13,6 +13,7 @@ import dis
 import inspect
 import re
 import runpy
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import redirect_stdout, suppress
 from functools import cache
@@ -204,6 +205,10 @@ def _parameters(function: Any) -> Iterator[str]:
             yield each.name
         elif each.kind is each.POSITIONAL_OR_KEYWORD:
             yield f"{position}:{each.name}"
+        elif keywords := re.fullmatch(r"Unpack\[(\w+)\]", str(each.annotation)):
+            yield from getattr(
+                getattr(sys.modules[function.__module__], keywords[1], None), "__annotations__", ()
+            )
 
 
 def _sections(name: str, section: dict[str, Any]) -> Iterator[tuple[str, set[str]]]:

@@ -1,6 +1,5 @@
 """No name that the manual of the last release shows has disappeared. Additions are allowed."""
 
-import re
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
@@ -11,7 +10,7 @@ import pytest
 from tests.integration.compatibility import recordings, surface
 from tests.support.paths import ROOT
 
-REMOVED = {"gives_hints"}
+REMOVED = {"gives_hints", "tq.task.Cause", "tq.workflow.Call"}
 """Names that this release removes on purpose. The changelog's upgrade steps must name each."""
 
 
@@ -29,7 +28,7 @@ def test_no_documented_name_has_disappeared(part):
     """`tests/conformance/test_releases.py` checks the TypeScript names, which takes Node."""
     losses = recordings.losses(surface.released(part), describe(part))
 
-    assert [each for each in losses if not REMOVED & set(re.findall(r"\w+", each))] == []
+    assert [each for each in losses if not any(name in each for name in REMOVED)] == []
 
 
 def test_each_removal_has_an_upgrade_step():

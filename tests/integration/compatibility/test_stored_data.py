@@ -19,33 +19,42 @@ from tests.integration.compatibility.broker import (
     NAMESPACE,
     RECORDED_AT_MS,
     address_of,
+    named_id,
     read_contents,
     serving,
 )
 from tests.integration.compatibility.cafe import IDLE_S, Cafe
 from tests.integration.compatibility.courier import IN_TRANSIT, LOST, Courier
 from tests.integration.compatibility.generations import GENERATIONS, SharedBackup, ids_of
+from tests.integration.compatibility.hotel import NIGHTS, CardDeclined, Hotel
 from tests.integration.compatibility.ledger import ENDED, FAILED, WAITING, Ledger
+from tests.integration.compatibility.recordings import RECORDED, recorded_since
 from tests.integration.compatibility.rental import HISTORIES, Rental
+from tests.integration.compatibility.stopped_calls import CALLS, INTERRUPTED, PAGE, PAGES, UNREADABLE, Worker
 from tests.integration.compatibility.travel import GUEST, Travel
-from tests.support.release import RELEASES, releases_since, unpack
-from tests.support.waiting import DEADLINE_S, wait_until
-from tq import AsyncClient, Client, Restarted, State, TaskFailed, ids, messages
+from tests.support.release import unpack
+from tests.support.waiting import DEADLINE_S, async_wait_until, wait_until
+from tq import AsyncClient, Cause, Client, Restarted, State, TaskFailed, messages
 from tq.admin.main import main as admin
+from tq.broker.machine.workflows.finishing import FINISH_MS
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
+from tq.client.aio.results import result_pages
 from tq.clock import ManualClock
 from tq.errors import InvalidStatus, NoReply, Rejected
-from tq.task import FlowSpec, TaskSpec
+from tq.model import ids
+from tq.model.task import OMITS_ALL, FlowSpec, TaskSpec
+from tq.workflows.results import find_reference
 
 pytestmark = pytest.mark.anyio
-since_0_2_0 = pytest.mark.parametrize("release", releases_since("0.2.0"))
-since_0_3_0 = pytest.mark.parametrize("release", releases_since("0.3.0"))
-since_0_4_0 = pytest.mark.parametrize("release", releases_since("0.4.0"))
-since_0_5_0 = pytest.mark.parametrize("release", releases_since("0.5.0"))
-since_0_6_0 = pytest.mark.parametrize("release", releases_since("0.6.0"))
-since_0_7_0 = pytest.mark.parametrize("release", releases_since("0.7.0"))
-since_0_8_0 = pytest.mark.parametrize("release", releases_since("0.8.0"))
+since_0_2_0 = pytest.mark.parametrize("release", recorded_since("0.2.0"))
+since_0_3_0 = pytest.mark.parametrize("release", recorded_since("0.3.0"))
+since_0_4_0 = pytest.mark.parametrize("release", recorded_since("0.4.0"))
+since_0_5_0 = pytest.mark.parametrize("release", recorded_since("0.5.0"))
+since_0_6_0 = pytest.mark.parametrize("release", recorded_since("0.6.0"))
+since_0_7_0 = pytest.mark.parametrize("release", recorded_since("0.7.0"))
+since_0_8_0 = pytest.mark.parametrize("release", recorded_since("0.8.0"))
+since_0_10_0 = pytest.mark.parametrize("release", recorded_since("0.10.0"))
 COUNT_OF_RUNNING = re.compile(
     r"(running|waiting|is_holding|workers|in_progress|pending|oldest_pending_age_ms|depth_\w+)(_count)?="
     r"|longest_running\."
@@ -60,7 +69,7 @@ def anyio_backend() -> str:
     return "asyncio"
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=RECORDED)
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -98,6 +107,9 @@ async def assert_intact(addresses: dict[str, str], release: str, *, is_restored:
     expected, found = recordings.load(release, "contents"), await read_contents(addresses)
     if is_restored:
         expected = with_leases_ended(expected)
+    for name, facts in expected.items():
+        if name.startswith("override/") and "rate_count=0" in facts:
+            facts.discard("rate_burst=1")  # without a rate, earlier releases reported this placeholder
     assert recordings.losses(expected, found) == []
     kinds = {name.partition("/")[0] for name in expected}  # an earlier release could not report the others
     assert {name for name in found if name.partition("/")[0] in kinds} == expected.keys()
@@ -123,7 +135,7 @@ async def until_count(client: AsyncClient, count: int, **filters: str) -> None:
 
 async def open_twice(data_dir: Path, release: str, *, is_restored: bool = False) -> None:
     """The second start reads what this version wrote on top of the release's data."""
-    namespaces = ("default", NAMESPACE) if release in releases_since("0.3.0") else ("default",)
+    namespaces = ("default", NAMESPACE) if release in recorded_since("0.3.0") else ("default",)
     for is_second_start in (False, True):
         async with serving(data_dir, ManualClock(RECORDED_AT_MS)) as at:
             await assert_intact(at, release, is_restored=is_restored)
@@ -155,7 +167,8 @@ def test_unapplied_journal_entries_are_replayed(recorded: Path, release: str) ->
     store = RocksStore.open(str(recorded / "crashed/store"), create=False)
     paused_queues = [name for name, _ in store.scan(Table.QUEUE)]
     store.close()
-    assert paused_queues == [b"one"], "queue two must exist only in the journal"
+    assert b"one" in paused_queues
+    assert b"two" not in paused_queues, "queue two must exist only in the journal"
     asyncio.run(open_twice(recorded / "crashed", release))
 
 
@@ -202,7 +215,7 @@ async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Pa
     async with serving(directory / "data", clock) as at, AsyncClient(at["tcp"]) as client:
         assert await frameworks.run("read", directory, at["tcp"]) == ["shop.add", [2, 3], {"sum": 5}]
         task_ids = [frameworks.OUTBOX_TASK_ID]
-        if release in releases_since("0.4.0"):
+        if release in recorded_since("0.4.0"):
             task_ids.append(frameworks.SQLALCHEMY_TASK_ID)
         for task_id in task_ids:
             relayed = await client.get_task(task_id, with_payload=True)
@@ -213,7 +226,9 @@ async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Pa
 @since_0_3_0
 def test_the_recording_has_every_kind_of_row_that_the_release_declares(recorded: Path, release: str) -> None:
     stored = rows.stored_kinds(recorded / "stopped") | rows.stored_kinds(recorded / "interrupted")
-    retired = {"extra/wq"} if release in releases_since("0.4.0") else set()  # written below cluster version 4
+    if release in recorded_since("0.10.0"):
+        stored |= rows.stored_kinds(recorded / CALLS)
+    retired = {"extra/wq"} if release in recorded_since("0.4.0") else set()  # written below cluster version 4
     assert stored == recordings.load(release, "rows").keys() - retired
     assert (recorded / "interrupted/history.unsaved").exists()
 
@@ -227,7 +242,7 @@ async def test_encrypted_durable_tasks_and_their_streams_continue(recorded: Path
             for prefix in ("one", "two"):
                 results = await asyncio.to_thread(travel.finish_work, prefix)
                 failure, quote = results.pop("tolerant")
-                assert (type(failure), quote) == (TaskFailed, 20)
+                assert (isinstance(failure, TaskFailed), quote) == (True, 20)
                 assert results == {
                     "paid": [room, "card"],
                     "restarted": [room, "cash"],
@@ -449,6 +464,86 @@ async def test_a_send_or_a_signal_takes_effect_once_when_its_step_is_replayed_or
         with Courier(at["tcp"], clock) as courier:
             courier.serve("two")
             await asyncio.to_thread(act, courier)
+
+
+@since_0_10_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_typed_failures_cancelled_calls_and_waits_for_results_continue(
+    recorded: Path, directory: str
+) -> None:
+    def act(hotel: Hotel) -> None:
+        (failure,) = hotel.handle("bills").failures()
+        assert (isinstance(failure, CardDeclined), failure.code) == (True, 54)
+        assert hotel.handle("bills").progress().failed == 1
+
+        hotel.handle("stay").signal("paid", "cash")
+        hotel.handle("guest").signal("leave")
+        hotel.handle("book").signal("confirmed")
+        hotel.app.client.resume_queue("two-refund")
+        hotel.worker.drain()
+
+        assert hotel.handle("review").result(DEADLINE_S) == [len(NIGHTS), 54, "cash"]
+        assert hotel.handle("guest").result(DEADLINE_S) == "thanks"
+        assert hotel.handle("book").result(DEADLINE_S) is True
+        assert hotel.calls == ["refund receipt of visa"]
+
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / directory, clock) as at:
+        with Hotel(at["tcp"], clock) as hotel:
+            hotel.serve("two")
+            await asyncio.to_thread(act, hotel)
+
+
+@since_0_10_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_declared_options_and_a_tenants_turn_still_hold(recorded: Path, directory: str) -> None:
+    async with (
+        serving(recorded / directory, ManualClock(RECORDED_AT_MS)) as at,
+        AsyncClient(at["tcp"]) as client,
+    ):
+        spec = TaskSpec(ids.new_id(), "two-declared", msgpack.packb([["acme"], {}]), omitted=OMITS_ALL)
+        await client.call(messages.Submit((spec,)))
+        sent = await client.call(messages.GetTask(spec.task_id))
+        assert (sent.queue, sent.priority, sent.unique_key) == ("two-options", 9, "report acme")
+
+        queues, types = ("two-early", "two-tenants"), ("two-declared", "tenants")
+        await client.call(messages.Register(b"a-new-session...", "new", queues, types, 0))
+        tasks = (await client.call(messages.Claim(10))).tasks
+        assert [task.timeout_ms for task in tasks if task.queue == "two-early"] == [7 * 60_000]
+        turns = [task.task_id[4:].rstrip(b".") for task in tasks if task.queue == "two-tenants"]
+        assert turns == [b"acme1", b"acme2", b"globex0", b"acme3"]
+
+
+@since_0_10_0
+async def test_stopped_calls_end_and_their_compensation_reads_a_large_result(recorded: Path) -> None:
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / CALLS, clock) as at, AsyncClient(at["tcp"]) as client:
+
+        async def reason_of(name: str) -> str:
+            return (await client.call(messages.GetTask(named_id(name, "")))).state_reason
+
+        async def are_named() -> bool:
+            clock.advance(10_000)  # nobody reports that the children have stopped
+            return all(["'pay' may not be compensated" in await reason_of(name) for name in INTERRUPTED])
+
+        assert UNREADABLE in await reason_of("asleep")
+        worker = Worker(client)
+        await worker.register("undoes", "undo")
+        undo = await worker.claim()
+        pages = result_pages(client, find_reference(undo.payload)[0], (undo.task_id, undo.token))
+        assert msgpack.unpackb(b"".join([page async for page in pages])) == PAGES * [PAGE]
+
+        async with AsyncClient(at["tcp"]) as other:
+            worker = Worker(other)
+            await worker.register("second")
+            await client.call(messages.Signal(named_id("deployed", ""), "go on", ids.new_id()))
+            await worker.settle(await worker.claim(), Cause.ERROR, error="NameError")
+        assert (await client.stats()).exhausted_count == 1
+
+        clock.advance(FINISH_MS)
+        for name in INTERRUPTED:
+            await client.call(messages.Cancel(named_id(name, "")))
+        await async_wait_until(are_named)
 
 
 @since_0_6_0

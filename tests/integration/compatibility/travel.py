@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import tq
 from tests.integration.compatibility.application import task_id
+from tests.integration.compatibility.remote_worker import remote_worker
 from tq.clock import ManualClock
-from tq.testing.app_under_test import AppUnderTest
 
 KEYS = {"k1": bytes(range(32))}
 GUEST = "a guest's secret"
@@ -21,7 +20,7 @@ class Travel:
         self.app = tq.App(address, encryption=tq.Encryption(keys=KEYS))
         self.calls: list[str] = []
         self.is_broken = False
-        self._worker = AppUnderTest(SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None))
+        self._worker = remote_worker(address, clock)
         task = self.app.task
 
         @task(name="release", queue="travel")

@@ -14,9 +14,9 @@ from tests.support.waiting import DEADLINE_S
 from tq import messages as m
 from tq.broker.stackduck.model.names import QUEUE
 from tq.errors import InvalidStatus, Outcome, TaskNotFound, TqError, Unsupported
-from tq.ids import new_id
+from tq.model.ids import new_id
+from tq.model.task import Cause, State, TaskSpec
 from tq.protocol.operations import REPLY_OF
-from tq.task import Cause, State, TaskSpec
 
 HOUR_MS = 3_600_000
 YEAR_2100_MS = 4_102_444_800_000

@@ -14,13 +14,13 @@ import httpx
 
 from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.scenarios.responses import ApiResponse, Fields
-from tq import ids
 from tq.errors import BadRequest, TqError
 from tq.messages import Cancel, DrainWorker, GetStats, GetTask, ListTasks, Request, Retry, Stats, Submit
+from tq.model import ids
+from tq.model.task import STATE_OF_STATUS, STATUS_OF_STATE, TaskSpec
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.protocol.events import CloseReceived, Welcomed
-from tq.task import STATE_OF_STATUS, STATUS_OF_STATE, TaskSpec
 
 MESSAGE_BYTES_MAX = 32 * 1024 * 1024
 

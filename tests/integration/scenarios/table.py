@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from tests.integration.scenarios.responses import ApiResponse, Fields, refused
-from tq.task import DEPENDENCIES_MAX, METADATA_BYTES_MAX, PAYLOAD_BYTES_MAX, RETRIES_MAX, TIMEOUT_MS_MAX
+from tq.model.task import DEPENDENCIES_MAX, METADATA_BYTES_MAX, PAYLOAD_BYTES_MAX, RETRIES_MAX, TIMEOUT_MS_MAX
 
 A, B, C, UNKNOWN = (f"0197{number:04x}-0000-7000-8000-000000000000" for number in range(4))
 QUEUE_DEPTH_MAX = 5

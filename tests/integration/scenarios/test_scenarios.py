@@ -18,10 +18,10 @@ from tq.broker.lifecycle import Fatal
 from tq.broker.node import Node
 from tq.clock import SystemClock
 from tq.config import load_broker
-from tq.ids import new_id
 from tq.messages import Deliver, Register, Registered, Settle, Settled, SettleItem
+from tq.model.ids import new_id
+from tq.model.task import Cause
 from tq.protocol.events import Welcomed
-from tq.task import Cause
 
 
 @pytest.mark.parametrize("api", DRIVERS)

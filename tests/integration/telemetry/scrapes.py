@@ -16,7 +16,7 @@ from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackupSamples, HealthSamples, Histogram, LogSamples
 from tq.messages import Cancel, Settle, SettleItem
-from tq.task import Cause
+from tq.model.task import Cause
 
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 CONTRACT = {

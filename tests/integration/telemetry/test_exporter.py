@@ -21,7 +21,6 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, Histogram
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
-from tq.ids import new_id
 from tq.messages import (
     Cancel,
     GetStats,
@@ -36,7 +35,8 @@ from tq.messages import (
     Stats,
     Submit,
 )
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, FlowSpec
+from tq.model.ids import new_id
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, FlowSpec
 
 
 async def test_required_metrics_have_their_types_and_labels(engine: Engine) -> None:

@@ -15,9 +15,9 @@ from tq import Client, Task
 from tq.app.app import App
 from tq.app.values.serialization import pack_arguments
 from tq.errors import TqError
-from tq.ids import to_text
 from tq.messages import Deregister, SetCapacity, Settle, SettleItem, Submit
-from tq.task import Cause
+from tq.model.ids import to_text
+from tq.model.task import Cause
 from tq.telemetry.logs import KINDS_MAX, LINES_MAX, WINDOW_MS, LogThrottle, get_logger
 from tq.worker.runtime import WorkerOptions
 

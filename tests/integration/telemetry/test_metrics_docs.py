@@ -23,7 +23,7 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogSamples, StoreSamples
 from tq.messages import GetTask, UpdateNamespace
 from tq.telemetry import metrics_server
-from tq.worker.metrics import WorkerMetrics
+from tq.worker.metrics.exporter import WorkerMetrics
 
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \| ([^|]*)\|", re.MULTILINE)
 NAME = re.compile(r"\b(?!tq_namespace\b)(?:tq|process)_\w+")

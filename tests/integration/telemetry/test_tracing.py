@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -28,10 +29,10 @@ from tq import AsyncClient, QueueFull, current
 from tq.app.app import App
 from tq.app.values.serialization import pack_arguments
 from tq.broker.stackduck.model.tasks import job_of_task
-from tq.client.routing import parse_addresses
-from tq.ids import new_id, to_text
+from tq.dialling.selector import parse_addresses
 from tq.messages import Delivery
-from tq.task import METADATA_BYTES_MAX, Cause, TaskSpec
+from tq.model.ids import new_id, to_text
+from tq.model.task import METADATA_BYTES_MAX, Cause, TaskSpec
 from tq.telemetry import tracing
 from tq.telemetry.tracing import is_tracing, run_span, submit_span
 from tq.worker.link.connection import ConnectOptions
@@ -91,7 +92,9 @@ def test_a_workflow_shares_one_trace_and_a_suspension_is_no_error(spans, tq_app)
     tq_app.drain()
 
     finished = spans.get_finished_spans()
-    runs = [(span.attributes["tq.outcome"], span.status.is_ok) for span in finished if span.name == "tq.run"]
+    runs = [
+        (span.attributes["tq.outcome"], span.status.is_ok) for span in finished if span.name[:4] == "run "
+    ]
     assert runs == [("snoozed", True), ("done", True), ("done", True), ("error", False), ("done", True)]
     assert len({span.context.trace_id for span in finished}) == 1
 
@@ -101,7 +104,7 @@ def test_a_provider_named_by_the_environment_records_from_the_first_submit_on() 
     code = """
 import opentelemetry.trace as trace
 from tq.telemetry.tracing import submit_span
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 with submit_span((TaskSpec(b"0" * 16, "t"),)) as [sent]:
     assert "traceparent" in sent.metadata
 assert type(trace.get_tracer_provider()).__module__.startswith("opentelemetry.sdk")
@@ -127,7 +130,7 @@ def test_a_submit_is_a_producer_span_whose_trace_goes_with_the_task(spans: InMem
         pass
 
     span = spans.get_finished_spans()[0]
-    assert (span.name, span.kind) == ("tq.submit", SpanKind.PRODUCER)
+    assert (span.name, span.kind) == ("submit mail", SpanKind.PRODUCER)
     assert span.parent == around.get_span_context()
     assert span.attributes == {
         "messaging.system": "tq",
@@ -192,7 +195,7 @@ def test_an_attempt_is_a_consumer_span_under_the_one_that_submitted_it(spans: In
         ended(int(Cause.DONE))
 
     inside, span = spans.get_finished_spans()
-    assert (span.name, span.kind) == ("tq.run", SpanKind.CONSUMER)
+    assert (span.name, span.kind) == ("run mail", SpanKind.CONSUMER)
     assert span.parent is not None
     assert (span.parent.trace_id, span.parent.span_id) == (TRACE_ID, SPAN_ID)
     assert span.parent.trace_state.to_header() == "a=1"
@@ -250,15 +253,51 @@ async def test_a_failed_attempt_is_an_error_without_its_text(spans: InMemorySpan
     span = only(spans)
     assert span.status.status_code is StatusCode.ERROR
     assert span.attributes is not None
-    assert span.attributes["error.type"] == "error"
+    (event,) = span.events
+    assert span.attributes["error.type"] == event.attributes["exception.type"] == "ValueError"
+    assert event.name == "exception" and "in mail" in event.attributes["exception.stacktrace"]
     assert SECRET not in span.to_json()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_step_has_a_span_only_when_its_function_runs(spans, tq_app, is_async):
+    failures = [dataclass(frozen=True)(type("Frozen", (Exception,), {}))()]
+
+    def charge():
+        with trace.get_tracer("test").start_as_current_span("inside"):
+            pass
+        if failures:
+            raise failures.pop()
+
+    def order():
+        current().step("charge 7", charge)
+        current().sleep("replay", 1)
+
+    async def aorder():
+        await current().astep("charge 7", charge)
+        await current().asleep("replay", 1)
+
+    tq_app.finish(App().task(name="order")(aorder if is_async else order).send())
+
+    finished = spans.get_finished_spans()
+    names = {span.context.span_id: span.name for span in finished}
+    steps = [span for span in finished if span.name.startswith("step ")]
+    assert [(span.name, span.attributes.get("error.type")) for span in steps] == [
+        ("step charge", "Frozen"),
+        ("step charge", None),
+    ]
+    assert {(names[span.parent.span_id], span.attributes["tq.step"]) for span in steps} == {
+        ("run order", "charge 7")
+    }
+    assert {names[span.parent.span_id] for span in finished if span.name == "inside"} == {"step charge"}
+    assert not any(SECRET in span.to_json() for span in finished)
 
 
 def test_escaping_exception_leaves_no_message_in_the_span(spans: InMemorySpanExporter) -> None:
     with pytest.raises(ValueError, match=SECRET), run_span(delivery({})):
         raise ValueError(SECRET)
 
-    assert only(spans).name == "tq.run"
+    assert only(spans).name == "run mail"
     assert SECRET not in only(spans).to_json()
 
 
@@ -311,7 +350,7 @@ async def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handl
             worker.drain()
             await working
     by_name = {span.name: span for span in spans.get_finished_spans()}
-    submit, attempt = by_name["tq.submit"], by_name["tq.run"]
+    submit, attempt = by_name["submit mail"], by_name["run mail"]
     assert submit.parent == by_name["request"].get_span_context()
     assert attempt.parent is not None
     context = submit.get_span_context()
@@ -326,12 +365,12 @@ def test_a_program_that_does_not_use_it_does_not_load_it() -> None:
     code = """
 import sys
 from tq.telemetry.tracing import is_tracing, run_span, submit_span
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 task = TaskSpec(b"0" * 16, "t")
 with submit_span((task,)) as sent, run_span(None) as ended:
     ended(0)
 assert sent == (task,)
-import tq.client.sync, tq.client.aio, tq.worker.runtime
+import tq.client.sync.client, tq.client.aio.client, tq.worker.runtime
 assert not [name for name in sys.modules if name.startswith(("opentelemetry", "prometheus_client"))]
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

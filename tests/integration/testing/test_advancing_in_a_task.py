@@ -3,8 +3,9 @@
 import pytest
 
 from tests.support.waiting import wait_until
-from tq import App, Client, current, ids
+from tq import App, Client, current
 from tq.messages import Register
+from tq.model import ids
 
 
 def advance_until_silent_workers_are_lost(tq_app, duration):

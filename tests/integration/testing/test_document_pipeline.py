@@ -362,6 +362,45 @@ async def test_only_its_tenant_can_cancel_a_document(tq_app, fake, web):
     await tq_app.aclose()
 
 
+async def test_a_translation_of_twelve_megabytes_leaves_out_an_unreadable_page(tq_app, fake, web):
+    pages = [f"page {number} ".ljust(100_000, "x") for number in range(120)]
+    pages[7] = ""
+    document_id = store(pages=pages)
+    path = f"/acme/documents/{document_id}/translation"
+    fake.script += ["", "unavailable", "reply lost"]
+
+    await web.put(path)
+    handle = await tasks.translate.s(document_id).afind()
+
+    assert await tq_app.afinish(handle) is True
+    assert (await web.get(path)).json() == [page.upper() or None for page in pages]
+    (failure,) = await handle.afailures()
+    assert isinstance(failure, vendor.Unreadable)
+    await tq_app.aclose()
+
+
+def test_a_page_that_keeps_failing_fails_the_translation(tq_app):
+    tq_app.stub(tasks.translate_page, lambda document_id, number: "text" if number == 1 else {}[number])
+
+    with pytest.raises(TaskFailed, match="a page was not translated"):
+        tq_app.finish(tasks.translate.send(store()))
+
+
+async def test_stopping_a_translation_cancels_its_pages_and_starts_no_other(tq_app, fake, web):
+    path = f"/acme/documents/{store()}/translation"
+    fake.script += ["", "unavailable"]
+    await web.put(path)
+    await tq_app.adrain()
+
+    assert (await web.post(f"{path}/stop")).status_code == 202
+    await tq_app.arun_for("1h")
+
+    assert [each.status for each in tq_app.tasks(tasks.translate_page)] == ["completed", "cancelled"]
+    assert [(await web.post(f"{path}/stop")).status_code, (await web.get(path)).status_code] == [409, 404]
+    assert [each.result for each in tq_app.tasks(tasks.translate)] == [False]
+    await tq_app.aclose()
+
+
 async def test_late_digests_cover_the_days_that_they_were_due_for(tq_app, web):
     now = datetime.fromtimestamp(tq_app.clock.now_ms() / 1000, UTC)
     noon = now.replace(hour=12) + timedelta(days=1)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.waiting import wait_until
 from tq import App, Client, Retry, TaskFailed, current, group
-from tq.parsing import from_epoch_ms
+from tq.model.parsing import from_epoch_ms
 from tq.testing.app_under_test import AppUnderTest, Sent
 from tq.testing.memory_broker import MemoryBroker
 
@@ -181,7 +181,9 @@ def test_broker_in_memory_serves_any_client(tq_broker: MemoryBroker) -> None:
 @app.task(replay="lenient")
 def onboard() -> None:
     greet.send("welcome")
-    greet.options(delay="1h", expires=from_epoch_ms(current().clock.now_ms() + 60_000)).send("too late")
+    greet.options(delay="1h", expires=from_epoch_ms(current()._running.clock.now_ms() + 60_000)).send(
+        "too late"
+    )
     for _ in range(4):
         current().sleep("trial", "14d")
 

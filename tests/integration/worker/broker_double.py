@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable
 
 from tests.support.waiting import DEADLINE_S
-from tq import ids
 from tq.errors import TqError
 from tq.messages import (
     SETTLED_LEASE_LOST,
@@ -31,6 +30,7 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
+from tq.model import ids
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestReceived
 

@@ -12,12 +12,12 @@ from typing import TypeVar
 
 from tests.integration.worker.broker_double import BrokerDouble
 from tests.support.waiting import DEADLINE_S, async_wait_until
-from tq import ids
 from tq.app.app import App
 from tq.app.values.serialization import pack_arguments
-from tq.client.routing import parse_addresses
 from tq.clock import Clock
+from tq.dialling.selector import parse_addresses
 from tq.messages import Delivery, Register
+from tq.model import ids
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 

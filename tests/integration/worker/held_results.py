@@ -8,10 +8,11 @@ from pathlib import Path
 from lab.processes import wait_until
 from tests.integration.worker.harness import running_worker
 from tests.support.waiting import DEADLINE_S, async_wait_until
-from tq import App, ids
+from tq import App
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Deliver, Delivery
+from tq.model import ids
 from tq.worker.link import result_sender
 from tq.worker.runtime import WorkerOptions
 

@@ -12,12 +12,13 @@ import pytest
 
 from tests.integration.worker.harness import running_worker
 from tests.support.waiting import async_wait_until
-from tq import ids
 from tq.app.app import App
-from tq.app.context import CURRENT, TaskContext, current
+from tq.app.context import current
+from tq.app.running import RUNNING, RunningTask
 from tq.app.values.serialization import pack_arguments
-from tq.client.routing import Address
-from tq.task import Cause
+from tq.dialling.selector import Address
+from tq.model import ids
+from tq.model.task import Cause
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
 
@@ -65,13 +66,32 @@ def test_outside_of_a_handler_there_is_no_current_task() -> None:
         current()
 
 
+@pytest.mark.parametrize("kind", ["async", "thread"])
+async def test_a_context_is_the_same_throughout_a_run_and_forms_no_cycle_after_it(kind) -> None:
+    app, attempts = App(), []
+
+    def look():
+        attempts.append(RUNNING.get())
+        return current() is current()
+
+    async def alook():
+        return look()
+
+    app.task(name="look")(alook if kind == "async" else look)
+
+    async with running_worker(app) as it:
+        outcome = await it.broker.settlement(it.broker.submit("look", NO_ARGUMENTS))
+
+    assert (msgpack.unpackb(outcome.result), attempts[0].handler_context) == (True, None)
+
+
 async def test_context_variables_do_not_leak_between_tasks() -> None:
     app = App()
 
     @app.task(name="thread")
     def leaky() -> bool:
-        is_clean = CURRENT.get().metadata == {"n": current().metadata["n"]}
-        CURRENT.set(TaskContext.__new__(TaskContext))
+        is_clean = RUNNING.get().delivery.metadata == {"n": current().metadata["n"]}
+        RUNNING.set(RunningTask.__new__(RunningTask))
         return is_clean
 
     async with running_worker(app, WorkerOptions(concurrency=1)) as it:
@@ -106,17 +126,17 @@ async def test_middleware_wraps_matching_handlers_first_outermost() -> None:
     order: list[str] = []
 
     @app.middleware
-    async def outer(call: Callable[[], Awaitable[object]], context: TaskContext) -> object:
+    async def outer(call: Callable[[], Awaitable[object]], context) -> object:
         order.append(f"outer {context.task_type}")
         return ["outer", await call()]
 
     @app.middleware
-    async def inner(call: Callable[[], Awaitable[object]], context: TaskContext) -> object:
+    async def inner(call: Callable[[], Awaitable[object]], context) -> object:
         order.append("inner")
         return ["inner", await call()]
 
     @app.middleware
-    def plain(call: Callable[[], object], context: TaskContext) -> object:
+    def plain(call: Callable[[], object], context) -> object:
         return ["plain", call()]
 
     @app.task(name="async")
@@ -139,7 +159,7 @@ async def test_middleware_exception_fails_the_task() -> None:
     app = App()
 
     @app.middleware
-    async def refuse(call: Callable[[], Awaitable[object]], context: TaskContext) -> object:
+    async def refuse(call: Callable[[], Awaitable[object]], context) -> object:
         raise PermissionError("not this one")
 
     @app.task(name="async")

@@ -8,9 +8,10 @@ import pytest
 
 from tests.integration.worker.harness import working
 from tests.support.waiting import async_wait_until
-from tq import App, AsyncClient, BadRequest, Breaker, Concurrency, Debounce, Rate, Task, ids
+from tq import App, AsyncClient, BadRequest, Breaker, Concurrency, Debounce, Rate, Task
 from tq.broker.api.rest.models.workflows import read_workflow
 from tq.messages import GetTask, SubmitWorkflow
+from tq.model import ids
 from tq.protocol.validate import check_request
 
 LIMITS = {

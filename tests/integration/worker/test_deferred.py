@@ -8,8 +8,8 @@ from tests.integration.worker.harness import worker_of_broker
 from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient
 from tq.testing.memory_broker import MemoryBroker
-from tq.worker.attempt import DONE, FATAL, AttemptResult
 from tq.worker.deferred import DeferredResult
+from tq.worker.results import DONE, FATAL, AttemptResult
 
 
 @pytest.mark.parametrize("task_type", ["in_thread", "in_loop"])

@@ -7,10 +7,10 @@ import pytest
 from tests.integration.worker.harness import running_worker
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Fatal
-from tq.task import Cause
-from tq.worker.concurrency.controller import SLOTS_MIN
+from tq.model.task import Cause
 from tq.worker.concurrency.resources import Resources
 from tq.worker.runtime import WorkerOptions
+from tq.worker.worker_options import SLOTS_MIN
 
 
 @pytest.mark.parametrize(("concurrency", "expected"), [("auto", Cause.RELEASED), (16, Cause.ERROR)])

@@ -4,9 +4,9 @@ import pytest
 
 from tests.integration.worker.held_results import COUNT, QUICK, holding_back
 from tests.support.waiting import async_wait_until
-from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Prefetch
-from tq.task import Cause
+from tq.model.limits import PREFETCH_WAIT_MS_MAX
+from tq.model.task import Cause
 from tq.worker.link import result_sender
 from tq.worker.slots import consumer
 from tq.worker.slots.consumer import CONFIRM_AFTER_MS

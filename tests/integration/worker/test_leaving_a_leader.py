@@ -8,7 +8,7 @@ from tests.integration.client.trio import Trio
 from tests.integration.worker.harness import worker_of_broker
 from tests.support.waiting import async_wait_until
 from tq import App, messages
-from tq.client.routing import parse_addresses
+from tq.dialling.selector import parse_addresses
 from tq.errors import OutcomeUnknown
 from tq.protocol.events import NO_CLUSTER
 from tq.worker.lease_keeper.sessions import KeptSession
@@ -30,7 +30,7 @@ def app(monkeypatch):
     """Without a quick ping and a question, its worker would stay with a silent node for an hour."""
     monkeypatch.setattr(connection, "PING_S", 0.1)
     monkeypatch.setattr(connection, "PING_TIMEOUT_S", 3600)
-    monkeypatch.setattr("tq.client.transport.aio_connection.IDLE_SECONDS", 3600)
+    monkeypatch.setattr("tq.client.aio.connection.IDLE_SECONDS", 3600)
     app = App()
     app.handler("echo")(lambda payload: payload)
     return app

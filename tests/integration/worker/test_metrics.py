@@ -22,8 +22,8 @@ from tq.app.values.serialization import pack_arguments
 from tq.errors import BrokerUnavailable
 from tq.messages import Register
 from tq.telemetry import metrics_server
-from tq.worker import app_metrics
-from tq.worker.metrics import WorkerMetrics
+from tq.worker.metrics import application as app_metrics
+from tq.worker.metrics.exporter import WorkerMetrics
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")

@@ -10,12 +10,12 @@ from socket import socket
 
 from tests.support.waiting import async_wait_until
 from tq.app.app import App
-from tq.client.aio import AsyncClient
+from tq.client.aio.client import AsyncClient
 from tq.client.info import TaskInfo
-from tq.client.routing import parse_addresses
 from tq.clock import ManualClock
+from tq.dialling.selector import parse_addresses
 from tq.errors import Unsupported
-from tq.task_metadata import due_time_of
+from tq.model.metadata import due_time_of
 from tq.testing.memory_broker import MemoryBroker
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.link.periodic import PeriodicSubmitter

@@ -93,7 +93,9 @@ async def test_tasks_go_back_when_quick_work_turns_slow():
 
 async def test_prefetch_0_leases_only_the_slots():
     handlers, prefetched = Handlers(), []
-    handlers.app.middleware(lambda call, context: prefetched.append(context.delivery.is_prefetched) or call())
+    handlers.app.middleware(
+        lambda call, context: prefetched.append(context._running.delivery.is_prefetched) or call()
+    )
     async with serving(handlers, prefetch=0) as (client, _):
         await client.wait_for_results(await client.submit_tasks([Task("thread")] * 300), 60)
     assert prefetched == [False] * 300

@@ -16,7 +16,7 @@ from tq.app.resources import values, waits
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Extend
-from tq.task import Cause, lease_ms
+from tq.model.task import Cause, lease_ms
 from tq.worker.runtime import WorkerOptions
 
 TIMEOUT_MS = 60_000

@@ -14,7 +14,7 @@ from tq.app.control import Fatal, RetryLater, Snooze
 from tq.app.values.serialization import pack_arguments
 from tq.errors import BadRequest, BrokerUnavailable, LeaseLost
 from tq.messages import Extend, Settle
-from tq.task import PAYLOAD_BYTES_MAX, Cause
+from tq.model.task import PAYLOAD_BYTES_MAX, Cause
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
@@ -114,7 +114,7 @@ async def test_system_exit_in_a_spawned_asyncio_task_fails_only_its_handler() ->
         (range(2), "cannot serialize the result (range)"),
         ({"a": [object()]}, "the result['a'][0] (object)"),
         ([10**5000], "the result[0] (int)"),
-        (b"x" * (PAYLOAD_BYTES_MAX + 1), "more than 10485760"),
+        (b"x" * (PAYLOAD_BYTES_MAX + 1), "the limit is 10,485,760"),
     ],
 )
 async def test_unserializable_result_fails_with_the_reason(

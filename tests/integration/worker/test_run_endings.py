@@ -61,7 +61,7 @@ class World:
         async def run(call, argument):
             variable = Document()
             await call("step", "first", int)
-            self.watched += map(weakref.ref, (argument, variable, tq.current().steps))
+            self.watched += map(weakref.ref, (argument, variable, tq.current()._running.steps))
             self.runs += 1
             return await body(self, call)
 

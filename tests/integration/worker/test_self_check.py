@@ -5,7 +5,7 @@ import pytest
 from tests.integration.worker.harness import running_worker
 from tests.support.logged import logged
 from tq import App
-from tq.app import asyncio_internals
+from tq.app.interpreter import asyncio_internals
 
 
 @pytest.mark.parametrize("has_changed", [False, True])

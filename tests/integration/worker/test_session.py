@@ -15,10 +15,10 @@ from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.values.serialization import pack_arguments
-from tq.client.routing import parse_addresses
+from tq.dialling.selector import parse_addresses
 from tq.errors import AuthenticationFailed, NotLeader
 from tq.messages import Deliver, Deregister, Register, Request, SetCapacity
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, EXIT_RESTART, Worker, WorkerOptions
 

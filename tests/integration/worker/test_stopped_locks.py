@@ -71,7 +71,7 @@ async def test_a_thread_works_on_wherever_stopped_arrives_between_its_handler_an
     def use(number):
         thread: HandlerThread = threading.current_thread()
         model.get()
-        current().mark_stopped("cancelled")
+        current()._running.mark_stopped("cancelled")
         raise_stopped_at(number, places, lambda: thread._interruptible is not None)
         model.get()
 

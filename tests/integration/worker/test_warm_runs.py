@@ -17,7 +17,7 @@ from tests.support.logged import logged
 from tests.support.nodes import config, node
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, async_wait_until
-from tq import ids
+from tq.app.context import context_of
 from tq.app.idempotency import derive_key
 from tq.app.steps.run.operations import complete
 from tq.broker.engine.workflows.holds import Holds
@@ -26,7 +26,8 @@ from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.integrations.sqlalchemy import Once
 from tq.messages import GetTask
-from tq.task import BLOCKED, SCHEDULED
+from tq.model import ids
+from tq.model.task import BLOCKED, SCHEDULED
 from tq.worker.link.heartbeat import HeartbeatSender
 from tq.worker.link.worker_session import WorkerSession
 
@@ -181,7 +182,7 @@ def test_the_manuals_counter_counts_across_rounds(tq_app):
     page, names = (ROOT / "docs/durable/warm-runs.md").read_text(), {"__name__": __name__}
     exec(page.split("```")[1].removeprefix("python"), names)
 
-    assert [names["counter"].s("a").ask("add", 1) for _ in range(12)] == list(range(1, 13))
+    assert [names["counter"].s("a").ask("add", 1, start=True) for _ in range(12)] == list(range(1, 13))
 
 
 # Which waits
@@ -572,7 +573,7 @@ async def test_values_are_stored_before_a_warm_wait_and_published_after_it_and_a
 async def test_a_background_task_publishes_during_a_warm_wait(world):
     handle = await world.until_warm(await world.start(waiter))
 
-    world.worker._consumer.attempts()[0].context.publish("stage", "waiting")
+    context_of(world.worker._consumer.attempts()[0].context).publish("stage", "waiting")
 
     assert await handle.aread("stage", DEADLINE_S) == "waiting"
     assert await world.is_warm(handle)

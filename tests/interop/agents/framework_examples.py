@@ -232,7 +232,7 @@ def test_the_target_of_a_handoff_is_saved_too(job, wrap):
 def test_what_an_agent_cannot_do_is_refused(job):
     asking = agent_with(job, noting_tool(job, "pay", needs_approval=True))
     fatal = function_tool(lambda: raising_once(job.calls, tq.Fatal("hopeless")), name_override="work")
-    large = noting_tool(job, "large", "x" * 2 * 1024**2)
+    large = noting_tool(job, "large", "x" * 11 * 1024**2)
     inner = asking.as_tool("inner", "", parameters=create_model("Nothing"))
     plain = agent_with(job)
 

@@ -3,8 +3,8 @@
 import msgpack
 
 from tests.model.branches.programs import BACKGROUND, MALFORMED, QUESTIONS
-from tq import ids
 from tq.messages import Signal
+from tq.model import ids
 
 BUSY, WAITING, PARKED, ENDED = "busy", "waiting", "parked", "ended"
 QUESTIONS_MAX = 6

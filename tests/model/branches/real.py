@@ -21,8 +21,9 @@ from tests.model.real import BROKER_KILL, DRAIN, KILL, POLL_S, SLOTS, Deployment
 from tests.support.paths import ROOT
 from tests.support.release import extract_release, releases_since
 from tests.support.waiting import wait_until
-from tq import App, InvalidStatus, Retry, ids
-from tq.task import PARKED_PREFIX
+from tq import App, InvalidStatus, Retry
+from tq.model import ids
+from tq.model.task import PARKED_PREFIX
 
 WAVE_PROGRAMS = 50
 FAULTS = (None, KILL, DRAIN, BROKER_KILL)

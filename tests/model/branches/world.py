@@ -12,9 +12,9 @@ from tests.model.broker import BlockingClient, LoopClient
 from tests.model.conversations import world as conversations
 from tests.model.conversations.programs import CRASH, DRAIN, Event
 from tests.model.execution import ROOT_ID, ModelApp
-from tq import current
+from tq.app.running import RUNNING
 from tq.broker.machine.commands import RetryTask, SubmitTasks
-from tq.task import COMPLETED, STATUS_OF_STATE
+from tq.model.task import COMPLETED, STATUS_OF_STATE
 
 PHASE_MS = 120_000
 """Each malformed signal takes 15 s."""
@@ -24,7 +24,7 @@ class Outside:
     """One attempt's view of the outside world."""
 
     def __init__(self, _seed):
-        self._attempt = current()
+        self._attempt = RUNNING.get()
         self.release = self._attempt.release
 
     def notes(self):

@@ -5,6 +5,7 @@ import asyncio
 from tests.model.conversations.programs import BUGGY, CONTRARY, EXTENDED, IDLE_MS, LANES, SELECTING, SPAWNING
 from tests.model.interpreter import WAIT_SECONDS, Blocking, complete
 from tq import Retry, current
+from tq.app.running import RUNNING
 
 SIGNALS = {"say": list[str]}
 LANE_COUNT = 2
@@ -16,11 +17,11 @@ def register(app):
 
     @app.task(name="session", **options)
     async def session(user, handled=()):
-        return await Session(current(), current(), user, handled).run()
+        return await Session(current(), RUNNING.get(), user, handled).run()
 
     @app.task(name="blocking session", **options)
     def blocking_session(user, handled=()):
-        return complete(Session(Blocking(current()), current(), user, handled).run())
+        return complete(Session(Blocking(current()), RUNNING.get(), user, handled).run())
 
     return session, blocking_session
 

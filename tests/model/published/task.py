@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from tests.model.published.programs import CAUGHT, COUNT, FLAKY, GATHER, GUARD, LOSER, PUBLISH, SLEEP
 from tq import Retry, Suspended, current
+from tq.app.running import RUNNING
 from tq.app.steps.run.operations import complete
 
 FIRST, SECOND = "first", "second"
@@ -29,16 +30,17 @@ def register(app):
 class Run:
     def __init__(self, done):
         self._ctx = current()
-        self._judge = self._ctx.conversation.judge
+        self._world = RUNNING.get()
+        self._judge = self._world.conversation.judge
         self._program = self._judge.program
         self._done = done
 
     async def round(self, turn):
-        self._ctx.publish(self._ctx.release, 1)
+        self._ctx.publish(self._world.release, 1)
         await self._block(self._program.rounds[turn])
         if turn + 1 < len(self._program.rounds):
             await self._operate("continue_as_new", turn + 1, self._done)
-        return self._ctx.release
+        return self._world.release
 
     async def _operate(self, method, *args):
         if self._program.is_blocking:
@@ -82,11 +84,11 @@ class Run:
             self._judge.on_saved("done", self._done)
 
     async def _work(self, statement):
-        if not self._ctx.has_crashed:
+        if not self._world.has_crashed:
             self._judge.on_step_called(statement)
         for block in statement.blocks:
             await self._block(block)
-        await self._ctx.work("x" * statement.number, is_flaky=statement.kind == FLAKY)
+        await self._world.work("x" * statement.number, is_flaky=statement.kind == FLAKY)
         if statement.kind == CAUGHT:
             raise LookupError
 
@@ -102,5 +104,5 @@ class Run:
         await self._ctx.astep(f"winner{statement.number}", asyncio.sleep, 0.05)
         loser.cancel()
         await asyncio.wait([loser])
-        if self._judge.excuses_loser(statement, self._ctx.is_draining):
+        if self._judge.excuses_loser(statement, self._ctx.draining):
             self._ctx.publish(statement.name, statement.number)

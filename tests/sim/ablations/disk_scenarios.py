@@ -5,13 +5,13 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 from random import Random
-from shutil import copytree
 
 import pytest
 
 from tests.sim.ablations.lone_log import SingleNodeLog
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk
+from tests.support.background_work import copy_open_database
 from tq.broker.replication.journal import cache
 from tq.broker.replication.journal.records import EntryId, entry_key
 from tq.broker.replication.journal.rocks import FAMILIES, Journal
@@ -151,7 +151,7 @@ def bit_flipped_in_the_newest_log_is_refused(tmp_path: Path) -> None:
     for number in range(200):
         journal.append(1, b"%d" % number)
         journal.sync()
-    copytree(tmp_path / "journal", tmp_path / "killed")
+    copy_open_database(tmp_path / "journal", tmp_path / "killed")
     journal.close()
     newest = wal_files(str(tmp_path / "killed"))[-1][1]
     content = bytearray(newest.read_bytes())

@@ -190,7 +190,7 @@ STORAGE = (
         (
             edited(
                 cache.EntryCache,
-                "add",
+                "shrink",
                 ("while len(held) > TAIL_ENTRIES_MAX or self._bytes > TAIL_BYTES_MAX:", "while False:"),
             ),
         ),

@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 from tests.system.broker.replication.slow_tasks import VARIABLE
 from tq import Client, RetryPolicy
 from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.ids import new_id, to_text
+from tq.model.ids import new_id, to_text
 
 
 @pytest.fixture(scope="module")

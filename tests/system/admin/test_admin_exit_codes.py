@@ -26,8 +26,8 @@ from tq.errors import (
     QueueFull,
     TqError,
 )
-from tq.ids import new_id, to_text
-from tq.task import PENDING
+from tq.model.ids import new_id, to_text
+from tq.model.task import PENDING
 from tq.version import VERSION
 
 TOO_LATE_MS = 60_000
@@ -170,9 +170,9 @@ def test_purge_runs_in_batches_and_reports_progress_on_failure() -> None:
     steps: list[messages.Reply | TqError] = [messages.Purged(1000, True), messages.Purged(7, False)]
 
     def answer(request: messages.Request) -> messages.Reply | TqError:
-        return (
-            messages.TaskPage((), 1007, 1, 0, 0) if isinstance(request, messages.ListTasks) else steps.pop(0)
-        )
+        if isinstance(request, messages.CountTasks):
+            return messages.TaskCounts(1007, (), messages.AsOf(1, 1007))
+        return messages.TaskPage((), 0, 1, 0, 0) if isinstance(request, messages.ListTasks) else steps.pop(0)
 
     command = ("purge", "--status", "completed", "--older-than", "7d", "--yes")
     with FakeBroker(script=answer) as broker:

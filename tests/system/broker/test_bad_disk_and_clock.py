@@ -1,13 +1,11 @@
 """Real brokers with a disk that hangs, limps or returns corrupt data, or with a clock that jumps."""
 
 import os
-import re
 import shlex
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
-import httpx
 import pytest
 
 from lab import processes
@@ -16,33 +14,12 @@ from tests.faults.cluster.clocks import CLOUD_SECONDS, HUNG_SECONDS, Clocks
 from tests.support.admin import Admin
 from tests.support.brokers import NAMES, SHORT_ELECTION_MS, start_cluster
 from tests.support.paths import ROOT
+from tests.support.probes import Probes
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
 from tq.errors import StoreDamaged
 
 DAY_S = 86_400
-
-
-class Probes:
-    """The HTTP endpoints of one node."""
-
-    def __init__(self, address):
-        self._address = address
-
-    def get(self, path):
-        return httpx.get(f"http://{self._address}{path}", timeout=DEADLINE_S, trust_env=False)
-
-    def problems(self):
-        return self.get("/api/v1/health").json()["problems"]
-
-    def wait_for_problem(self, text):
-        wait_until(lambda: any(text in each for each in self.problems()), what=self.problems, every=0.05)
-
-    def wait_until_healthy(self):
-        wait_until(lambda: not self.problems(), what=self.problems, every=0.05)
-
-    def metric(self, name):
-        return float(re.search(rf"^{name}(?:{{.*}})? (\S+)$", self.get("/metrics").text, re.MULTILINE)[1])
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.support.brokers import start_broker
 from tq import messages as m
 from tq.broker.output.budget import WAIT_S_MAX
 from tq.errors import BrokerUnavailable
-from tq.ids import new_id
+from tq.model.ids import new_id
 from tq.protocol.events import Welcomed
 
 MIB = 1024 * 1024

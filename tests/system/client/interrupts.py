@@ -11,9 +11,9 @@ from types import CodeType, FrameType
 from typing import Any
 
 from tests.support.waiting import DEADLINE_S
-from tq.client import sync
+from tq.client.sync import client as sync
 
-PACKAGE = sync.__file__.removesuffix("client/sync.py")
+PACKAGE = sync.__file__.removesuffix("client/sync/client.py")
 
 
 class Interrupted(BaseException):

@@ -10,8 +10,8 @@ from functools import cached_property
 import pytest
 
 import tq
-from tq.client.aio import AsyncClient
-from tq.client.sync import Client
+from tq.client.aio.client import AsyncClient
+from tq.client.sync.client import Client
 
 
 def test_both_clients_have_the_same_signatures_and_docstrings() -> None:

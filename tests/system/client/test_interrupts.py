@@ -11,9 +11,10 @@ import pytest
 
 from tests.integration.client.fake_broker import FakeBroker
 from tests.system.client.interrupts import ends_in_time, is_interrupted
-from tq import ids, messages
-from tq.client.sync import Client
-from tq.client.transport.sync_waits import pause
+from tq import messages
+from tq.client.sync.client import Client
+from tq.client.sync.waits import pause
+from tq.model import ids
 
 # An interrupt can leave a socket to the garbage collector, which warns about it.
 pytestmark = pytest.mark.filterwarnings(

@@ -13,13 +13,14 @@ import pytest
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker, Fault
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import ids, messages
-from tq.client.transport.aio_connection import ClientConnection
-from tq.client.transport.send_buffer import SendBufferProbe
+from tq import messages
+from tq.client.aio.connection import ClientConnection
+from tq.client.send_buffer import SendBufferProbe
 from tq.errors import BrokerUnavailable
+from tq.model import ids
+from tq.model.task import PENDING
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import HelloReceived, RequestReceived
-from tq.task import PENDING
 
 CHUNK_BYTES = 64 * 1024
 CHUNK_SECONDS = 0.02
@@ -97,7 +98,7 @@ def test_handshake_timeout_suggests_a_wrong_server(flavour: str) -> None:
 
 
 async def test_idle_connection_sends_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tq.client.transport.aio_connection.IDLE_SECONDS", 0.1)
+    monkeypatch.setattr("tq.client.aio.connection.IDLE_SECONDS", 0.1)
     with FakeBroker() as broker:
         link = await ClientConnection.open(broker.address, keepalive_s=0.1)
         await asyncio.to_thread(broker.wait_until, lambda: broker.count(messages.Ping) == 2)

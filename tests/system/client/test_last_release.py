@@ -16,14 +16,16 @@ from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.release import LAST_RELEASE, Release, extract_release
 from tq import Cause, Client, State
-from tq.bounds import Since, marker_of
-from tq.limits import PROTOCOL_FLOOR, PROTOCOL_VERSION
+from tq.messages import Reply
+from tq.model.bounds import Since, marker_of
+from tq.model.limits import PROTOCOL_FLOOR, PROTOCOL_VERSION
 from tq.protocol.operations import OPERATIONS
-from tq.protocol.schemas import PUSHES, REPLIES
+from tq.protocol.schemas import PUSHES
 from tq.testing.memory_broker import MemoryBroker
 
 DESCRIBE = """
-from tq import messages, task
+from tq import messages
+from tq.model import task
 names = vars(task) | vars(messages)
 fields = {name: kind._fields for name, kind in names.items() if hasattr(kind, "_fields")}
 print(json.dumps(fields | {kind.__name__: dict(kind.__members__) for kind in (task.State, task.Cause)}))
@@ -35,7 +37,8 @@ with tq.Client(sys.argv[1]) as client:
     print(json.dumps([task.status, task.priority, client.stats().pending_count, client.health().status]))
 """
 SUBMIT_NEW_OPTION = """
-from tq import ids, task
+from tq.model import ids
+from tq.model import task
 with tq.Client(sys.argv[1]) as client:
     client.submit_tasks([task.TaskSpec(ids.new_id(), "option")])
     try:
@@ -79,10 +82,12 @@ def old_broker(release: Release, tmp_path_factory: pytest.TempPathFactory) -> It
 def test_new_task_option_is_rejected_by_name_instead_of_dropped(old_broker: str, tmp_path: Path) -> None:
     """Adds a field to TaskSpec in a copy of the package, as a later release would."""
     shutil.copytree(ROOT / "tq", tmp_path / "tq", ignore=shutil.ignore_patterns("broker", "__pycache__"))
-    module = tmp_path / "tq" / "task.py"
+    module = tmp_path / "tq" / "model" / "task.py"
     anchor = "    @property\n    def retry_policy"
     field = f'    colour: Annotated[str, Since({PROTOCOL_VERSION})] = ""\n'
-    module.write_text(module.read_text().replace(anchor, field + anchor) + "from tq.bounds import Since\n")
+    module.write_text(
+        module.read_text().replace(anchor, field + anchor) + "from tq.model.bounds import Since\n"
+    )
 
     text, stored = run(Release(tmp_path), SUBMIT_NEW_OPTION, old_broker)
 
@@ -106,7 +111,7 @@ def test_released_clients_know_every_state_and_cause(released: dict[str, Any]) -
 
 
 def test_fields_are_only_appended_and_have_defaults(released: dict[str, Any]) -> None:
-    for kind in {each for root in (*OPERATIONS, *REPLIES, *PUSHES) for each in message_classes(root)}:
+    for kind in {each for root in (*OPERATIONS, *get_args(Reply), *PUSHES) for each in message_classes(root)}:
         old = tuple(released.get(kind.__name__, kind._fields))
 
         assert kind._fields[: len(old)] == old, kind

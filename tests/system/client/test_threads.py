@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, TypeAlias
 import pytest
 
 from tests.integration.client.fake_broker import FakeBroker, Fault
-from tq import ids, messages
-from tq.client.sync import Client
+from tq import messages
+from tq.client.sync.client import Client
+from tq.client.sync.connection import ClientConnection
 from tq.client.task import Task
-from tq.client.transport.sync_connection import ClientConnection
 from tq.errors import BrokerUnavailable, OutcomeUnknown
+from tq.model import ids
 
 THREADS = 16
 

@@ -11,10 +11,11 @@ import pytest
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker, Fault
-from tq import ids, messages
+from tq import messages
 from tq.client.task import Task
 from tq.client.tls import context_of_environment
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
+from tq.model import ids
 
 pytestmark = pytest.mark.parametrize("flavour", FLAVOURS)
 

@@ -19,9 +19,9 @@ from tests.system.deploy.pods import DIRECTORY, Cluster, Pod, resource, resource
 from tq import Client
 from tq.broker.node import STOP_S_MAX
 from tq.config import load_broker
-from tq.worker.concurrency.controller import SLOTS_MIN
 from tq.worker.lease_keeper.takeover import HOLD_S_MIN
 from tq.worker.link.connection import REGISTER_TIMEOUT_S
+from tq.worker.worker_options import SLOTS_MIN
 
 BROKERS, WORKERS = resource("StatefulSet", "tq"), resource("Deployment", "tq-worker")
 AUTOSCALER = resource("HorizontalPodAutoscaler", "tq-worker")["spec"]

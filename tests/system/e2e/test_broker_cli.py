@@ -17,9 +17,9 @@ from lab.processes import TCP_ONLY, Process, ProcessFailed, broker_address, prog
 from tests.support.brokers import start_broker
 from tests.support.waiting import DEADLINE_S
 from tq.messages import Draining, GetTask, Reply, Request, Submit, Submitted
+from tq.model.task import PENDING, TaskSpec, TaskView
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import PushReceived, ReplyReceived
-from tq.task import PENDING, TaskSpec, TaskView
 from tq.version import VERSION
 
 STOP_SECONDS_MAX = 10

@@ -12,11 +12,12 @@ from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.support.brokers import start_broker
-from tq import ids, messages
+from tq import messages
+from tq.client.aio.connection import ClientConnection
 from tq.client.task import Task
-from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import InvalidStatus, TaskFailed, TaskNotFound
-from tq.task import Cause
+from tq.model import ids
+from tq.model.task import Cause
 
 
 @pytest.fixture(scope="module")

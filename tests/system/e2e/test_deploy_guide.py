@@ -11,7 +11,8 @@ from tests.system.e2e.newcomer import Newcomer, blocks_of
 from tq import Client
 
 BLOCKS = [block.text for block in blocks_of("docs/durable/deploying-changes.md")]
-FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, _ASKED_ONCE, RENAMED, SAVE, RUN_NOW, FROM_STEP = BLOCKS
+FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, _ASKED_ONCE, RENAMED = BLOCKS[:9]
+_DEADLINES, SAVE, RUN_NOW, FROM_STEP = BLOCKS[9:]
 HEAD, _, _ = FIRST.partition('        ctx.step(f"charge')
 
 

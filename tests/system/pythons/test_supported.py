@@ -17,7 +17,6 @@ INTERPRETER_TESTS = (
     "tests/system/worker/test_cleanup.py",
     "tests/system/worker/test_surviving_subprocesses.py",
     "tests/unit/app/test_asyncio_internals.py",
-    "tests/unit/app/test_held_locks.py",
     "tests/unit/app/test_thread_frames.py",
     "tests/unit/worker/test_critical_sections.py",
     "tests/unit/worker/test_interrupt.py",

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.waiting import wait_until
 from tests.system.windows.wine import Jobs
-from tq.task import Cause
+from tq.model.task import Cause
 
 every_kind = pytest.mark.parametrize("kind", ["async", "thread", "process"])
 

@@ -11,7 +11,7 @@ from tests.integration.worker.harness import RunningWorker, running_worker
 from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.app.values.serialization import pack_arguments
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")

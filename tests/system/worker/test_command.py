@@ -17,8 +17,8 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 from tests.system.worker import shop
 from tq import App, TaskFailed
-from tq.app.handle import Handle
-from tq.app.task_function import TaskFunction
+from tq.app.sending.handle import Handle
+from tq.app.tasks.function import TaskFunction
 from tq.errors import BrokerUnavailable
 
 SHOP = "tests.system.worker.shop:app"

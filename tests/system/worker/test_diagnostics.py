@@ -5,7 +5,7 @@ import pytest
 from tests.support.waiting import wait_until
 from tq.errors import InvalidStatus
 from tq.messages import CancelMany, GroupDeadLetters
-from tq.task import Cause
+from tq.model.task import Cause
 
 STUCK = """
     import re, threading

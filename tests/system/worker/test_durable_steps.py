@@ -78,7 +78,7 @@ GATED = """
             file.write(name + " ")
 
     def is_told_to_stop():
-        return current().cancelled or current().is_draining
+        return current().cancelled or current()._running.is_draining
 
     def reserve():
         effect("reserve")

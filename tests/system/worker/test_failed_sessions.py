@@ -55,9 +55,18 @@ JOBS = """
         once.step("pay", lambda session: session.add(Debit(cents=2)))
 
     @app.task
-    def wait():
-        current().step("add", WRITES["add"])
+    def write_in_step(write, is_committed):
+        row = db.get(Debit, 1)
+        change = WRITES.get(write) or (lambda: setattr(row, "cents", 5))
+        current().step("write", lambda: (change(), is_committed and db.commit()) and None)
         current().sleep("nap", 0.01)
+
+    @app.task
+    def write_around_wait():
+        WRITES["add"]()
+        current().step("read", lambda: len(WRITES["read"]()))
+        current().sleep("nap", 0.01)
+        db.commit()
 
     @app.task
     def commit():
@@ -83,12 +92,26 @@ def test_writes_are_rolled_back_and_cached_rows_are_kept_otherwise(project, kind
     assert commit_after("fail_in_batch", 1)[1] == [1]
 
 
-def test_an_earlier_tasks_read_stops_no_step_and_a_write_before_a_wait_is_reported(project):
+def test_an_earlier_tasks_read_or_a_write_outside_steps_stops_no_step(project):
     project.write(JOBS)
-    worker = project.start("--kind", "thread", "--concurrency", "1")
+    project.start("--kind", "thread", "--concurrency", "1")
 
-    for task in (["prepare"], ["succeed", "read"], ["pay"], ["wait"]):
+    for task in (["prepare"], ["succeed", "read"], ["pay"], ["write_around_wait"]):
         project.result(project.send(*task))
 
-    assert project.result(project.send("commit"))[1] == [1, 2]
-    assert worker.wait_for_event("writes_rolled_back")
+    assert project.result(project.send("commit"))[1] == [1, 2, 5]
+
+
+def test_a_step_that_leaves_its_writes_uncommitted_is_not_saved(project):
+    project.write(JOBS)
+    project.start("--kind", "thread", "--concurrency", "1")
+    project.result(project.send("prepare"))
+
+    for write in ("add", "flush", "assign", "delete", "statement", "text", "a row that was loaded before"):
+        task = project.finished(project.send("write_in_step", write, False))
+        assert (task.status, len(task.attempts)) == ("dead_letter", 1), write
+        assert "commit inside the function, or use once.step" in task.error
+    project.result(project.send("write_in_step", "read", False))
+    project.result(project.send("write_in_step", "add", True))
+
+    assert project.result(project.send("commit"))[1] == [1, 5]

@@ -2,7 +2,7 @@
 
 from tests.integration.worker.held_results import QUICK, holding_back
 from tests.support.waiting import async_wait_until
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.worker.executors import processes
 
 

@@ -15,7 +15,7 @@ from lab.processes import Process, program
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tests.support.worker_processes import AS_SUBREAPER, fetch
-from tq.task import Cause
+from tq.model.task import Cause
 
 JOBS = """
     import ctypes, resource, select, subprocess

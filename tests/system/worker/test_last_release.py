@@ -6,8 +6,8 @@ from msgpack import packb
 from lab.processes import Process
 from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import wait_until
-from tq import ids
 from tq.messages import ReadStream
+from tq.model import ids
 
 DURABLE_JOB = """
     @app.task

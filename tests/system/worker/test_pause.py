@@ -10,7 +10,7 @@ from tq import App, Snooze
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Prefetch, Recall
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.worker.runtime import WorkerOptions
 
 app = App()

@@ -22,11 +22,11 @@ from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.values.serialization import pack_arguments
-from tq.client.routing import Address
 from tq.clock import ManualClock
+from tq.dialling.selector import Address
 from tq.errors import BadRequest
 from tq.messages import Abort, Extend, Heartbeat
-from tq.task import Cause, lease_ms
+from tq.model.task import Cause, lease_ms
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions

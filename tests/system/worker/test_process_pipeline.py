@@ -18,9 +18,9 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App
 from tq.clock import ManualClock
-from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Abort, Prefetch
-from tq.task import Cause
+from tq.model.limits import PREFETCH_WAIT_MS_MAX
+from tq.model.task import Cause
 from tq.worker.executors import child_process, processes, recycling
 from tq.worker.executors.recycling import ChildLimits
 from tq.worker.runtime import WorkerOptions

@@ -16,7 +16,7 @@ from tq.app.loading import load_app
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Extend
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.worker.executors import recycling
 from tq.worker.runtime import WorkerOptions
 

@@ -14,7 +14,7 @@ from tests.support.brokers import start_broker
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import Client
 from tq.app.app import App
-from tq.task import PAYLOAD_BYTES_MAX
+from tq.model.task import PAYLOAD_BYTES_MAX
 from tq.worker import runtime
 from tq.worker.link import connection
 

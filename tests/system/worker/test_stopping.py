@@ -28,7 +28,7 @@ from tq.app.control import Stopped
 from tq.app.values.serialization import pack_arguments
 from tq.clock import SystemClock
 from tq.messages import Heartbeat
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.worker.executors import interrupt
 from tq.worker.executors.interrupt import BLOCKED_RETRY_S
 from tq.worker.runtime import WorkerOptions

@@ -81,7 +81,7 @@ JOBS = """
     class StoppingDirectory:
         # Popen reads the path, so a stop searches for subprocesses in the middle of the start.
         def __fspath__(self):
-            end_commands(current())
+            end_commands(current()._running)
             return "."
 
     @app.task

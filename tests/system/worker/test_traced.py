@@ -17,7 +17,7 @@ from tests.integration.worker.harness import running_worker
 from tests.support.waiting import DEADLINE_S
 from tq import App
 from tq.app.context import current
-from tq.task import Cause
+from tq.model.task import Cause
 
 LARGE_BYTES = 32 * 1024 * 1024
 """Half of it is more than a socket holds."""

@@ -8,7 +8,7 @@ from rich.console import Console
 
 from tq.admin.output.model import View
 from tq.admin.output.rich_renderer import render
-from tq.task import TaskView
+from tq.model.task import TaskView
 
 NOW_MS = 1_700_000_192_000
 TASK_ID = bytes(range(16))

@@ -15,7 +15,7 @@ from tq.admin import values
 from tq.admin.arguments import GLOBAL_SWITCHES, GLOBAL_VALUES, SWITCHES, hoist_global_options
 from tq.admin.main import COMMANDS, make_app
 from tq.admin.output import humanize
-from tq.task import PAYLOAD_BYTES_MAX
+from tq.model.task import PAYLOAD_BYTES_MAX
 
 
 @pytest.mark.parametrize(

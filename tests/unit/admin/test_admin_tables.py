@@ -7,8 +7,20 @@ import pytest
 from tests.unit.admin.rendering import ID_TEXT, NOW_MS, TASK_ID, task, text_of
 from tq.admin.output import tables
 from tq.admin.output.model import Grid, Styled, TextBlock, TypeName
-from tq.messages import BackedUp, Cluster, Health, Member, QueueStats, Stats, TaskPage, Workers, WorkerView
-from tq.task import DEAD_LETTER, LIVE_STATES, STATUS_OF_STATE, Attempt, Cause
+from tq.messages import (
+    BackedUp,
+    Cluster,
+    DeadLetterGroup,
+    DeadLetters,
+    Health,
+    Member,
+    QueueStats,
+    Stats,
+    TaskPage,
+    Workers,
+    WorkerView,
+)
+from tq.model.task import CANCELLED, DEAD_LETTER, LIVE_STATES, STATUS_OF_STATE, Attempt, Cause
 
 
 def test_a_list_shows_ids_in_full_even_where_the_screen_is_narrow() -> None:
@@ -170,3 +182,21 @@ def test_a_narrow_list_keeps_the_function(width: int) -> None:
 def test_a_function_that_is_too_long_keeps_its_start_and_its_place_in_a_tree() -> None:
     grid = Grid(("TYPE",), [(TypeName("shop." + "ab" * 40, "└─ "),)])
     assert text_of([grid], width=40).splitlines()[1] == "└─ …" + "ab" * 17 + "a…"
+
+
+def test_a_cancelled_task_whose_code_still_runs_is_not_shown_as_ended() -> None:
+    shown = text_of(tables.of_task(task(state=CANCELLED, ended_ms=NOW_MS, activity="stopping"), NOW_MS))
+    assert "stopping (cancelled)" in shown and "still runs" in shown and "ended" not in shown
+
+
+@pytest.mark.parametrize(("width", "has_queue"), [(60, False), (80, False), (100, False), (220, True)])
+def test_dead_letters_wrap_the_error_and_drop_other_columns_first(width: int, has_queue: bool) -> None:
+    error = "CardDeclined: the card that ends in 4242 was declined by its issuer for insufficient funds"
+    fields = dict.fromkeys(DeadLetterGroup._fields, 1) | DeadLetterGroup._field_defaults
+    given = {"task_type": "shop.tasks.charge", "queue": "payments", "location": "shop/tasks.py:120"}
+    group = DeadLetterGroup(**fields | given | {"error": error, "fingerprint": "0123456789ab"})
+
+    shown = text_of(tables.of_dead_letters(DeadLetters((group,), 1, 1), NOW_MS), width=width)
+
+    assert all(word in shown for word in error.split()) and "charge" in shown and "0123456789ab" in shown
+    assert ("payments" in shown) == has_queue

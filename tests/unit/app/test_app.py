@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from tq.app.app import App
-from tq.app.definition import ExecutorKind
 from tq.app.loading import load_app
-from tq.app.options import Retry, SubmitOptions
+from tq.app.tasks.definition import ExecutorKind
+from tq.app.tasks.options import Retry, SubmitOptions
 from tq.clock import ManualClock
 from tq.errors import BadRequest
-from tq.retry import CUSTOM, LINEAR, RetryPolicy
+from tq.model.retry import CUSTOM, LINEAR, RetryPolicy
 
 APP = App(clock=ManualClock(1_000_000))
 
@@ -212,7 +212,7 @@ def test_dependencies_from_a_generator_apply_to_every_send() -> None:
 
 
 def test_keyword_types_match_submit_options() -> None:
-    from tq.app.options import OPTION_NAMES, OptionChanges, TaskDefaults
+    from tq.app.tasks.options import OPTION_NAMES, OptionChanges, TaskDefaults
 
     assert OptionChanges.__annotations__.keys() == OPTION_NAMES
     assert TaskDefaults.__annotations__.keys() <= OPTION_NAMES

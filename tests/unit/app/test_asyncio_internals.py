@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tq.app import asyncio_internals
-from tq.app.asyncio_internals import TASKS_MAX, check_soon, has_expired, self_check
+from tq.app.interpreter import asyncio_internals
+from tq.app.interpreter.asyncio_internals import TASKS_MAX, check_soon, has_expired, self_check
 from tq.host import new_worker_loop
 from tq.worker.diagnostics.stacks import BRANCHES_MAX, FRAMES_MAX, task_stack, thread_stack
 
@@ -369,3 +369,15 @@ def test_peeking_at_an_exception_leaves_it_unread():
         assert error is task.exception()
 
     asyncio.run(peek())
+
+
+@pytest.mark.parametrize("return_exceptions", [False, True])
+def test_a_gather_shows_whether_it_returns_exceptions(return_exceptions):
+    async def branch():
+        return asyncio_internals.is_exception_returned(asyncio.current_task())
+
+    async def main():
+        return await asyncio.gather(branch(), return_exceptions=return_exceptions)
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(main()) == [return_exceptions]

@@ -9,9 +9,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tq.app.app import App
-from tq.app.cron import Cron
+from tq.app.tasks.cron import Cron
 from tq.errors import BadRequest
-from tq.parsing import to_epoch_ms
+from tq.model.parsing import to_epoch_ms
 
 PARIS = "Europe/Paris"
 

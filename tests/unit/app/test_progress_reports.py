@@ -7,7 +7,7 @@ import numpy
 import pytest
 
 from tq.app.progress_reports import read_progress
-from tq.limits import PROGRESS_CHARS_MAX
+from tq.model.limits import PROGRESS_CHARS_MAX
 
 
 class Hostile:

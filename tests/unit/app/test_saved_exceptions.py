@@ -4,8 +4,8 @@ import msgpack
 import pytest
 
 import tq
-from tq.app.steps.saved.exceptions import pack_exception, unpack_exception
 from tq.app.values.encryption import MissingKey
+from tq.app.values.exceptions import pack_exception, unpack_exception
 from tq.app.values.object_store import ObjectLost
 from tq.app.values.without_pydantic import NeedsPydantic
 

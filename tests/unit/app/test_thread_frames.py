@@ -7,11 +7,11 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
-from tq.app.thread_frames import frames_of_all_threads, frames_of_thread
+from tq.app.interpreter.thread_frames import frames_of_all_threads, frames_of_thread
 
 FINALIZERS_THAT_NEED_THE_THREAD_LIST = """
 import gc, sys
-from tq.app.thread_frames import frames_of_all_threads
+from tq.app.interpreter.thread_frames import frames_of_all_threads
 
 class Cycle:
     def __init__(self):

@@ -45,6 +45,16 @@ def test_what_does_not_keep_growing_passes(value_at):
     assert problems(series(value_at)) == []
 
 
+@pytest.mark.parametrize("measure", [DISK, DESCRIPTORS])
+def test_a_cycle_of_compactions_is_no_growth_and_hides_none(measure):
+    def cycle(at_s):
+        return 100 + (at_s + 150) % 270
+
+    assert problems(series(cycle, MEMORY))
+    assert not problems(series(cycle, measure))
+    assert problems(series(lambda at_s: cycle(at_s) + at_s, measure))
+
+
 def test_a_burst_in_the_second_quarter_hides_no_growth():
     assert problems(series(lambda at_s: 900 if 120 <= at_s < 150 else 100 + at_s / 4))
 

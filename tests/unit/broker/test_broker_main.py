@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,24 @@ def test_help_shows_examples(capsys: pytest.CaptureFixture[str]) -> None:
 def test_validate_accepts_valid_settings(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--validate", "--port", "0"]) == 0
     assert "valid" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("settings", "notes"),
+    [
+        ("broker: {port: 0}", ["loopback"]),
+        ("broker: {host: 0.0.0.0}", ["private networks"]),
+        ("broker: {host: 127.0.0.1}", []),
+        ("auth: {enabled: false}", []),
+        (f"auth: {{enabled: true, api_keys: [{{name: a, key_hash: '{HASH}', permissions: [admin]}}]}}", []),
+    ],
+)
+def test_validate_says_whom_a_broker_without_keys_serves(tmp_path, capsys, settings, notes):
+    file = tmp_path / "tq.yaml"
+    file.write_text(settings + "\n")
+
+    assert main(["--validate", "--config", str(file)]) == 0
+    assert re.findall("serves only (.+?);", capsys.readouterr().out) == notes
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import BrokerUnavailable, PermissionDenied, QueueFull, TaskNotFound, TqError
-from tq.ids import new_id
 from tq.messages import Cancel, Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
-from tq.task import TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 
 ROOT = Caller(NullPeer(), principal("root", [Permission.ADMIN]))
 

@@ -15,7 +15,7 @@ from tq.broker.output.budget import LARGE_BYTES, SLICE_BYTES, SMALL_BYTES, Outpu
 from tq.broker.output.message_size import message_bytes
 from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable
-from tq.limits import STEP_BYTES_MAX
+from tq.model.limits import USUAL_STEP_BYTES
 from tq.protocol.operations import OPERATIONS, Idempotency, Resource
 
 BYTES_MAX = 16 * MIB
@@ -140,7 +140,7 @@ def test_default_limits_are_the_shares_of_one_gibibyte():
 
 
 async def test_writes_of_two_namespaces_share_the_room_and_start_in_order():
-    output, started = OutputBudget(STEP_BYTES_MAX), []
+    output, started = OutputBudget(USUAL_STEP_BYTES), []
     writes = WritePacer(output)
     shop, blog = (
         ReplyBudget(

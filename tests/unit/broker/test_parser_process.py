@@ -11,11 +11,11 @@ from functools import partial
 import pytest
 
 from tests.support.waiting import async_wait_until
-from tq.broker.api.parser_process import ParserProcess
+from tq.broker.api.parser_process import PARTS_MAX, ParserProcess, is_slow_to_parse
 from tq.errors import BadRequest, BrokerUnavailable
-from tq.ids import from_text
+from tq.model.ids import from_text
+from tq.model.task import TaskSpec
 from tq.protocol.validate import check_tasks
-from tq.task import TaskSpec
 
 
 async def wait_for_exit(process_id: int) -> None:
@@ -84,3 +84,10 @@ async def test_full_backlog_returns_a_retryable_error() -> None:
     offload.close()
     with pytest.raises(BrokerUnavailable, match="stopping"):
         await offload.run(os.getpid)
+
+
+@pytest.mark.parametrize("convert", [str, str.encode])
+def test_json_is_slow_to_parse_by_its_parts_of_all_kinds_and_not_by_its_length(convert):
+    dense = "[{" + "," * (PARTS_MAX - 2) + "x" * PARTS_MAX
+    assert not is_slow_to_parse(convert(dense))
+    assert all(is_slow_to_parse(convert(dense + mark)) for mark in ",[{")

@@ -9,7 +9,7 @@ import pytest
 from tq.broker.api.rest.stream_values import SHARED_BYTES_MIN, WOKEN_MAX, Conversions, value_event
 from tq.errors import BrokerUnavailable
 from tq.messages import StreamPage
-from tq.task import IN_PROGRESS
+from tq.model.task import IN_PROGRESS
 
 VALUE = msgpack.packb("x" * SHARED_BYTES_MIN)
 

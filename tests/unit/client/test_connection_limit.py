@@ -5,7 +5,7 @@ import random
 import pytest
 
 from tq.broker.admission.limits import Admission, Limits
-from tq.client.routing import NodeSelector, parse_addresses
+from tq.dialling.selector import NodeSelector, parse_addresses
 from tq.errors import BrokerUnavailable, NotLeader, TooManyConnections
 
 LEADER, FOLLOWER = parse_addresses("127.0.0.1:1,127.0.0.1:2")

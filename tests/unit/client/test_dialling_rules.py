@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.paths import ROOT
-from tq.client.routing import NodeSelector, parse_addresses
 from tq.dialling.routes import KEEP_ANSWER_S, KEEP_REFUSALS_MAX, Dial, Endpoint, Failure
+from tq.dialling.selector import NodeSelector, parse_addresses
 from tq.errors import AuthenticationFailed, BrokerUnavailable, NotLeader, Outcome
 
 CASES = json.loads((ROOT / "tests/conformance/vectors/dialling.json").read_text())

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq.errors import BadRequest
-from tq.parsing import duration_ms, duration_s, from_epoch_ms, to_epoch_ms
+from tq.model.parsing import duration_ms, duration_s, from_epoch_ms, to_epoch_ms
 
 
 @pytest.mark.parametrize(

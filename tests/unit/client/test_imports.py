@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from tq.client.chunking import SUBMIT_BYTES_MAX, chunk_imports
-from tq.ids import new_id
-from tq.limits import CHANGE_TASKS_MAX, FRAME_BYTES_MAX
+from tq.model.ids import new_id
+from tq.model.limits import CHANGE_TASKS_MAX, FRAME_BYTES_MAX
+from tq.model.task import COMPLETED, EndedTask
 from tq.protocol.validate import check_request
-from tq.task import COMPLETED, EndedTask
 
 
 def ended(**fields: bytes) -> EndedTask:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.client.transport.inflight import InflightRequests
+from tq.client.inflight import InflightRequests
 from tq.errors import TooManyConnections
 from tq.protocol.connection import Connection, Role
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq import messages
-from tq.client.routing import (
+from tq.dialling.selector import (
     BACK_OFF_CAP_S,
     HINT_REACH_S,
     ROUND_S,
@@ -33,7 +33,7 @@ from tq.errors import (
     QueueFull,
     TqError,
 )
-from tq.parsing import ADDRESSES_MAX
+from tq.model.parsing import ADDRESSES_MAX
 from tq.protocol.operations import OPERATIONS, Idempotency, requests_where
 
 A, B, C = Address("a", 1), Address("b", 2), Address("c", 3)

@@ -1,4 +1,4 @@
-"""The rules of `tq/client/silence.py`. `silence.test.mjs` holds Node to the same file of cases.
+"""The rules of `tq/dialling/silence.py`. `silence.test.mjs` holds Node to the same file of cases.
 
 A step is `[time in ms, kind, details...]`. The program is told of a `send`, of `data` with what is then still
 awaited, that it is `block`ed until some time, or that its send buffer will `drain` until then. Unsafe
@@ -17,9 +17,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.paths import ROOT
-from tq.client.leader_inquiry import LeaderInquiry
-from tq.client.silence import Action, Awaited, Silence, Timeouts
+from tq.dialling.leader_inquiry import LeaderInquiry
 from tq.dialling.routes import Dial, Endpoint, Failure
+from tq.dialling.silence import Action, Awaited, Silence, Timeouts
 from tq.protocol.events import Welcomed
 
 CASES = json.loads((ROOT / "tests/conformance/vectors/silence.json").read_text())

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq import ids
 from tq.client.chunking import (
     SUBMIT_BYTES_MAX,
     chunk_submits,
@@ -19,15 +18,15 @@ from tq.client.chunking import (
     submitted_ids,
     to_specs,
 )
+from tq.client.inflight import SubmitBatcher
 from tq.client.info import TaskInfo
 from tq.client.task import Task
-from tq.client.transport.inflight import SubmitBatcher
 from tq.errors import BadRequest, OutcomeUnknown, PayloadTooLarge, QueueFull, TaskFailed, TqError
-from tq.limits import BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX
 from tq.messages import Existing, Reply, Submit, Submitted
-from tq.protocol.connection import Connection, Role
-from tq.retry import CUSTOM, RetryPolicy
-from tq.task import (
+from tq.model import ids
+from tq.model.limits import BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX
+from tq.model.retry import CUSTOM, RetryPolicy
+from tq.model.task import (
     COMPLETED,
     DEAD_LETTER,
     DEPENDENCIES_MAX,
@@ -41,6 +40,7 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
+from tq.protocol.connection import Connection, Role
 
 ID = "0190a1b2-0000-7000-8000-000000000001"
 

@@ -2,10 +2,11 @@
 
 import pytest
 
-from tq import BadRequest, Cause, ids
+from tq import BadRequest, Cause
 from tq.integrations.django import unknown_tasks
 from tq.integrations.django.unknown_tasks import UnknownTasks
 from tq.messages import Delivery
+from tq.model import ids
 
 HOUR_S = 3600
 

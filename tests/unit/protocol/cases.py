@@ -9,6 +9,7 @@ from tq.messages import (
     Abort,
     AddNode,
     Answer,
+    AsOf,
     AwaitStep,
     BackedUp,
     Backup,
@@ -18,6 +19,7 @@ from tq.messages import (
     Claim,
     Claimed,
     Cluster,
+    CountTasks,
     CreateNamespace,
     DeadLetterGroup,
     DeadLetters,
@@ -36,11 +38,11 @@ from tq.messages import (
     DrainWorker,
     Emit,
     Emitted,
-    ErrorHandler,
     Existing,
     Extend,
     Failure,
     Failures,
+    FindTask,
     ForgetMany,
     GetCluster,
     GetHealth,
@@ -56,6 +58,7 @@ from tq.messages import (
     Heartbeat,
     HoldWait,
     Import,
+    KeyHolder,
     KvChange,
     KvChanged,
     KvDelete,
@@ -72,6 +75,7 @@ from tq.messages import (
     Latency,
     LimitOverride,
     Limits,
+    LimitSet,
     ListFailures,
     ListLimits,
     ListNamespaces,
@@ -81,6 +85,7 @@ from tq.messages import (
     ListSteps,
     ListTasks,
     ListWorkers,
+    LoadResults,
     LoadSteps,
     Member,
     Namespaces,
@@ -101,6 +106,7 @@ from tq.messages import (
     QueueStats,
     QueueView,
     ReadAnswer,
+    ReadResults,
     ReadStream,
     Recall,
     Register,
@@ -114,9 +120,11 @@ from tq.messages import (
     Reply,
     ReportStack,
     Request,
+    ResultPage,
     ResumeQueue,
     Retry,
     RetryMany,
+    RunSize,
     SaveStep,
     ScheduleDeleted,
     SchedulePage,
@@ -144,7 +152,9 @@ from tq.messages import (
     Submitted,
     SubmitWorkflow,
     Subscribe,
+    TaskCounts,
     TaskEnded,
+    TaskFilter,
     TaskPage,
     TaskRef,
     TaskStack,
@@ -168,10 +178,10 @@ from tq.messages import (
     published,
 )
 from tq.messages.workflows import Compensation
+from tq.model.retry import CUSTOM, RetryPolicy
+from tq.model.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
 from tq.protocol.events import HelloReceived, Welcomed
 from tq.protocol.operations import REPLY_OF
-from tq.retry import CUSTOM, RetryPolicy
-from tq.task import Attempt, Counters, EndedTask, TaskSpec, TaskView
 
 A, B = bytes(range(16)), bytes(range(16, 32))
 SESSION = b"s" * 16
@@ -336,6 +346,18 @@ CASES = [
          "00000003 2a 9101"),
     Case(SearchTasks("a", "b", "c", "k=v", 7, "mail", 5, 9, 20, 12),
          "00000017 53 9b01a161a162a163a36b3d7607a46d61696c0509140c"),
+    Case(CountTasks(TaskFilter(7, "echo", "mail", ("n=1",), ("k",), ("p",), "acme", "r1", 5, 9, "00ff", True,
+                               True, "go", True, 3, AsOf(8, 2)), "key", 12, (A,), True),
+         "0000004e 55 9601dc001107a46563686fa46d61696c91a36e3d3191a16b91a170a461636d65a2723105"
+         "09a430306666c3c3a2676fc303920802a36b65790c91c410000102030405060708090a0b"
+         "0c0d0e0fc3"),
+    Case(TaskCounts(3, (("acme", 3),), AsOf(8, 2), 1, 12, 4, 9, (RunSize(A, 1, 5, 2),)),
+         "0000002a 05 9901039192a461636d6503920802010c04099194c410000102030405060708090a0b0c0d"
+         "0e0f010502",
+         asked=CountTasks()),
+    Case(LimitSet(LimitOverride("queue", "work", 5, 0, 0, 0, "gold", 3, True)),
+         "0000001a 05 920199a57175657565a4776f726b05000000a4676f6c6403c3",
+         asked=SetLimit("queue", "work")),
     Case(GetTimings(5),
          "00000004 54 920105"),
     Case(ListFailures(20),
@@ -526,14 +548,16 @@ CASES = [
     Case(ScheduleDeleted(True),
          "00000004 05 9201c3",
          asked=DeleteSchedule("s")),
-    Case(SubmitWorkflow(A, (WorkflowNode(TaskSpec(A, "t")),), 0, 1, StepRef(B, 7, "s", 2, 3, b"b", b"g"), (),
-                        9, 5, False, Compensation((WorkflowNode(TaskSpec(B, "u")),), True), 2, True,
-                        Sender(B, 7)),
-         "000000cb 5a 9e01c410000102030405060708090a0b0c0d0e0f9198dc0012c410000102030405060708090a"
+    Case(SubmitWorkflow(A, (WorkflowNode(TaskSpec(A, "t")),), 0, 1,
+                        StepRef(B, 7, "s", 2, 3, b"b", b"g", True),
+                        (), 9, 5, False, Compensation((WorkflowNode(TaskSpec(B, "u")),), True), 2, True,
+                        Sender(B, 7), A),
+         "000000de 5a 9f01c410000102030405060708090a0b0c0d0e0f9198dc0012c410000102030405060708090a"
          "0b0c0d0e0fa174c400a764656661756c74cc960000ce000493e003c09000a0008000c00000c000c2c3c0c20001"
-         "97c410101112131415161718191a1b1c1d1e1f07a1730203c40162c40167900905c2929198dc0012c4101011"
+         "98c410101112131415161718191a1b1c1d1e1f07a1730203c40162c40167c3900905c2929198dc0012c4101011"
          "12131415161718191a1b1c1d1e1fa175c400a764656661756c74cc960000ce000493e003c09000a0008000c0"
-         "0000c000c2c3c0c2c302c392c410101112131415161718191a1b1c1d1e1f07"),
+         "0000c000c2c3c0c2c302c392c410101112131415161718191a1b1c1d1e1f07c410000102030405060708090a0b0c"
+         "0d0e0f"),
     Case(SaveStep(StepRef(A, 7, "s", 2, -1, b"b", b"g"), b"v", "f", 2, "e", True, B, b"n", 9, 4, True, True),
          "00000043 5c 9d0197c410000102030405060708090a0b0c0d0e0f07a17302ffc40162c40167c40176a16602"
          "a165c3c410101112131415161718191a1b1c1d1e1fc4016e0904c3c3"),
@@ -578,10 +602,11 @@ CASES = [
          "00000009 05 940102c40176a172",
          asked=ReadAnswer(A, B)),
     Case(StepPage((Step(0, "s", 1, 1, signature=b"g", has_compensation=True, is_intended=True,
-                        signal_id=B, is_asked=True, answer=Answer(1, b"v")),),
+                        signal_id=B, is_asked=True, answer=Answer(1, b"v"),
+                        is_stopped=True, is_undone=True),),
                   3, 2, ("f",), True, True, 4),
-         "00000046 05 980191dc001c00a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3c3c410"
-         "101112131415161718191a1b1c1d1e1fc39301c40176a0030291a166c3c304",
+         "00000049 05 980191dc001f00a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3c3c410"
+         "101112131415161718191a1b1c1d1e1fc39301c40176a0c3c3c0030291a166c3c304",
          asked=ListSteps(A)),
     Case(Emit(A, 7, 2, (b"v",), b"c", True, True, ((B, 3),)),
          "00000035 6e 9901c410000102030405060708090a0b0c0d0e0f070291c40176c40163c3c39192c410101112"
@@ -589,8 +614,15 @@ CASES = [
     Case(Emitted(2, b"c", ((B, 3),), 4),
          "0000001d 05 950102c401639192c410101112131415161718191a1b1c1d1e1f0304",
          asked=Emit(A, 7)),
-    Case(GetWorkflow(A, 1, 2, 3, 0),
-         "00000019 5b 9601c410000102030405060708090a0b0c0d0e0f01020300"),
+    Case(GetWorkflow(A, 1, 2, 3, 0, True, True, True),
+         "0000001c 5b 9901c410000102030405060708090a0b0c0d0e0f01020300c3c3c3"),
+    Case(ReadResults(A, "1", True),
+         "00000018 76 9401c410000102030405060708090a0b0c0d0e0fa131c3"),
+    Case(LoadResults(A, 7, B, "1", True),
+         "0000002b 77 9601c410000102030405060708090a0b0c0d0e0f07c410101112131415161718191a1b1c1d1e1fa131c3"),
+    Case(ResultPage(b"v", "1"),
+         "00000008 05 9301c40176a131",
+         asked=ReadResults(A)),
     Case(LoadSteps(A, 7, 1),
          "00000017 5e 9401c410000102030405060708090a0b0c0d0e0f0701"),
     Case(Signal(A, "s", B, b"v", True),
@@ -610,6 +642,8 @@ CASES = [
     Case(published.ValuesStored(2),
          "00000004 05 920102",
          asked=PUBLISH),
+    Case(FindTask("k"), "00000005 58 9201a16b"),
+    Case(KeyHolder(A, "t"), "00000017 05 9301c410000102030405060708090a0b0c0d0e0fa174", asked=FindTask("k")),
     Case(published.ReadPublished(A, "n", 3, 2),
          "00000019 71 9501c410000102030405060708090a0b0c0d0e0fa16e0302"),
     Case(published.PublishedValues(4, (published.PublishedValue("n", b"v"),)),
@@ -625,9 +659,9 @@ CASES = [
     Case(StreamPage(5, 4, 2, (b"v",), (500, "p")),
          "00000010 05 960105040291c4017692cd01f4a170",
          asked=ReadStream(A)),
-    Case(WorkflowTree((NodeView(A, 0, 1, "t", 2, "r", 3, 4, 5, B, 6, "s", 7, 8),), B),
-         "0000004a 05 9301919ec410000102030405060708090a0b0c0d0e0f0001a17402a172030405c41010111213"
-         "1415161718191a1b1c1d1e1f06a1730708c410101112131415161718191a1b1c1d1e1f",
+    Case(WorkflowTree((NodeView(A, 0, 1, "t", 2, "r", 3, 4, 5, B, 6, "s", 7, 8, "a", 1, 2),), B),
+         "00000050 05 930191dc0011c410000102030405060708090a0b0c0d0e0f0001a17402a172030405c41010111213"
+         "1415161718191a1b1c1d1e1f06a1730708a1610102c410101112131415161718191a1b1c1d1e1f",
          asked=GetWorkflow(A)),
     Case(KvPut("k", "f", b"v", 1_000, True, 7),
          "0000000f 36 9701a16ba166c40176cd03e8c307"),
@@ -678,7 +712,7 @@ CASES = [
          "00000012 05 94019196a16ba166c401760309c390a167",
          asked=KvGet(("k",))),
     Case(Limits((), (LimitOverride("queue", "mail", 5, 0, 1000, 1),), 1),
-         "00000018 05 9401909196a57175657565a46d61696c0500cd03e80101",
+         "0000001b 05 9401909199a57175657565a46d61696c0500cd03e801a000c201",
          asked=ListLimits()),
     Case(TaskStack(A, "w1", 2, "at f"),
          "0000001e 05 9501c410000102030405060708090a0b0c0d0e0fa2773102a461742066",
@@ -743,57 +777,4 @@ CASES = [
          "a0c0c410000102030405060708090a0b0c0d0e0fc410101112131415161718191a1b1c1d1e1f",
          asked=GetTask(A)),
 ]
-
-VERSION_3_CASES = [
-    Case(SubmitWorkflow(A, (WorkflowNode(TaskSpec(B, "t"), 1, A, 2, True, False,
-                                         ErrorHandler(TaskSpec(A, "e"), 1), True),), 1, 2,
-                        StepRef(B, 7, "s", 2), (("q", 2),), 9, 5, True),
-         "000000b7 5a 9a01c410000102030405060708090a0b0c0d0e0f9198dc0011c410101112131415161718191a"
-         "1b1c1d1e1fa174c400a764656661756c74cc960000ce000493e003c09000a0008000c001c410000102030405"
-         "060708090a0b0c0d0e0f02c3c292dc0011c410000102030405060708090a0b0c0d0e0fa165c400a764656661"
-         "756c74cc960000ce000493e003c09000a0008000c001c3010294c410101112131415161718191a1b1c1d1e1f"
-         "07a173029192a171020905c3"),
-    Case(SaveStep(StepRef(A, 7, "s"), b"v"),
-         "0000001d 5c 930194c410000102030405060708090a0b0c0d0e0f07a17301c40176"),
-    Case(AwaitStep(StepRef(A, 7, "s"), 3, 9),
-         "0000001c 5d 940194c410000102030405060708090a0b0c0d0e0f07a173010309"),
-    Case(SaveStep(StepRef(A, 7, "s"), b"v", "f", 2, "e", True, B, b"n", 9),
-         "00000039 5c 9a0194c410000102030405060708090a0b0c0d0e0f07a17301c40176a16602a165c3c4101011"
-         "12131415161718191a1b1c1d1e1fc4016e09"),
-    Case(AwaitStep(StepRef(A, 7, "s"), 3, 9, "r", True),
-         "0000001f 5d 960194c410000102030405060708090a0b0c0d0e0f07a173010309a172c3"),
-    Case(Timeline((TimelineEvent("run", 1, 2, "o", "n", 3, 4, "w", 5, B, "e"),), 6),
-         "00000029 05 9301919ba372756e0102a16fa16e0304a17705c410101112131415161718191a1b1c1d1e1fa16506",
-         asked=GetTimeline(A)),
-    Case(Step(2, "s", 1, 2, b"v", 1, 4, 5, 6, B, "e", False, True, "f", 3, b"n"),
-         "0000002d 05 dc00110102a1730102c4017601040506c410101112131415161718191a1b1c1d1e1fa165c2c3"
-         "a16603c4016e",
-         asked=SaveStep(StepRef(A, 7, "s"))),
-    Case(StepPage((Step(0, "s", 1, 1),), 3, 2),
-         "00000022 05 940191dc001600a1730101c0ff000000c0a0c3c2a000c40000c2a000c400900302",
-         asked=ListSteps(A)),
-    Case(StepPage((Step(0, "s", 1, 1),), 3),
-         "0000001a 05 930191dc001000a1730101c0ff000000c0a0c3c2a000c40003",
-         asked=ListSteps(A)),
-    Case(Emit(A, 7, 2, (b"v",), b"c", True),
-         "0000001f 6e 9701c410000102030405060708090a0b0c0d0e0f070291c40176c40163c3"),
-    Case(Emitted(2, b"c"),
-         "00000007 05 930102c40163",
-         asked=Emit(A, 7)),
-    Case(SubmitWorkflow(A, (WorkflowNode(TaskSpec(A, "t")),), 0, 1, StepRef(B, 7, "s", 2, 3, b"b"), (), 9, 5,
-                        False, Compensation((WorkflowNode(TaskSpec(B, "u")),), True)),
-         "000000b0 5a 9b01c410000102030405060708090a0b0c0d0e0f9198dc0011c410000102030405060708090a"
-         "0b0c0d0e0fa174c400a764656661756c74cc960000ce000493e003c09000a0008000c000c000c2c3c0c20001"
-         "96c410101112131415161718191a1b1c1d1e1f07a1730203c40162900905c2929198dc0011c4101011121314"
-         "15161718191a1b1c1d1e1fa175c400a764656661756c74cc960000ce000493e003c09000a0008000c000c000"
-         "c2c3c0c2c3"),
-    Case(Emitted(2, b"c", ((B, 3),)),
-         "0000001c 05 940102c401639192c410101112131415161718191a1b1c1d1e1f03",
-         asked=Emit(A, 7)),
-    Case(StepPage((Step(0, "s", 1, 1, signature=b"g", has_compensation=True),), 3, 2, ("f",), True, True, 4),
-         "0000002c 05 980191dc001800a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090c40167c3030291"
-         "a166c3c304",
-         asked=ListSteps(A)),
-]
-"""Still accepted, but now sent with the fields that later versions have appended."""
 # fmt: on

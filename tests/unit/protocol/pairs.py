@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import msgpack
 
-from tq.limits import PROTOCOL_VERSION
+from tq.model.limits import PROTOCOL_VERSION
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import Event, RequestRefused

@@ -10,11 +10,13 @@ from tq.messages import (
     Abort,
     AddNode,
     Answer,
+    AsOf,
     AwaitStep,
     Backup,
     Cancel,
     CancelMany,
     Claim,
+    CountTasks,
     DeadLetterGroup,
     Deliver,
     Delivery,
@@ -28,6 +30,7 @@ from tq.messages import (
     Existing,
     Extend,
     Failure,
+    FindTask,
     ForgetMany,
     GetCluster,
     GetHealth,
@@ -51,6 +54,7 @@ from tq.messages import (
     ListSteps,
     ListTasks,
     ListWorkers,
+    LoadResults,
     LoadSteps,
     Member,
     NamespaceSettings,
@@ -64,6 +68,7 @@ from tq.messages import (
     QueueStats,
     QueueView,
     ReadAnswer,
+    ReadResults,
     ReadStream,
     Recall,
     Register,
@@ -77,6 +82,7 @@ from tq.messages import (
     Retry,
     RetryMany,
     RunningTask,
+    RunSize,
     SaveStep,
     SearchMatch,
     SearchTasks,
@@ -92,6 +98,7 @@ from tq.messages import (
     Submit,
     SubmitWorkflow,
     TaskEnded,
+    TaskFilter,
     TimelineEvent,
     TransferLeadership,
     TypeStats,
@@ -107,9 +114,9 @@ from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
 from tq.messages.schedules import ScheduleRun, ScheduleView
 from tq.messages.workflows import Compensation
-from tq.parameters import Parameters
-from tq.retry import DELAY_MS_MAX, RetryPolicy
-from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
+from tq.model.parameters import Parameters
+from tq.model.retry import DELAY_MS_MAX, RetryPolicy
+from tq.model.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
 
 ids = st.binary(min_size=16, max_size=16)
 numbers = st.integers(0, 2**63 - 1)
@@ -227,6 +234,7 @@ views = st.builds(
     run_id=st.none() | ids,
     cause_id=st.none() | ids,
     is_result_packed=st.booleans(),
+    activity=lines,
     flow=st.none()
     | st.builds(lambda size, key: FlowSpec(size, concurrency_key=key), st.integers(0, 1000), names),
 )
@@ -310,6 +318,9 @@ node_views = st.builds(
     lines,
     numbers,
     numbers,
+    lines,
+    numbers,
+    numbers,
 )
 namespace_settings = st.builds(NamespaceSettings, *[st.integers(1, 1_000)] * 4, *[st.integers(-1, 1_000)] * 2)
 published_entries = st.builds(published.PublishedEntry, st.just("stage"), ids, names, numbers, numbers)
@@ -342,6 +353,12 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags, lines, numbers, numbers, lines, optional_ids)
     ),
     "tuple[LimitOverride, ...]": listed(st.builds(LimitOverride, lines, lines, *[numbers] * 4)),
+    "Annotated[LimitOverride | None, Since(9)]": st.none()
+    | st.builds(LimitOverride, lines, lines, *[numbers] * 4, lines),
+    "Annotated[int, Since(9)]": numbers,
+    "AsOf": st.builds(AsOf, st.integers(0, 2**40), numbers),
+    "tuple[RunSize, ...]": listed(st.builds(RunSize, ids, *[numbers] * 3)),
+    "tuple[Annotated[tuple[str, int], Columns('value', 'count')], ...]": listed(st.tuples(lines, numbers)),
     "tuple[ScheduleRun, ...]": schedule_runs,
     "tuple[ScheduleView, ...]": listed(
         st.builds(
@@ -386,6 +403,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[Answer | None, Since(6)]": st.none() | answers,
     "Annotated[int, Bounds(UNANSWERED, NO_REPLY)]": st.integers(0, 3),
     "Annotated[bool, Since(6)]": flags,
+    "Annotated[bool, Since(9)]": flags,
+    "Annotated[Uuid | None, Since(9)]": optional_ids,
     "Annotated[tuple[str, ...], Since(6)]": listed(lines),
     "Annotated[tuple[_Follow, ...], Since(4)]": follows,
     "Annotated[tuple[int, LongText], Columns('permille', 'text')] | None": st.none()
@@ -456,6 +475,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             numbers,
         )
     ),
+    "_PageData": blobs,
     "tuple[Uuid, ...]": listed(ids),
     "tuple[LongText, ...]": listed(texts),
     "tuple[LeaseRef, ...]": listed(st.tuples(ids, tokens)),
@@ -504,6 +524,18 @@ workflow_nodes = st.lists(
     min_size=1,
     max_size=3,
 ).map(tuple)
+entries = st.lists(names.map(lambda name: f"n={name[:200]}"), max_size=8).map(tuple)
+st.register_type_strategy(
+    TaskFilter,
+    st.builds(
+        TaskFilter._make,
+        st.tuples(
+            *(st.integers(0, 9), lines, lines, entries, entries, entries, lines, st.sampled_from(("", "r1"))),
+            *(small, small, st.text("0123456789abcdef", max_size=64), flags, flags, lines, flags, numbers),
+            st.none() | st.builds(AsOf, small, numbers),
+        ),
+    ),
+)
 requests = st.one_of(
     st.builds(Submit, batches(tasks | plain_tasks), senders),
     st.builds(GetTask, ids, st.integers(0, 300_000), flags, st.integers(0, 2), flags),
@@ -548,6 +580,7 @@ requests = st.one_of(
         compensation=st.none() | st.builds(Compensation, workflow_nodes, flags),
         replaces=st.integers(0, 4),
         sender=senders,
+        awaited_id=optional_ids,
     ),
     st.builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
     st.builds(
@@ -572,6 +605,8 @@ requests = st.one_of(
         position=numbers,
         signals=listed(names),
     ),
+    st.builds(ReadResults, ids, st.sampled_from(("", "3.17")), flags),
+    st.builds(LoadResults, ids, tokens, ids, st.sampled_from(("", "3.17")), flags),
     st.builds(LoadSteps, ids, tokens, st.integers(0, 20_000)),
     st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
     st.builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs, follows=follows),
@@ -579,6 +614,7 @@ requests = st.one_of(
     st.builds(published.PublishValues, ids, tokens, st.integers(1, 99), st.tuples(new_values), flags),
     st.builds(published.ReadPublished, ids, st.sampled_from(("", "stage")), small, small),
     st.builds(GetTimeline, ids, small),
+    st.builds(FindTask, st.sampled_from(("a", "key"))),
     st.builds(HoldWait, step_refs, st.integers(1, 3), small),
     st.builds(Signal, ids, names, ids, blobs, is_asked=flags),
     st.builds(ReadAnswer, ids, ids, small, small),
@@ -600,6 +636,7 @@ requests = st.one_of(
     st.builds(GroupDeadLetters, lines, lines),
     st.builds(CancelMany, *many, flags),
     st.builds(ReplayMany, *many),
+    st.builds(CountTasks, by=names, cursor=numbers, task_ids=st.lists(ids, unique=True).map(tuple)),
     st.builds(RetryMany, *many, st.text("0123456789abcdef", max_size=64), st.integers(-1, 1000)),
     st.builds(ForgetMany, *many, st.text("0123456789abcdef", max_size=64)),
     st.builds(Import, listed(ended_tasks, distinct=lambda task: task[0])),
@@ -615,7 +652,16 @@ requests = st.one_of(
     st.builds(GetStack, ids),
     st.builds(ReportStack, ids, tokens, texts, texts),
     st.builds(ReopenLimit, names, st.none() | names),
-    st.builds(SetLimit, names, names, *[st.integers(0, 1000)] * 2, *[st.integers(1, 1000)] * 2),
+    st.builds(
+        SetLimit,
+        names,
+        names,
+        *[st.integers(0, 1000)] * 2,
+        *[st.integers(1, 1000)] * 2,
+        lines,
+        st.integers(0, 100),
+        st.sampled_from(((), ("rate", "burst"))),
+    ),
     st.sampled_from([ListWorkers(), GetHealth(), GetSeries(), ListQueues(), Deregister(), Ping()]),
     st.builds(Backup, names),
     st.builds(

@@ -6,7 +6,8 @@ from typing import cast
 
 import pytest
 
-from tests.unit.protocol.cases import CASES, VERSION_3_CASES, Case
+from tests.unit.protocol.cases import CASES, Case
+from tests.unit.protocol.older_cases import VERSION_3_CASES
 from tests.unit.protocol.pairs import Pair, new_pair, open_pair
 from tq.errors import TqError
 from tq.messages import Push, Reply, Request
@@ -52,10 +53,15 @@ SHORTENED = (
     "TaskPage-to-ListTasks",
     "DeadLetters-to-GroupDeadLetters",
     "Changed-to-CancelMany",
+    "Changed-to-ForgetMany",
     "Cancel",
     "Settle",
     "Registered-to-Register",
     "Settled-to-Extend",
+    "Purge",
+    "Purged-to-Purge",
+    "ReplayMany",
+    "SetLimit",
 )
 """Cases that omit trailing fields, so an appended value would be read as a known field."""
 EACH_CASE = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)

@@ -12,6 +12,7 @@ from tq.errors import (
     TqError,
 )
 from tq.messages import Done, Draining, GetStats, Ping
+from tq.model.task import PAYLOAD_BYTES_MAX
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
@@ -20,7 +21,6 @@ from tq.protocol.events import (
     Failed,
     PushReceived,
 )
-from tq.task import PAYLOAD_BYTES_MAX
 
 PAYLOAD = bytes(PAYLOAD_BYTES_MAX)
 

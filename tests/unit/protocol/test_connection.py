@@ -7,7 +7,6 @@ import pytest
 
 from tests.unit.protocol.cases import FULL_TASK, SHORT_VIEW
 from tests.unit.protocol.pairs import body, new_pair, open_pair
-from tq import limits
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -19,6 +18,8 @@ from tq.errors import (
     TqError,
 )
 from tq.messages import Claimed, Done, GetStats, GetTask, Ping, Settle, SettleItem, Submit
+from tq.model import limits
+from tq.model.task import PAYLOAD_BYTES_MAX, TaskSpec
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
@@ -34,7 +35,6 @@ from tq.protocol.events import (
 )
 from tq.protocol.frames import frame
 from tq.protocol.operations import FrameType
-from tq.task import PAYLOAD_BYTES_MAX, TaskSpec
 
 PAYLOAD = bytes(PAYLOAD_BYTES_MAX)
 

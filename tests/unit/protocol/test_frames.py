@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from tq import limits
+from itertools import combinations_with_replacement
+
+from tq.model import limits
+from tq.protocol.connection import Connection, Role
 from tq.protocol.frames import FrameReader, frame
 
 
@@ -36,3 +39,22 @@ def test_reader_gives_nothing_more_after_a_bad_length() -> None:
 
     assert reader.error is not None
     assert reader.feed(frame(1, b"")) == []
+
+
+def test_frames_come_out_whole_wherever_two_cuts_fall() -> None:
+    bodies = [b"", b"first", b"second one"]
+    data = b"".join(frame(7, body) for body in bodies)
+    for first, second in combinations_with_replacement(range(len(data) + 1), 2):
+        reader = FrameReader(100)
+        pieces = (data[:first], data[first:second], data[second:])
+        assert [each for piece in pieces for each in reader.feed(piece)] == [(7, body) for body in bodies]
+        assert reader.is_between_frames
+
+
+def test_a_partial_frame_is_described_once_its_header_has_arrived() -> None:
+    reader, data = FrameReader(100), frame(7, b"body")
+    reader.feed(data[:4])
+    assert reader.partial is None
+    reader.feed(data[4:6])
+    assert reader.partial == (7, 6, len(data))
+    assert Connection(Role.BROKER).partial_frame is None

@@ -24,13 +24,13 @@ from tq.messages import (
     Watch,
     Watching,
 )
+from tq.model.task import PAYLOAD_BYTES_MAX, TaskView
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
     Event,
     PushReceived,
     ReplyReceived,
 )
-from tq.task import PAYLOAD_BYTES_MAX, TaskView
 
 PAYLOAD = bytes(PAYLOAD_BYTES_MAX)
 

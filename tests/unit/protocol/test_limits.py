@@ -4,9 +4,9 @@ import pytest
 
 from tq.errors import BadRequest
 from tq.messages import Recall, Settle, SettleItem, Submit
+from tq.model.task import BreakerSpec, Cause, ConcurrencySpec, FlowSpec, RateSpec, TaskSpec
 from tq.protocol.split import split_push
 from tq.protocol.validate import check_request
-from tq.task import BreakerSpec, Cause, ConcurrencySpec, FlowSpec, RateSpec, TaskSpec
 
 ID = bytes(16)
 

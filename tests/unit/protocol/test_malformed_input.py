@@ -8,9 +8,9 @@ import msgpack
 import pytest
 
 from tests.unit.protocol.pairs import new_pair, open_pair, refusal_of
-from tq import limits
 from tq.errors import BadRequest, ProtocolError, Unsupported
 from tq.messages import GetStats, Stats, Watch, Watching
+from tq.model import limits
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, ReplyReceived, RequestReceived, RequestRefused
 from tq.protocol.frames import frame

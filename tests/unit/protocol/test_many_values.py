@@ -7,7 +7,7 @@ import tracemalloc
 import pytest
 
 from tests.unit.protocol.pairs import open_pair, refusal_of
-from tq import limits
+from tq.model import limits
 from tq.protocol.operations import FrameType
 
 

@@ -6,20 +6,19 @@ from typing import Any, get_args
 
 from tests.support.samples import SAMPLES
 from tq import messages
+from tq.model.task import TaskSpec
 from tq.protocol.operations import (
     OPERATIONS,
     PUSH_OF_TYPE,
     REPLY_OF,
     REQUEST_OF_TYPE,
-    REQUESTS,
     TYPE_OF,
     FrameType,
     Route,
     requests_where,
     wait_ms_of,
 )
-from tq.protocol.schemas import PUSHES, REPLIES
-from tq.task import TaskSpec
+from tq.protocol.schemas import PUSHES, request_schema, schema_of
 
 OTHER_FRAMES = {
     5: "ACK",
@@ -45,22 +44,17 @@ def fields_of(kind: Any) -> tuple[str, ...]:
 
 
 def test_no_number_changes_its_meaning() -> None:
-    frames = {request: SAMPLES[request].frame for request in REQUESTS}
+    frames = {request: SAMPLES[request].frame for request in OPERATIONS}
 
-    assert {request: (TYPE_OF[request], TYPE_OF[request].name) for request in REQUESTS} == frames
+    assert {request: (TYPE_OF[request], TYPE_OF[request].name) for request in OPERATIONS} == frames
     assert {int(kind): kind.name for kind in FrameType} == OTHER_FRAMES | dict(frames.values())
 
 
-def test_every_request_has_a_number_and_a_schema() -> None:
+def test_every_request_has_a_number_and_a_reply() -> None:
     requests = set(get_args(messages.Request))
 
-    assert set(REQUESTS) == requests
-    assert {record.cls for record in REQUEST_OF_TYPE.values()} == requests
+    assert set(REQUEST_OF_TYPE.values()) == requests
     assert set(REPLY_OF) == requests
-
-
-def test_every_reply_has_a_schema() -> None:
-    assert set(REPLIES) == set(get_args(messages.Reply))
 
 
 def test_every_push_has_a_number_and_a_schema() -> None:
@@ -74,14 +68,14 @@ def test_no_two_classes_share_a_number() -> None:
     assert len(set(TYPE_OF.values())) == len(TYPE_OF)
 
 
-def test_schemas_name_the_fields_of_their_classes_in_order() -> None:
-    records = [*REQUESTS.values(), *REPLIES.values(), *PUSHES.values()]
+def test_every_message_has_a_schema_that_names_its_fields_in_order() -> None:
+    records = [*map(request_schema, OPERATIONS), *map(schema_of, get_args(messages.Reply)), *PUSHES.values()]
 
     assert [record.names for record in records] == [fields_of(record.cls) for record in records]
 
 
 def test_submit_decodes_to_task_specs() -> None:
-    submit = REQUESTS[messages.Submit].read((((b"i" * 16, "echo"),),))
+    submit = request_schema(messages.Submit).read((((b"i" * 16, "echo"),),))
 
     assert submit == messages.Submit((TaskSpec(b"i" * 16, "echo"),))
     assert type(submit[0][0]) is TaskSpec
@@ -90,7 +84,7 @@ def test_submit_decodes_to_task_specs() -> None:
 def test_requests_with_a_consistency_field_are_routed_by_it() -> None:
     routed = requests_where(lambda op: op.route is Route.BY_CONSISTENCY)
 
-    assert routed == {kind for kind in REQUESTS if "consistency" in kind._fields}
+    assert routed == {kind for kind in OPERATIONS if "consistency" in kind._fields}
 
 
 def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
@@ -103,6 +97,7 @@ def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
         messages.AwaitStep,
         messages.HoldWait,
         messages.LoadSteps,
+        messages.LoadResults,
         messages.Emit,
         messages.PublishValues,
     }

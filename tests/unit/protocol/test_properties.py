@@ -13,6 +13,7 @@ from tests.unit.protocol.cases import CASES, Case
 from tests.unit.protocol.pairs import new_pair, open_pair
 from tests.unit.protocol.strategies import blobs, likely_values, pushes, replies, requests, rows, tasks
 from tq.messages import GetTask
+from tq.model.task import TaskSpec
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, PushReceived, ReplyReceived, RequestReceived
 from tq.protocol.fields import FieldError
@@ -20,7 +21,6 @@ from tq.protocol.frames import frame
 from tq.protocol.operations import REPLY_OF, FrameType
 from tq.protocol.schemas import schema_of
 from tq.protocol.validate import check_request
-from tq.task import TaskSpec
 
 thorough = settings(max_examples=75, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """Enough to generate each request type about twice; `tests/fuzz` runs longer."""

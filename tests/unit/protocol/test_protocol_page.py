@@ -14,12 +14,13 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.unit.protocol.pairs import Pair, new_pair
-from tq import limits
 from tq.errors import BY_CODE
 from tq.messages import (
     Ping,
     Submit,
 )
+from tq.model import limits
+from tq.model.task import Cause, State, TaskSpec
 from tq.protocol.connection import Connection
 from tq.protocol.events import (
     CloseReceived,
@@ -32,7 +33,6 @@ from tq.protocol.events import (
     Welcomed,
 )
 from tq.protocol.operations import OPERATIONS, FrameType, Idempotency
-from tq.task import Cause, State, TaskSpec
 
 PAGE = (ROOT / "docs/reference/protocol.md").read_text()
 

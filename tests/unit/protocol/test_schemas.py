@@ -6,10 +6,10 @@ from typing import Annotated, NamedTuple
 
 import pytest
 
-from tq.bounds import Bounds, Since
+from tq.model.bounds import Bounds, Since
+from tq.model.task import PriorityValue
 from tq.protocol.fields import FieldError
 from tq.protocol.schemas import schema_of
-from tq.task import PriorityValue
 
 
 @pytest.mark.parametrize(

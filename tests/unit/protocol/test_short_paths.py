@@ -13,8 +13,10 @@ from hypothesis import strategies as st
 from tests.unit.protocol.cases import CASES
 from tests.unit.protocol.pairs import open_pair
 from tests.unit.protocol.strategies import any_value, replies, requests, rows
-from tq.limits import INT_MAX, PROTOCOL_VERSION
 from tq.messages import Ping, Submit
+from tq.model.limits import INT_MAX, PROTOCOL_VERSION
+from tq.model.options import RULES
+from tq.model.task import TaskSpec
 from tq.protocol import schemas
 from tq.protocol.fields import (
     Blob,
@@ -32,8 +34,6 @@ from tq.protocol.fields import (
 )
 from tq.protocol.frames import frame
 from tq.protocol.operations import REPLY_OF, TYPE_OF, FrameType
-from tq.task import TaskSpec
-from tq.task_options import RULES
 
 quick = settings(max_examples=80, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 REQUEST_FOR = {REPLY_OF[type(case.value)]: case.value for case in CASES if case.is_request}

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from tq import limits
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.messages import (
     Backup,
@@ -27,9 +26,18 @@ from tq.messages import (
     Submit,
     Watch,
 )
+from tq.model import limits
+from tq.model.retry import CUSTOM, RetryPolicy
+from tq.model.task import (
+    DEPENDENCIES_MAX,
+    ERROR_CHARS_MAX,
+    PAYLOAD_BYTES_MAX,
+    Cause,
+    FlowSpec,
+    Priority,
+    TaskSpec,
+)
 from tq.protocol.validate import check_request, check_tasks
-from tq.retry import CUSTOM, RetryPolicy
-from tq.task import DEPENDENCIES_MAX, ERROR_CHARS_MAX, PAYLOAD_BYTES_MAX, Cause, FlowSpec, Priority, TaskSpec
 
 A = b"a" * 16
 TASK = TaskSpec(A, "echo")

@@ -8,16 +8,16 @@ import pytest
 
 from tests.unit.protocol.cases import CASES, A
 from tests.unit.protocol.pairs import Pair
-from tq import limits
-from tq.bounds import Since
 from tq.errors import Unsupported
-from tq.limits import PROTOCOL_FLOOR
 from tq.messages import (
     AwaitStep,
     StepRef,
     Submit,
     UpdateTask,
 )
+from tq.model import limits
+from tq.model.bounds import Since
+from tq.model.limits import PROTOCOL_FLOOR
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import Failed, RequestReceived, Welcomed

@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from tq.messages import Delivery
-from tq.worker.attempt import CRASH, DONE, ERROR, FATAL, SNOOZED, TIMEOUT, AttemptResult
 from tq.worker.batches.splitting import BatchSplitter
+from tq.worker.results import CRASH, DONE, ERROR, FATAL, SNOOZED, TIMEOUT, AttemptResult
 
 CAUSES = [ERROR, TIMEOUT, FATAL, CRASH]
 

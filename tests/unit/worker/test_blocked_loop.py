@@ -5,16 +5,16 @@ import threading
 
 import pytest
 
-from tq.app.context import CURRENT, TaskContext
+from tq.app.running import RUNNING, RunningTask
 from tq.clock import SystemClock
 from tq.messages import Delivery
-from tq.worker.attempt import traceback_frames
 from tq.worker.diagnostics.blocked_loop import BlockWatch
+from tq.worker.results import traceback_frames
 
 
 def make_context(number):
     delivery = Delivery(bytes([number]) * 16, 1, "jobs.resize", b"", 1, 1_000, "default", 150, 0, 3)
-    return TaskContext(delivery, None, SystemClock(), 0)
+    return RunningTask(delivery, None, SystemClock(), 0)
 
 
 VICTIM, BLOCKER = make_context(1), make_context(2)
@@ -22,7 +22,7 @@ VICTIM, BLOCKER = make_context(1), make_context(2)
 
 async def block(samples_ms):
     """The loop cannot answer a probe while this samples it."""
-    CURRENT.set(BLOCKER)
+    RUNNING.set(BLOCKER)
     watch = BlockWatch(asyncio.get_running_loop(), threading.current_thread())
     for now_ms in samples_ms:
         watch.sample(now_ms)

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
+from tq.worker.cgroups import ControlGroup, CpuQuota, Memory, usable_cores
 from tq.worker.concurrency import resources
-from tq.worker.concurrency.cgroups import ControlGroup, CpuQuota, Memory, usable_cores
 from tq.worker.concurrency.resources import Resources
 
 MIB = 1024**2

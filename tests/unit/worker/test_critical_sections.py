@@ -15,8 +15,8 @@ import pytest
 
 from tq.app.control import Stopped
 from tq.app.resources.waits import Latch
-from tq.client.transport.sync_connection import ThreadWaiter
-from tq.client.transport.sync_waits import Signal
+from tq.client.sync.connection import ThreadWaiter
+from tq.client.sync.waits import Signal
 from tq.clock import sleep_interruptibly
 from tq.worker.executors.critical_sections import Section, module_being_imported, section_of
 

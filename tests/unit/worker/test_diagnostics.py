@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from tq.app.asyncio_internals import Frame
+from tq.app.interpreter.asyncio_internals import Frame
 from tq.messages import Delivery
-from tq.task import LOG_CHARS_MAX, Cause
-from tq.worker.concurrency.cgroups import ControlGroup
+from tq.model.task import LOG_CHARS_MAX, Cause
+from tq.worker.cgroups import ControlGroup
 from tq.worker.diagnostics.crash_file import CrashFile, parse_dump
 from tq.worker.diagnostics.exits import SAMPLES_KEPT, OomWatch, describe_exit
 from tq.worker.diagnostics.stacks import FRAMES_MAX, format_stack

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from tq.errors import BrokerUnavailable, NotLeader
-from tq.parsing import parse_address
+from tq.model.parsing import parse_address
 from tq.worker.link.connection import BrokerConnection, ConnectOptions
 
 GRACE_S = 5

@@ -7,13 +7,16 @@ from collections import Counter, deque
 import pytest
 
 from tq import App
-from tq.app.context import NullReporter, TaskContext
+from tq.app.reporter import NullReporter
+from tq.app.running import RunningTask
 from tq.clock import SystemClock
 from tq.messages import Delivery
-from tq.worker.attempt import CANCELLED, CRASH, ERROR, FATAL, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
-from tq.worker.batches.envelope import pack_batch
-from tq.worker.concurrency.controller import SLOTS_MIN, SlotController, Usage
-from tq.worker.concurrency.forgiveness import FORGIVEN_MAX, forgive
+from tq.worker.attempt import RunningAttempt
+from tq.worker.calls.envelope import pack_batch
+from tq.worker.results import CANCELLED, CRASH, ERROR, FATAL, RELEASED, TIMEOUT, AttemptResult
+from tq.worker.slots.controller import SlotController, Usage
+from tq.worker.slots.forgiveness import FORGIVEN_MAX, forgive
+from tq.worker.worker_options import SLOTS_MIN
 
 POLL_S = 0.02
 FAILED = AttemptResult(ERROR, error="ValueError")
@@ -30,7 +33,7 @@ def delivery(attempt=1, failures=-1, task_type="single", max_retries=9):
 
 
 def attempt_of(delivered):
-    context = TaskContext(delivered, NullReporter(), SystemClock(), 0)
+    context = RunningTask(delivered, NullReporter(), SystemClock(), 0)
     return RunningAttempt(delivered, REGISTRY[delivered.task_type], context, 0, None)
 
 

@@ -6,7 +6,7 @@ import ast
 import asyncio
 import gc
 
-from tq.worker.attempt import ERROR, AttemptResult, result_from_exception
+from tq.worker.results import ERROR, AttemptResult, result_from_exception
 
 
 def test_collecting_a_handler_does_not_corrupt_a_parse_in_progress() -> None:

@@ -8,7 +8,8 @@ from collections import deque
 
 import pytest
 
-from tq.worker.concurrency.controller import IDLE_S, RAMP_SLOTS_MAX, SLOTS_MIN, SlotController, Usage
+from tq.worker.slots.controller import IDLE_S, RAMP_SLOTS_MAX, SlotController, Usage
+from tq.worker.worker_options import SLOTS_MIN
 
 POLL_S = 0.02
 REFUSAL_S = 0.003

@@ -11,10 +11,10 @@ from itertools import count
 import pytest
 
 from tq import App
-from tq.app.context import TaskContext
+from tq.app.running import RunningTask
 from tq.clock import ManualClock
-from tq.limits import CAPACITY_MAX, PREFETCH_WAIT_MS_MAX
 from tq.messages import Delivery
+from tq.model.limits import CAPACITY_MAX, PREFETCH_WAIT_MS_MAX
 from tq.worker.attempt import RunningAttempt
 from tq.worker.slots.scheduler import EXECUTORS, POOL_WAIT_MS_MAX, SLOT_WAIT_MS_MAX, SlotScheduler
 
@@ -102,7 +102,7 @@ class World:
         delivery = Delivery(
             bytes(16), next(self.tokens), "t", b"", 1, 60_000, "q", 1, 0, 0, is_prefetched=is_prefetched
         )
-        context = TaskContext(delivery, self, self.clock, self.now_ms)
+        context = RunningTask(delivery, self, self.clock, self.now_ms)
         return RunningAttempt(delivery, DEFINITIONS[executor], context, self.now_ms, session)
 
     # Rules

@@ -8,8 +8,8 @@ import psutil
 import pytest
 
 from tests.support.waiting import wait_until
+from tq.worker.cgroups import ControlGroup, Memory
 from tq.worker.concurrency import resources
-from tq.worker.concurrency.cgroups import ControlGroup, Memory
 from tq.worker.concurrency.resources import Resources
 from tq.worker.lease_keeper import KEEPER_MODULE
 

@@ -24,7 +24,7 @@ from tq.json_views.stats import QUEUE_DEPTHS, STATS
 from tq.messages import AddNode, Cluster, RemoveNode, Stats, TransferLeadership, Workers
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
 WAIT_MS = 300_000

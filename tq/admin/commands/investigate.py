@@ -1,37 +1,32 @@
-"""Commands that find tasks, compare task types and releases, and group and retry dead letters."""
+"""Commands that find tasks, compare task types and releases, and group dead letters."""
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import messages, parsing
+from tq import messages
 from tq.admin import values
-from tq.admin.bulk_retries import retry_in_steps
+from tq.admin.bulk import report_unreadable
 from tq.admin.commands import Command
-from tq.admin.commands.tasks import Restart, confirm
 from tq.admin.names import check_names
-from tq.admin.output import history_tables, humanize, tables
-from tq.admin.output.humanize import number
-from tq.admin.output.model import KeyValues
-from tq.admin.output.printer import Result, run_query, show
-from tq.admin.session import call, connected_for_write, options_of, print_message
+from tq.admin.output import history_tables, tables
+from tq.admin.output.printer import Result, run_query
+from tq.admin.selector import with_selector
+from tq.admin.session import call, options_of
 from tq.clock import SystemClock
-from tq.errors import BadRequest, TqError
 from tq.json_views.stats import DEAD_LETTERS, RELEASES, SERIES, TIMINGS
 from tq.json_views.tasks import SEARCH_PAGE
-from tq.limits import HISTORY_MINUTES_MAX, PAGE_TASKS_MAX
+from tq.messages.filters import with_filter
 from tq.messages.search import SEARCH_TASKS_MAX
+from tq.model.limits import HISTORY_MINUTES_MAX, PAGE_TASKS_MAX
 from tq.protocol.validate import check_request
-from tq.task import DEAD_LETTER, RETRIES_MAX
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 SCAN_SECONDS = 30.0
-TIME_HELP = "a duration before now, such as 2h, or an ISO 8601 time."
 
 Queue = Annotated[str, typer.Option("--queue", metavar="QUEUE", help="Filter by queue.")]
 TaskType = Annotated[str, typer.Option("--task-type", "--type", metavar="TYPE", help="Filter by task type.")]
@@ -43,34 +38,11 @@ Minutes = Annotated[
 ]
 
 
-def _time_ms(text: str) -> int:
-    """Parse a time, local unless it has a zone, or a duration before now."""
-    if (moment := values.find_time(text)) is not None:
-        return max(round(moment.timestamp() * 1000), 1)
-    with suppress(BadRequest):
-        return max(SystemClock().now_ms() - parsing.duration_ms(text, "time"), 1)
-    raise typer.BadParameter(f"{text!r} is neither a duration such as 2h nor an ISO 8601 time")
-
-
+@with_selector
 def search(
     context: typer.Context,
+    wanted: messages.TaskFilter,
     text: Annotated[str, typer.Argument(help="Part of the type, arguments, metadata or an error.")] = "",
-    task_type: Annotated[
-        str, typer.Option("--task-type", "--type", metavar="TEXT", help="Part of the task type.")
-    ] = "",
-    argument: Annotated[str, typer.Option(metavar="TEXT", help="Part of the arguments.")] = "",
-    metadata: Annotated[str, typer.Option(metavar="KEY[=VALUE]", help="An exact metadata entry.")] = "",
-    published: Annotated[str, typer.Option(metavar="NAME[=VALUE]", help="An exact published value.")] = "",
-    status: Annotated[
-        int | None, typer.Option(metavar="STATUS", parser=values.status, help="Filter by status.")
-    ] = None,
-    queue: Queue = "",
-    since: Annotated[
-        int | None, typer.Option(metavar="TIME", parser=_time_ms, help=f"Created at or after {TIME_HELP}")
-    ] = None,
-    until: Annotated[
-        int | None, typer.Option(metavar="TIME", parser=_time_ms, help=f"Created before {TIME_HELP}")
-    ] = None,
     limit: Annotated[
         int, typer.Option(metavar="N", min=1, max=PAGE_TASKS_MAX, help="Maximum tasks to list.")
     ] = 50,
@@ -84,28 +56,22 @@ def search(
 ) -> None:
     """Search tasks, newest first.
 
-    Text is literal and ignores case. A task must match every filter.
+    A task must match every filter. TEXT, --type and a nameless --argument match parts, and ignore case.
     """
-    request = messages.SearchTasks(
-        text,
-        task_type,
-        argument,
-        metadata,
-        status or 0,
-        queue,
-        since or 0,
-        until or 0,
-        cursor=cursor,
-        published=published,
-    )
+    request = with_filter(messages.SearchTasks(text, cursor=cursor), wanted)
     with values.usage_errors():
         check_request(request)
 
     def query(client: Client) -> Result:
         page = _scan(client, request, limit, scan_time)
+        report_unreadable(page.unreadable)
         return Result(SEARCH_PAGE.encode(page), tables.of_search(page, SystemClock().now_ms()))
 
-    run_query(options_of(context), query, lambda client: check_names(client, queue, type_part=task_type))
+    run_query(
+        options_of(context),
+        query,
+        lambda client: check_names(client, wanted.queue, type_part=wanted.task_type),
+    )
 
 
 def _scan(client: Client, request: messages.SearchTasks, limit: int, seconds: float) -> messages.SearchPage:
@@ -120,6 +86,7 @@ def _scan(client: Client, request: messages.SearchTasks, limit: int, seconds: fl
             tasks=found.tasks + page.tasks,
             scanned=found.scanned + page.scanned,
             matches=found.matches + page.matches,
+            unreadable=found.unreadable + page.unreadable,
         )
         if not found.next_cursor or len(found.tasks) >= limit or clock.monotonic_ms() >= deadline_ms:
             return found
@@ -168,67 +135,10 @@ def dead_letters(context: typer.Context, task_type: TaskType = "", queue: Queue 
     run_query(options_of(context), query, lambda client: check_names(client, queue, task_type))
 
 
-def retry_all(
-    context: typer.Context,
-    task_type: TaskType = "",
-    queue: Queue = "",
-    group: Annotated[
-        str, typer.Option(metavar="GROUP", help="Only this group, as listed by `dead-letters`.")
-    ] = "",
-    max_retries: Annotated[
-        int | None,
-        typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="New retry limit. Default: unchanged."),
-    ] = None,
-    restart: Restart = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")] = False,
-) -> None:
-    """Requeue all matching dead letters.
-
-    If a dead letter is part of a workflow, the workflow resumes too. Dependencies are retried before the
-    tasks that depend on them, so you need to run the command only once.
-    """
-    options = options_of(context)
-    retries = -1 if max_retries is None else max_retries
-    request = messages.RetryMany((), DEAD_LETTER, task_type, queue, fingerprint=group, max_retries=retries)
-    is_all = not (task_type or queue or group)
-    # A type or queue may select callers and not their root causes, so it is not narrowed to those.
-    request = request._replace(restart=restart, root_causes=is_all or bool(group))
-    with connected_for_write(options) as client:
-        check_names(client, queue, task_type)
-        counted = messages.ListTasks(DEAD_LETTER, task_type, queue, 1, fingerprint=group, with_result=False)
-        count = call(client, counted, messages.TaskPage).total
-        if is_all:
-            count = max(count - client.stats().propagated_count, 0)
-        if not yes:
-            what = f"{number(count)} dead letter{'s' if count != 1 else ''}"
-            question = f"Restart {what}, discarding saved steps?" if restart else f"Retry {what}?"
-            confirm(question, "nothing was retried", client.namespace())
-        done, skipped, _, reason = retry_in_steps(client, request, count)
-        has_dependents = done and not is_all and _has_dead_dependents(client)
-    facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
-    show(Result({"done": done, "skipped": skipped}, [facts]), options)
-    if skipped:
-        print_message("tq-admin: `tq-admin retry ID` says why a task was skipped")
-    if reason:
-        print_message(f"tq-admin: for example, {humanize.escape_line(reason)}")
-    if has_dependents:
-        print_message("tq-admin: tasks whose dependencies had failed stay dead-lettered; see `dead-letters`")
-
-
-def _has_dead_dependents(client: Client) -> bool:
-    """Unlike the rest of a workflow, tasks submitted with `dependencies` need their own retry."""
-    try:
-        groups = call(client, messages.GroupDeadLetters(), messages.DeadLetters).groups
-    except TqError:  # the retry has succeeded, and this is only advice
-        return False
-    return any(group.error.startswith("its dependency ") for group in groups)
-
-
 COMMANDS = (
     Command("search", search, ["4017", "--type receipt --since 2h", "--metadata tenant=acme"]),
     Command("timings", timings, ["--minutes 5"]),
     Command("history", history, ["--minutes 1440 --type send_receipt"]),
     Command("releases", releases, ["--minutes 60"]),
     Command("dead-letters", dead_letters, ["--queue mail"]),
-    Command("retry-all", retry_all, ["--queue mail --yes", "--group GROUP --restart"]),
 )

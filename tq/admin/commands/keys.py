@@ -13,9 +13,9 @@ from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import local_options
-from tq.credentials import BYTE_ORDER_MARK, damage_of
-from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
-from tq.parsing import namespace_in
+from tq.model.credentials import BYTE_ORDER_MARK, damage_of
+from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
+from tq.model.parsing import namespace_in
 
 KEY_BYTES_MAX = 72
 """bcrypt ignores further bytes."""

@@ -11,17 +11,16 @@ import typer
 
 from tq.admin import values
 from tq.admin.commands import Command
-from tq.admin.commands.tasks import confirm
 from tq.admin.output import humanize
 from tq.admin.output.model import Grid, KeyValues, Part, Styled
 from tq.admin.output.printer import Result, run_query, show
-from tq.admin.session import connected_for_write, options_of, print_message
-from tq.limits import KV_ITEMS_MAX
+from tq.admin.session import confirm, connected_for_write, options_of, print_message
 from tq.messages import KvDelete, KvKey, KvList
+from tq.model.limits import KV_ITEMS_MAX
 from tq.protocol.validate import check_request
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 
 def list_keys(

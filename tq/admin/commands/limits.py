@@ -17,16 +17,22 @@ from tq.admin.session import call, connected_for_write, options_of, print_messag
 from tq.errors import PermissionDenied
 from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
 from tq.json_views.values import iso_timestamp
-from tq.messages import Done, LimitKey, LimitOverride, Limits, Reopened, SetLimit
-from tq.messages.flow import BROKEN, KEYS_SHOWN_MAX
-from tq.parsing import format_rate
+from tq.messages import LimitKey, LimitOverride, Limits, LimitSet, Reopened, SetLimit
+from tq.messages.flow import BROKEN, KEYS_SHOWN_MAX, override_of
+from tq.model.parsing import format_rate
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 Queue = Annotated[str | None, typer.Option("--queue", metavar="QUEUE", help="All tasks of this queue.")]
 TaskType = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="All tasks of this type.")]
 Name = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Each key of this limit.")]
+Key = Annotated[
+    str | None,
+    typer.Option(
+        "--key", metavar="KEY", help="Only this key of the limit, or this fair_by key of the queue."
+    ),
+]
 
 
 def list_limits(
@@ -44,6 +50,7 @@ def set_limit(
     queue: Queue = None,
     task_type: TaskType = None,
     name: Name = None,
+    key: Key = None,
     concurrency: Annotated[
         int | None, typer.Option(metavar="N", help="Maximum tasks running at once.")
     ] = None,
@@ -51,30 +58,37 @@ def set_limit(
         str | None, typer.Option(metavar="N/PERIOD", help="Maximum start rate, such as 10/s.")
     ] = None,
     burst: Annotated[
-        int, typer.Option(metavar="N", help="Tasks that may start together after an idle time.")
-    ] = 1,
+        int | None, typer.Option(metavar="N", help="Tasks that may start together after an idle time.")
+    ] = None,
+    weight: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="With --queue and --key, the key's starts per turn: 1 to 100."),
+    ] = None,
 ) -> None:
-    """Set or replace the override of a queue, a task type or a named limit.
+    """Override the limits of a queue, a task type, a named limit or one key.
 
-    The override applies to waiting tasks at once, and lasts until you run `limits clear`. Running tasks
-    continue.
+    Only the values that you give change. The override applies to waiting tasks at once, and lasts until
+    you run `limits clear`. Running tasks continue.
     """
     from tq.client.flow import clear_request, set_request
 
     with values.usage_errors():
-        request = set_request(clear_request(queue, task_type, name), concurrency, rate, burst)
-    source = context.get_parameter_source("burst")
-    _send(context, request, has_burst=source is not None and source.name != "DEFAULT")
+        request = set_request(clear_request(queue, task_type, name, key), concurrency, rate, burst, weight)
+    _send(context, request)
 
 
 def clear_limit(
-    context: typer.Context, queue: Queue = None, task_type: TaskType = None, name: Name = None
+    context: typer.Context,
+    queue: Queue = None,
+    task_type: TaskType = None,
+    name: Name = None,
+    key: Key = None,
 ) -> None:
     """Clear an override, so that the limits declared by tasks apply again."""
     from tq.client.flow import clear_request
 
     with values.usage_errors():
-        request = clear_request(queue, task_type, name)
+        request = clear_request(queue, task_type, name, key)
     _send(context, request)
 
 
@@ -99,42 +113,39 @@ def reopen_limit(
     show(Result(REOPENED.encode(Reopened(count)), [outcome]), options)
 
 
-def _send(context: typer.Context, request: SetLimit, *, has_burst: bool = False) -> None:
-    options = options_of(context)
+def _send(context: typer.Context, request: SetLimit) -> None:
+    options, is_set = options_of(context), any(request.values.values())
     with connected_for_write(options) as client:
         with suppress(PermissionDenied):  # a key may set limits without being able to list them
-            if request.concurrency or request.rate_count:
-                _check_set(client, request, has_burst=has_burst)
+            if is_set:
+                _check_set(client, request)
             else:
                 _check_clear(request, client.limits(0).overrides)
-        call(client, request, Done)
-    override = LimitOverride(*request)
+        override = override_of(request, call(client, request, LimitSet))
+    if is_set and override.key and override.is_unused:
+        print_message(f"warning: no task has the key {override.key!r} now; check it with `count --by key`")
     show(Result(OVERRIDE.encode(override), [_overrides((override,))]), options)
 
 
-def _check_set(client: Client, request: SetLimit, *, has_burst: bool) -> None:
+def _check_set(client: Client, request: SetLimit) -> None:
     if request.scope == "queue":
         check_names(client, queue=request.name)
-        return
-    limits, roles = client.limits(KEYS_SHOWN_MAX), ("concurrency", "rate")
-    if request.scope == "type":
+    elif request.scope == "type":
         check_names(client, task_type=request.name)
     else:
-        _check_limit(request.name, limits, roles)
-    if request.rate_count and not has_burst:
-        named = [key for key in limits.keys if key.role in roles and key.name == request.name]
-        if (burst := max((key.rate_burst for key in named), default=0)) > 1:
-            print_message(f"warning: this lowers the burst from {burst} to 1; add --burst {burst} to keep it")
-        elif not named and request.scope == "limit":
-            print_message(
-                "warning: this replaces any burst that tasks declare with 1; add --burst to keep one"
-            )
+        _check_limit(request.name, client.limits(KEYS_SHOWN_MAX), ("concurrency", "rate"))
 
 
 def _check_clear(request: SetLimit, overrides: tuple[LimitOverride, ...]) -> None:
-    known = {each.name for each in overrides if each.scope == request.scope}
-    if request.name not in known:
-        warn_unknown(f"the {request.scope} {request.name!r} has no override", request.name, known)
+    in_scope = [each for each in overrides if each.scope == request.scope]
+    keys = {each.key for each in in_scope if each.name == request.name}
+    target = f"the {request.scope} {request.name!r}"
+    if request.key and request.key not in keys:
+        warn_unknown(f"the key {request.key!r} of {target} has no override", request.key, keys)
+    elif not keys:
+        warn_unknown(f"{target} has no override", request.name, {each.name for each in in_scope})
+    elif not request.key and any(keys):
+        print_message(f"tq-admin: the overrides of single keys of {target} stay; clear each with --key")
 
 
 def _check_limit(name: str, limits: Limits, roles: tuple[str, ...]) -> None:
@@ -171,7 +182,8 @@ def _listing(limits: Limits) -> Result:
 
 def _overrides(overrides: tuple[LimitOverride, ...]) -> Grid:
     return Grid(
-        ("name", "scope", "override"), [(TypeName(one.name), one.scope, _size(one)) for one in overrides]
+        ("name", "key", "scope", "override"),
+        [(TypeName(one.name), one.key, one.scope, _size(one)) for one in overrides],
     )
 
 
@@ -189,6 +201,10 @@ def _size(limit: LimitKey | LimitOverride) -> str:
     if limit.rate_count:
         burst = f" (burst {limit.rate_burst})" if limit.rate_burst > 1 else ""
         parts.append(format_rate(limit.rate_count, limit.rate_period_ms) + burst)
+    elif isinstance(limit, LimitOverride) and limit.rate_burst:
+        parts.append(f"burst {limit.rate_burst}")
+    if limit.weight:
+        parts.append(f"weight {limit.weight}")
     if isinstance(limit, LimitKey) and limit.role == "breaker":
         parts.append(f"{number(limit.failures)} failed in a row")
     return ", ".join(parts) or "none"
@@ -196,7 +212,15 @@ def _size(limit: LimitKey | LimitOverride) -> str:
 
 COMMANDS = (
     Command("list", list_limits),
-    Command("set", set_limit, ("--queue mail --concurrency 5", "--name vendor --rate 10/s --burst 5")),
-    Command("clear", clear_limit, ("--queue mail",)),
+    Command(
+        "set",
+        set_limit,
+        (
+            "--queue mail --concurrency 5",
+            "--name vendor --rate 10/s --burst 5",
+            "--queue work --key gold --weight 3",
+        ),
+    ),
+    Command("clear", clear_limit, ("--queue mail", "--name vendor --key acme")),
     Command("reopen", reopen_limit, ("--name vendor", "--name vendor --key acme")),
 )

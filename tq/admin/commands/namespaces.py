@@ -10,11 +10,10 @@ import typer
 
 from tq.admin import values
 from tq.admin.commands import Command
-from tq.admin.commands.tasks import confirm
 from tq.admin.output import humanize
 from tq.admin.output.model import Grid, KeyValues
 from tq.admin.output.printer import Result, run_query, show
-from tq.admin.session import Options, call, connected_for_write, options_of
+from tq.admin.session import Options, call, confirm, connected_for_write, options_of
 from tq.json_views.namespaces import NAMESPACE, NAMESPACES, submit_rate
 from tq.messages import Done
 from tq.messages.namespaces import (
@@ -27,8 +26,8 @@ from tq.messages.namespaces import (
     NamespaceView,
     UpdateNamespace,
 )
-from tq.namespaces import DEFAULT_NAMESPACE
-from tq.parsing import parse_location, parse_rate
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.parsing import parse_location, parse_rate
 from tq.protocol.validate import check_request
 
 _NO_LIMIT = ("none", "unlimited", "0")

@@ -12,7 +12,7 @@ from tq.json_views.published import LISTED_VALUE, shown_values
 from tq.messages import PublishedValues, ReadPublished
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 
 def with_published(task: Result, client: Client, task_id: bytes) -> Result:

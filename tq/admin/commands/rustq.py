@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import ids, messages
+from tq import messages
 from tq.admin.commands import Command
 from tq.admin.output import humanize
 from tq.admin.output.model import KeyValues, TextBlock
@@ -21,12 +21,13 @@ from tq.admin.values import usage_errors
 from tq.clock import SystemClock
 from tq.errors import TqError
 from tq.installation import install_extra
+from tq.model import ids
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
     from tq.client.task import Task
     from tq.integrations.rustq.migration import QueueMigration
-    from tq.task import EndedTask
+    from tq.model.task import EndedTask
 
 TYPES_SHOWN_MAX = 20
 

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.json_lookalikes import check_payload
@@ -18,11 +17,12 @@ from tq.admin.session import call, connected_for_write, failure, options_of, pri
 from tq.json_views import iso_timestamp
 from tq.json_views.schedules import SCHEDULE, SCHEDULE_PAGE
 from tq.messages import ListSchedules, PauseSchedule, SchedulePage, ScheduleSpec, ScheduleView, SetSchedule
+from tq.model import ids
+from tq.model.task import DEFAULT_QUEUE, STATUS_OF_STATE, TaskSpec
 from tq.protocol.validate import check_request
-from tq.task import DEFAULT_QUEUE, STATUS_OF_STATE, TaskSpec
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The schedule's name.")]
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from tq import ids, messages
+from tq import messages
 from tq.admin.commands import Command
 from tq.admin.output import humanize
 from tq.admin.output.model import KeyValues, Part, TextBlock
@@ -27,11 +27,12 @@ from tq.admin.output.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.session import call, connected_for_write, failure, has_task, options_of, reject_watch
 from tq.errors import BadRequest
 from tq.installation import install_extra
-from tq.retry import EXPONENTIAL, RetryPolicy
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, EndedTask, TaskSpec
+from tq.model import ids
+from tq.model.retry import EXPONENTIAL, RetryPolicy
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, EndedTask, TaskSpec
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 _Task = TypeVar("_Task", TaskSpec, EndedTask)
 PROGRAM = (sys.executable, "-m", "tq.broker.stackduck.backend.inspection")

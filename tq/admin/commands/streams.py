@@ -8,14 +8,14 @@ from typing import Annotated
 
 import typer
 
-from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.output import humanize
 from tq.admin.output.printer import append_line
 from tq.admin.session import connected, options_of, print_message, reject_watch
 from tq.json_views.streams import BINARY, RESTARTED, STREAM_ITEM, StreamItem, restart_item, value_item
-from tq.limits import INT_MAX
+from tq.model import ids
+from tq.model.limits import INT_MAX
 
 
 def stream(

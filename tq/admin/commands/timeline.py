@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tq import ids
 from tq.admin.output import humanize, tables
 from tq.admin.output.answer_steps import answer_step_names
 from tq.admin.output.model import Cell, Grid, Part, Styled, TextBlock
@@ -15,9 +14,10 @@ from tq.errors import TaskNotFound, Unsupported
 from tq.json_views.timeline import TIMELINE
 from tq.json_views.workflows import STEP_KINDS
 from tq.messages import GetTimeline, Timeline, TimelineEvent
+from tq.model import ids
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 EVENTS_SHOWN_MAX = 40
 """The table shows the latest events, and earlier failures, retries and open waits. JSON has them all."""

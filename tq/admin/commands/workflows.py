@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.json_lookalikes import check_signal_text
@@ -20,22 +19,25 @@ from tq.admin.session import call, connected_for_write, options_of
 from tq.errors import BadRequest, NoReply, OutcomeUnknown, Rejected, TaskNotFound, Unsupported
 from tq.json_views.tasks import TASK_REF
 from tq.json_views.workflows import ANSWER, ANSWER_STATUSES, STEP, STEP_KINDS, STEP_STATUSES, WORKFLOW
-from tq.limits import PAGE_NODES_MAX
-from tq.messages import GetWorkflow, NodeView, Signal, Step, TaskRef, WorkflowTree
+from tq.messages import GetTask, GetWorkflow, NodeView, Signal, Step, TaskRef, WorkflowTree
 from tq.messages.answers import NO_REPLY, REJECTED, message_id
-from tq.messages.workflows import COMPENSATION, FAILED, GROUP, SIGNAL, SLEEP, TASK, TIMED_OUT, WAITING
-from tq.payloads import pack_value, parse_json, readable_result
+from tq.messages.workflows import CHAIN, COMPENSATION, FAILED, GROUP, SIGNAL, SLEEP, TASK, TIMED_OUT, WAITING
+from tq.model import ids
+from tq.model.limits import PAGE_NODES_MAX
+from tq.model.payloads import pack_value, parse_json, readable_result
+from tq.model.task import COMPLETED, STATUS_OF_STATE, TaskView
 from tq.protocol.validate import check_request
-from tq.task import COMPLETED, STATUS_OF_STATE
-from tq.workflow import NAME_OF_ROLE
+from tq.workflows.results import reference_in
+from tq.workflows.tree import NAME_OF_ROLE
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 MEMBERS_READ_MAX = 20
 GROUP_MEMBERS_SHOWN_MAX = 10
 COLLAPSED_MEMBERS = 3
-"""Members shown of a larger group, besides the failed one."""
+"""Members shown of a larger group, besides the failed ones."""
+FAILED_SHOWN_MAX = 10
 STEPS_SHOWN_MAX = 30
 """The table shows the latest steps and every open wait. JSON has them all."""
 DETAIL_CHARS_MAX = 60
@@ -128,11 +130,16 @@ def _signal_value(text: str) -> bytes:
 def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> Result:
     """Add the task's parent, members and steps, if it has any."""
     try:
-        request = GetWorkflow(task_id, members_max=MEMBERS_READ_MAX, nodes_max=PAGE_NODES_MAX)
+        request = GetWorkflow(
+            task_id, members_max=MEMBERS_READ_MAX, nodes_max=PAGE_NODES_MAX, counts_calls=True
+        )
         tree = call(client, request, WorkflowTree)
         root = tree.nodes[0]
+        has_failures = any(node.failed_members for node in tree.nodes)
+        shown = call(client, request._replace(failed_first=True), WorkflowTree) if has_failures else tree
         steps = client.list_steps(ids.to_text(task_id)) if root.steps else []
-        rows = list(_rows(client, _nested(tree), "", "")) if root.members else []
+        awaited = _awaited_tasks(client, shown)
+        rows = list(_rows(client, _nested(shown), awaited, "", "")) if root.members else []
     except (Unsupported, TaskNotFound):  # StackDuck's stores, or the task has just been deleted
         return task
     document, parts = dict(task.document), list[Part]()
@@ -145,7 +152,12 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
         parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows, unwrapped=3))
     if steps:
         answers = answer_step_names(document)
-        parts += _steps([step for step in steps if step.name not in answers], root.state, now_ms)
+        listed = [
+            step._replace(child_id=awaited.get(step.child_id or b"", step.child_id))
+            for step in steps
+            if step.name not in answers
+        ]
+        parts += _steps(listed, root.state, now_ms)
     summary, *rest = task.view
     assert isinstance(summary, KeyValues)
     own = summary.pairs
@@ -153,6 +165,15 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
         own = [pair for pair in own if pair[0] not in _WORKER_FACTS]
         rest = [part for part in rest if not (isinstance(part, TextBlock) and not part.text)]
     return Result(document, [KeyValues([*own, *facts]), *parts, *rest])
+
+
+def _awaited_tasks(client: Client, tree: WorkflowTree) -> dict[bytes, bytes]:
+    """Map each child of `ctx.wait_for_result`, a chain without members, to the task that it waits for."""
+    empty = {
+        node.task_id for node in tree.nodes if node.role == CHAIN and node.step_name and not node.members
+    }
+    children = (call(client, GetTask(task_id), TaskView) for task_id in empty)
+    return {child.task_id: child.dependencies[0] for child in children if child.dependencies}
 
 
 class _Branch(NamedTuple):
@@ -169,40 +190,49 @@ def _nested(tree: WorkflowTree) -> _Branch:
     return path[0]
 
 
-def _rows(client: Client, branch: _Branch, lead: str, indent: str) -> Iterator[list[Cell]]:
+def _rows(
+    client: Client, branch: _Branch, awaited: dict[bytes, bytes], lead: str, indent: str
+) -> Iterator[list[Cell]]:
     node, shown = branch.node, _shown_members(client, branch)
     name = node.task_type if node.role == TASK else NAME_OF_ROLE[node.role]
+    detail = _node_detail(node)
+    if node.task_id in awaited:
+        name = "wait_for_result"
+        detail = f"for task {ids.to_text(awaited[node.task_id])}"
     yield [
         TypeName(name, f"{lead}{node.step_name}: " if node.step_name else lead),
-        tables.status(STATUS_OF_STATE[node.state]),
+        tables.status(node.activity or STATUS_OF_STATE[node.state]),
         ids.to_text(node.task_id),
-        _node_detail(node),
+        detail,
     ]
     hidden = node.members - len(shown)
     for position, member in enumerate(shown, 1):
         is_last = position == len(shown) and not hidden
         own, below = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
-        yield from _rows(client, member, indent + own, indent + below)
+        yield from _rows(client, member, awaited, indent + own, indent + below)
     if hidden > 0:
-        yield [Styled(f"{indent}└─ {humanize.number(hidden)} more", "dim"), "", "", ""]
+        failed = node.failed_members - sum(member.node.failed > 0 for member in shown)
+        more = f"{humanize.number(hidden)} more" + f", {humanize.number(failed)} failed" * (failed > 0)
+        yield [Styled(f"{indent}└─ {more}", "dim"), "", "", ""]
 
 
 def _shown_members(client: Client, branch: _Branch) -> list[_Branch]:
-    """Collapse a large group. The failed task is always shown, even if it was not listed."""
+    """Collapse a large group, whose failed members come first. A long chain also shows its failed task."""
     node, members = branch
-    is_large = node.role == GROUP and node.members > GROUP_MEMBERS_SHOWN_MAX
-    shown = members[:COLLAPSED_MEMBERS] if is_large else members
-    if node.failed_id is None or node.members == len(shown):
-        return shown
-    for position, member in enumerate(members):
-        if node.failed_id in (member.node.task_id, member.node.failed_id):
-            return shown if position < len(shown) else [*shown, member]
-    return [*shown, _nested(call(client, GetWorkflow(node.failed_id, members_max=0), WorkflowTree))]
+    if node.role == GROUP and node.members > GROUP_MEMBERS_SHOWN_MAX:
+        others = COLLAPSED_MEMBERS if node.failed_members <= FAILED_SHOWN_MAX else 0
+        return members[: min(node.failed_members, FAILED_SHOWN_MAX) + others]
+    is_shown = any(node.failed_id in (each.node.task_id, each.node.failed_id) for each in members)
+    # A group whose results were too large names itself.
+    if node.failed_id is None or node.failed_id == node.task_id or node.members == len(members) or is_shown:
+        return members
+    return [*members, _nested(call(client, GetWorkflow(node.failed_id, members_max=0), WorkflowTree))]
 
 
 def _node_detail(node: NodeView) -> str:
     if node.role != TASK:
-        return f"{humanize.number(node.done)} of {humanize.number(node.total)} done"
+        failed = f", {humanize.number(node.failed)} failed" * (node.failed > 0)
+        return f"{humanize.number(node.done)} of {humanize.number(node.total)} done{failed}"
     if node.state == COMPLETED:
         return humanize.duration(node.ended_ms - node.started_ms) if node.started_ms else ""
     return _shortened(tables.error_of(node.state_reason))
@@ -267,7 +297,7 @@ def _answer_of(step: Step) -> str:
 
 
 def _step_detail(step: Step, now_ms: int) -> str:
-    if step.state == FAILED:
+    if step.state == FAILED or (step.error and not step.value and step.state != TIMED_OUT):
         return _shortened(tables.error_of(step.error).strip().rpartition("\n")[2])
     if step.state == TIMED_OUT:
         return f"after {humanize.duration(step.due_ms - step.created_ms)}"
@@ -279,6 +309,8 @@ def _step_detail(step: Step, now_ms: int) -> str:
             return "no timeout" if step.kind == SIGNAL else ""
         left = humanize.duration(step.due_ms - now_ms)
         return f"ends in {left}" if step.kind == SLEEP else f"times out in {left}"
+    if (reference := reference_in(step.value or b"")) is not None:
+        return f"the results of a group, {humanize.size(reference.size)}"
     if readable := readable_result(step.value or b"", is_call=True):
         return _shortened(json.dumps(readable.value, ensure_ascii=False))
     return humanize.size(step.value_bytes) if step.value_bytes > 0 else ""

@@ -14,7 +14,7 @@ from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import template
 from tq.admin.deployment.nodes import node_id_of
 from tq.config import BrokerConfig, ConfigProblems, Peer, load_broker
-from tq.namespaces import ANY_NAMESPACE
+from tq.model.namespaces import ANY_NAMESPACE
 
 NAME = "cluster.yaml"
 RAFT_PORT = 7379

@@ -6,8 +6,8 @@ import json
 import re
 from collections.abc import Callable
 
-from tq.parameters import NamedArguments, render_call
-from tq.payloads import Readable, without_ciphertext
+from tq.model.parameters import NamedArguments, render_call
+from tq.model.payloads import Readable, without_ciphertext
 
 BYTES_SHOWN_MAX = 4096
 """Tables truncate payloads and results here; `--format json` prints them in full."""

@@ -34,6 +34,7 @@ class Grid(NamedTuple):
 
     To fit a narrow terminal, the `shortened` columns are cut instead of wrapped, and then the `optional` ones
     are left out, in that order. Both are given by header. A column with a TypeName is always shortened.
+    The `wrapped` column is never cut. The optional ones make room for it.
     """
 
     headers: Sequence[str]
@@ -41,6 +42,7 @@ class Grid(NamedTuple):
     unwrapped: int = 1
     shortened: Sequence[str] = ()
     optional: Sequence[str] = ()
+    wrapped: str = ""
 
 
 class TextBlock(NamedTuple):

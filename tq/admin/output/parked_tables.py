@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 
-from tq import ids
 from tq.admin.output.humanize import age, number
 from tq.admin.output.model import Grid, Styled, TypeName, View
 from tq.messages import TaskPage
-from tq.task import PARKED_PREFIX, PARKED_SEPARATOR, PARKED_UNTIL_RETRY, TaskView
+from tq.model import ids
+from tq.model.task import PARKED_PREFIX, PARKED_SEPARATOR, PARKED_UNTIL_RETRY, TaskView
 
 _VARYING = re.compile(r"\[encrypted:[^\]]*\]|[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
 """What differs between tasks that have one cause. The dashboard leaves out the same."""

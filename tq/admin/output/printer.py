@@ -20,7 +20,7 @@ from tq.json_views import Document
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 FORMATS = ("table", "json", "yaml")
 PIPE_COLUMNS = 10_000

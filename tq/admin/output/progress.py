@@ -8,14 +8,14 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def progress(text: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """Yield a function that advances the bar. `total` is None if unknown."""
+def progress(text: str, total: int | None) -> Iterator[Callable[..., None]]:
+    """Yield a function that advances the bar, and may take a new total. `total` is None if unknown."""
     if not sys.stderr.isatty():
-        yield lambda step: None
+        yield lambda step, total=None: None
         return
     from rich.console import Console
     from rich.progress import Progress
 
     with Progress(console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(text, total=total)
-        yield lambda step: bar.advance(task, step)
+        yield lambda step, total=None: bar.update(task, advance=step, total=total)

@@ -13,6 +13,8 @@ from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TypeName,
 SHORTENED_CELLS_MIN = 16
 FUNCTION_CELLS_MAX = 32
 """A function's name up to this width is kept whole, even if optional columns must go."""
+WRAPPED_CELLS = 60
+"""Optional columns go until a wrapped one has this width."""
 GAP_CELLS = 2
 
 
@@ -68,13 +70,20 @@ class _FittedGrid:
         widths = _fit(grid, columns, options.max_width)
         table, types = _grid(Grid(list(widths), (), grid.unwrapped)), _type_widths(grid)
         for header, column in zip(widths, table.columns, strict=True):
-            if grid.shortened:
+            if header == grid.wrapped:
+                column.width = widths[header]
+            elif grid.shortened:
                 column.overflow = "ellipsis"
             elif header in types:  # the other columns wrap instead
                 column.no_wrap = True
         for row in grid.rows:
             cells = dict(zip(grid.headers, row, strict=True))
-            table.add_row(*(_cut(cells[header], width) for header, width in widths.items()))
+            table.add_row(
+                *(
+                    _text(cells[header]) if header == grid.wrapped else _cut(cells[header], width)
+                    for header, width in widths.items()
+                )
+            )
         yield table
 
 
@@ -86,16 +95,23 @@ def _fit(grid: Grid, columns: dict[str, list[Text]], cells: int) -> dict[str, in
     }
 
     floors = dict.fromkeys(grid.shortened, 0) | _type_widths(grid)
+    if grid.wrapped:
+        floors[grid.wrapped] = WRAPPED_CELLS
 
     def capped(cap: int) -> dict[str, int]:
         return {header: min(width, max(cap, floors.get(header, width))) for header, width in widths.items()}
 
+    def spare(cap: int) -> int:
+        return cells - sum(capped(cap).values()) - GAP_CELLS * (len(widths) - 1)
+
     def fits(cap: int) -> bool:
-        return sum(capped(cap).values()) + GAP_CELLS * (len(widths) - 1) <= cells
+        return spare(cap) >= 0
 
     for header in grid.optional:
         if not fits(SHORTENED_CELLS_MIN):
             del widths[header]
+    if grid.wrapped and not fits(SHORTENED_CELLS_MIN):
+        floors[grid.wrapped] = min(widths[grid.wrapped], WRAPPED_CELLS) + spare(SHORTENED_CELLS_MIN)
     if grid.shortened and not fits(SHORTENED_CELLS_MIN):
         floors = dict.fromkeys(floors, 0)
     caps = range(min(max(widths.values()), cells), SHORTENED_CELLS_MIN, -1)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from textwrap import indent
 from typing import Any
 
-from tq import ids
 from tq.admin.output.history_tables import error_rate
 from tq.admin.output.humanize import (
     INDENT,
@@ -22,7 +21,6 @@ from tq.admin.output.humanize import (
 )
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName, View
 from tq.admin.output.warnings import slots_advice
-from tq.bounds import OptionKind
 from tq.json_views import cause_name, iso_timestamp
 from tq.json_views.tasks import readable_task_result
 from tq.messages import (
@@ -37,10 +35,13 @@ from tq.messages import (
     TaskPage,
     Workers,
 )
-from tq.parameters import name_arguments
-from tq.payloads import readable_payload
-from tq.task import Attempt, TaskView
-from tq.task_options import REPORTED_OPTIONS
+from tq.model import ids
+from tq.model.bounds import OptionKind
+from tq.model.options import REPORTED_OPTIONS
+from tq.model.parameters import name_arguments
+from tq.model.payloads import pack_value, readable_payload
+from tq.model.task import Activity, Attempt, TaskView
+from tq.workflows.results import REFERENCE_BYTES, find_reference, reference_in, whole_size
 
 _OPTIONS_WITH_ROWS = frozenset(
     {
@@ -66,6 +67,11 @@ STYLES = {
     "scheduled": "blue",
     "blocked": "blue",
     "in_progress": "yellow",
+    "sleeping": "blue",
+    "waiting": "blue",
+    "parked": "magenta",
+    "running": "yellow",
+    "stopping": "yellow",
     "failed": "magenta",
     "completed": "green",
     "dead_letter": "red",
@@ -77,9 +83,14 @@ STYLES = {
     "healthy": "green",
     "degraded": "red",
 }
-"""Rich style by status."""
+"""Rich style by status or activity."""
 LABELS = {"in_progress": "running", "failed": "retrying", "dead_letter": "dead-lettered"}
 """Display names that differ from the API status. The dashboard uses the same ones."""
+_STILL_RUNS = "; its code has been told to stop, and still runs"
+_LARGE_RESULT = (
+    "The results of a group, too large to show. Read them with handle.result(),\n"
+    "or in pages with GET /api/v1/tasks/{}/result."
+)
 
 
 def of_task(task: TaskView, now_ms: int) -> View:
@@ -92,15 +103,27 @@ def of_task(task: TaskView, now_ms: int) -> View:
         parts.append(
             TextBlock(indent(escape_lines(logged[-1].logs), INDENT), f"logs of attempt {logged[-1].number}")
         )
-    arguments = readable_payload(task.payload or b"")
+    arguments = readable_payload(_with_described_input(task.payload or b""))
     value = readable_task_result(task, arguments)
     for name, content, readable in (("payload", task.payload, arguments), ("result", task.result, value)):
         if content is None:
             continue
         named = name_arguments(*readable, task.parameters) if readable and name == "payload" else None
         text = call_text(named) if named else decoded(content, readable)
-        parts.append(TextBlock(text, f"{name}, {size(len(content))}"))
+        if reference_in(content) is not None and name == "result":
+            text = _LARGE_RESULT.format(ids.to_text(task.task_id))
+        parts.append(TextBlock(text, f"{name}, {size(whole_size(content))}"))
     return parts
+
+
+def _with_described_input(payload: bytes) -> bytes:
+    """Replace the reference to a large input by words."""
+    if (found := find_reference(payload)) is None:
+        return payload
+    reference, start = found
+    source = "the previous result" if reference.is_input else "the results of a group"
+    words = pack_value(f"<{source}, {size(reference.size)}>", "the input")
+    return payload[:start] + words + payload[start + REFERENCE_BYTES :]
 
 
 def of_page(page: TaskPage, now_ms: int) -> View:
@@ -118,7 +141,7 @@ def of_search(page: SearchPage, now_ms: int) -> View:
         (
             ids.to_text(task.task_id),
             task.task_type,
-            status(task.status),
+            status(task.activity or task.status),
             age(task.created_ms, now_ms),
             _match(match),
         )
@@ -138,7 +161,7 @@ def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
             ids.to_text(task.task_id),
             TypeName(task.task_type),
             task.queue,
-            status(task.status),
+            status(task.activity or task.status),
             str(task.priority),
             age(task.created_ms, now_ms),
             f"{_retries_used(task)}/{task.max_retries}",
@@ -183,24 +206,27 @@ def error_of(reason: str) -> str:
 def of_dead_letters(found: DeadLetters, now_ms: int) -> View:
     has_runs = any(group.run_type for group in found.groups)
     run = ("PART OF",) if has_runs else ()
-    rows: list[Sequence[Cell]] = [
-        (
-            group.fingerprint,
-            number(group.tasks),
-            Styled(group.error, "red"),
+    rows: list[Sequence[Cell]] = []
+    for group in found.groups:
+        where: tuple[Cell, ...] = (
             TypeName(group.task_type),
             *([TypeName(group.run_type or "-")] if has_runs else []),
             group.location or "-",
             group.queue,
             age(group.last_ms, now_ms),
         )
-        for group in found.groups
-    ]
+        error = Styled(group.error, "red")
+        rows.append((group.fingerprint, number(group.tasks), error, *where))
+        rows += [
+            (one.fingerprint, number(one.tasks), Styled(one.error, "red"), *[""] * len(where))
+            for one in group.messages
+        ]
     grid = Grid(
         ("GROUP", ">TASKS", "ERROR", "TYPE", *run, "RAISED AT", "QUEUE", ">LAST"),
         rows,
-        shortened=("ERROR", "TYPE", *run, "RAISED AT", "QUEUE"),
-        optional=("QUEUE", ">LAST", "RAISED AT"),
+        shortened=("TYPE", *run, "RAISED AT", "QUEUE"),
+        optional=("QUEUE", ">LAST", "RAISED AT", *run),
+        wrapped="ERROR",
     )
     more = f"; grouped the newest {number(found.scanned)} so far" if found.scanned < found.total else ""
     summary = Styled(f"dead letters: {number(found.total)}{more}{_propagated(found.propagated)}", "dim")
@@ -343,8 +369,9 @@ def of_cluster(cluster: Cluster) -> View:
 
 
 def of_health(health: Health, warnings: Sequence[str] = ()) -> View:
+    has_problems = health.status == "healthy" and health.problems
     facts: list[tuple[str, Cell]] = [
-        ("status", status(health.status)),
+        ("status", Styled("serving, with problems", "yellow") if has_problems else status(health.status)),
         ("is leader", "yes" if health.is_leader else "no"),
         ("leader", health.leader),
         ("workers", number(health.connected_workers)),
@@ -370,7 +397,7 @@ def of_backup(backup: BackedUp) -> View:
 
 
 def status(text: str) -> Styled:
-    """Return the label and colour for an API status."""
+    """Return the label and colour for an API status or an activity."""
     return Styled(LABELS.get(text, text), STYLES.get(text, ""))
 
 
@@ -388,13 +415,19 @@ def _retained(count: int, last_hour: int) -> str:
     return f"{number(count)} retained, {number(last_hour)} in the last hour"
 
 
+def _status_with_activity(task: TaskView) -> Styled:
+    """Add the API's word, which filters take."""
+    shown = status(task.activity or task.status)
+    return shown._replace(text=f"{shown.text} ({task.status})") if task.activity else shown
+
+
 def _identity(task: TaskView) -> list[tuple[str, Cell]]:
     return [
         ("task", ids.to_text(task.task_id)),
         ("type", task.task_type),
         ("queue", task.queue),
-        ("status", status(task.status)),
-        ("reason", task.state_reason),
+        ("status", _status_with_activity(task)),
+        ("reason", task.state_reason + _STILL_RUNS * (task.activity == Activity.STOPPING)),
         ("root cause", ids.to_text(task.cause_id) if task.cause_id else ""),
         ("run", ids.to_text(task.run_id) if task.run_id else ""),
         ("priority", str(task.priority)),
@@ -402,13 +435,14 @@ def _identity(task: TaskView) -> list[tuple[str, Cell]]:
 
 
 def _timeline(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
-    ran_ms = task.ended_ms - task.started_ms if task.started_ms and task.ended_ms else 0
+    ended_ms = 0 if task.activity == Activity.STOPPING else task.ended_ms
+    ran_ms = ended_ms - task.started_ms if task.started_ms and ended_ms else 0
     return [
         ("created", _when(task.created_ms, now_ms)),
         ("scheduled for", _when(task.schedule_at_ms, now_ms)),
         ("expires", _when(task.expires_at_ms, now_ms)),
         ("started", _when(task.started_ms, now_ms)),
-        ("ended", _when(task.ended_ms, now_ms)),
+        ("ended", _when(ended_ms, now_ms)),
         ("ran for", duration(ran_ms) if ran_ms else ""),
         ("worker", task.worker_id),
         ("progress", f"{task.progress[0] / 10:.0f}% {task.progress[1]}" if task.progress else ""),

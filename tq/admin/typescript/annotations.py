@@ -29,7 +29,7 @@ from tq.admin.typescript.generics import alias_value, field_hints, upper_bound
 from tq.admin.typescript.pydantic_types import AwareDatetime, value_hint
 from tq.app.values.classes import is_alias, signature_of
 from tq.errors import TaskFailed
-from tq.payloads import SCALARS
+from tq.model.payloads import SCALARS
 
 NO_DEFAULT = inspect.Parameter.empty
 _PRIMITIVES: dict[Any, str] = {

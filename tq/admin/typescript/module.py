@@ -12,7 +12,7 @@ from tq.admin.output.humanize import escape_line
 from tq.admin.typescript.annotations import NO_DEFAULT, Member, Translator, bare, property_name
 from tq.admin.typescript.options import Templates, translate
 from tq.app.app import App
-from tq.app.definition import Definition
+from tq.app.tasks.definition import Definition
 from tq.app.values.classes import function_hints, signature_of
 from tq.errors import BadRequest
 

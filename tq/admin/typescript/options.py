@@ -11,14 +11,13 @@ from typing import Any, Literal, get_args, get_origin
 from uuid import UUID
 
 from tq.admin.typescript.annotations import Member, bare, is_root_model, members_of
-from tq.app.definition import TRIAL_ID
-from tq.app.options import SubmitOptions
+from tq.app.tasks.options import SubmitOptions
 from tq.client.flow import Concurrency, Debounce, Rate, listed
 from tq.clock import SystemClock
 from tq.errors import BadRequest
-from tq.parsing import Duration, duration_ms, format_rate, parse_rate
-from tq.retry import STRATEGIES, RetryPolicy
-from tq.task import DEFAULT_MAX_RETRIES, DEFAULT_PRIORITY, DEFAULT_QUEUE
+from tq.model.parsing import Duration, duration_ms, format_rate, parse_rate
+from tq.model.retry import STRATEGIES, RetryPolicy
+from tq.model.task import DEFAULT_MAX_RETRIES, DEFAULT_PRIORITY, DEFAULT_QUEUE
 
 _UNIT_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _FIELD_PART = re.compile(r"(?<=\[)[^\]]+|[^.\[\]]+")
@@ -76,7 +75,7 @@ def translate(options: SubmitOptions, templates: Templates) -> dict[str, object]
         or isinstance(options.expires, datetime)
     ):
         raise BadRequest("a time, a task id or a dependency belongs to one send, and cannot be declared")
-    spec = options.task("task", b"", new_id=TRIAL_ID, clock=SystemClock()).spec_with(b"")
+    spec = options.spec("task", b"", new_id=b"", clock=SystemClock())
     breaker, debounce = options.breaker, options.debounce
     debounce = debounce if isinstance(debounce, Debounce | None) else Debounce(debounce)
     return _without_none(

@@ -34,7 +34,7 @@ from tq.app.resources.values import (
 )
 from tq.app.resources.waits import LOCK, poll_delays, thread_blocked
 from tq.app.values.classes import underlying
-from tq.parsing import Duration
+from tq.model.parsing import Duration
 from tq.telemetry.logs import get_logger
 
 log = get_logger("worker")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from tq.app.values.classes import signature_of, underlying
 from tq.errors import BadRequest
-from tq.parsing import Duration, duration_s
+from tq.model.parsing import Duration, duration_s
 
 _EXAMPLE = """
     @app.resource

@@ -10,8 +10,8 @@ from tq.app.steps.keys import Key, refusal
 from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.messages.workflows import SLEEP
-from tq.parsing import Duration, duration_ms, parse_timestamp
-from tq.retry import DELAY_MS_MAX
+from tq.model.parsing import Duration, duration_ms, parse_timestamp
+from tq.model.retry import DELAY_MS_MAX
 
 Deadline: TypeAlias = "Duration | datetime | None"
 

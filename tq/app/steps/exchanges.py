@@ -12,12 +12,20 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from tq.app.control import Stopped, Suspended
-from tq.app.handle import ClientProvider
 from tq.app.running import RunningTask
-from tq.app.send_hooks import SendHooks
+from tq.app.sending.handle import ClientProvider
+from tq.app.sending.hooks import SendHooks
 from tq.app.steps.keys import Key, refusal
 from tq.app.values.classes import ValueTypes
-from tq.errors import AuthenticationFailed, BrokerUnavailable, LeaseLost, Outcome, QueueFull, TqError
+from tq.errors import (
+    AuthenticationFailed,
+    BrokerUnavailable,
+    LeaseLost,
+    Outcome,
+    QueueFull,
+    TqError,
+    Unsupported,
+)
 from tq.messages import Request
 from tq.messages.workflows import CALL
 
@@ -145,9 +153,11 @@ class Exchanges:
             raise Stopped("its lease was lost") from None
         if isinstance(call, BestEffort) and (not call.is_repeated or error.outcome is Outcome.REJECTED):
             return exchange.send(None), 0
-        # A refused key, as during a change of keys, says nothing about the task.
-        needs_another_key = isinstance(error, AuthenticationFailed)
-        if error.outcome is Outcome.REJECTED and not needs_another_key:
+        # A refused key or an unfinished upgrade says nothing about the task. An upgrade can take days, and a
+        # postponed save would repeat its step all that time.
+        needs_upgrade = isinstance(error, Unsupported) and error.retry_after_ms > 0 and not is_save
+        needs_operator = needs_upgrade or isinstance(error, AuthenticationFailed)
+        if error.outcome is Outcome.REJECTED and not needs_operator:
             rejection = refusal(key, error)
             rejection.__suppress_context__ = True
             return exchange.throw(rejection), 0
@@ -157,7 +167,7 @@ class Exchanges:
         has_no_space = isinstance(error, QueueFull) or (
             key.kind == CALL and isinstance(error, BrokerUnavailable)
         )
-        if tries == REQUEST_TRIES_MAX or has_no_space or needs_another_key:
+        if tries == REQUEST_TRIES_MAX or has_no_space or needs_operator:
             self._context.logger.warning("step_postponed", f"{key}: {error.text}")
             raise waiting_for(key, POSTPONE_MS)
         return call, tries

@@ -11,14 +11,14 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from tq.app.handle import ClientProvider
-from tq.app.shared_locks import new_shared_lock
+from tq.app.interpreter.shared_locks import new_shared_lock
+from tq.app.sending.handle import ClientProvider
 from tq.app.steps.exchanges import Exchange, request
 from tq.errors import Outcome, TqError
-from tq.limits import EMIT_VALUES_MAX, STEP_BYTES_MAX
 from tq.messages import Delivery, Emit, Emitted
+from tq.model.limits import EMIT_VALUES_MAX, STREAM_VALUE_BYTES_MAX
 
-BUFFER_BYTES_MAX = STEP_BYTES_MAX
+BUFFER_BYTES_MAX = STREAM_VALUE_BYTES_MAX
 BUFFER_VALUES_MAX = 10_000
 """With this much unsent, `emit` waits for the broker."""
 ROUND_BYTES_MAX = 8 * 1024 * 1024

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping, Sequence
 
-from tq.app.handle import ClientProvider
+from tq.app.sending.handle import ClientProvider
 from tq.app.steps.exchanges import BestEffort, Exchange, request
 from tq.app.streams.buffer import EmitBuffer
 from tq.app.streams.references import Checkpoint, ItemReader, Reference, read_pass

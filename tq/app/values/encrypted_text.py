@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from tq.app.values.encryption import TEXT_OVERHEAD_BYTES, Encryption, decrypt_text, encrypt_text
 from tq.client.text_cipher import KEY_PREFIX, TextCipher
-from tq.parsing import fit_key
-from tq.task import Cause
+from tq.model.parsing import fit_key
+from tq.model.task import Cause
 
 if TYPE_CHECKING:
-    from tq.client.aio import AsyncClient
-    from tq.client.sync import Client
+    from tq.client.aio.client import AsyncClient
+    from tq.client.sync.client import Client
 
 T = TypeVar("T")
 AnyClient = TypeVar("AnyClient", bound="Client | AsyncClient")

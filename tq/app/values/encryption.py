@@ -23,12 +23,13 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from tq.app.hints import warn_once
+from tq.app.values.sizes import too_large
 from tq.app.values.spliced import joined_call, raw_result, split_items
-from tq.errors import BadRequest, PayloadTooLarge
+from tq.errors import BadRequest
 from tq.installation import install_extra
-from tq.limits import PAYLOAD_BYTES_MAX
-from tq.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, FAILURE_PREFIX
-from tq.workflow_values import failure_value
+from tq.model.limits import PAYLOAD_BYTES_MAX
+from tq.model.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, FAILURE_PREFIX
+from tq.workflows.values import failure_value
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -99,6 +100,7 @@ def encrypt(
     bytes_max: int = PAYLOAD_BYTES_MAX,
     is_call: bool = False,
     is_deterministic: bool = False,
+    can_offload: bool = False,
 ) -> bytes:
     """Return serialized data as it is to be stored. Raises PayloadTooLarge, naming `what`.
 
@@ -112,10 +114,8 @@ def encrypt(
     if is_call:
         stored = CALL_WITHOUT_INPUT + stored
     if len(stored) > bytes_max:
-        raise PayloadTooLarge(
-            f"{what} takes {len(stored):,} bytes when encrypted, and the limit is {bytes_max:,}; "
-            "store the data elsewhere and pass a reference"
-        )
+        problem = f"{what} takes {len(stored):,} bytes when encrypted"
+        raise too_large(problem, len(stored), bytes_max, can_offload=can_offload)
     return stored
 
 
@@ -293,6 +293,9 @@ def _decrypt_failure(stored: bytes, encryption: Encryption | None) -> bytes:
     """Decrypt the error in the record that stands for a failed member of a group."""
     with suppress(ValueError, TypeError):  # the record of another writer is left to the decoder
         fields = msgpack.unpackb(stored[len(FAILURE_PREFIX) :])
+        if encryption is not None and "exception" in fields:
+            with suppress(BadRequest):  # as with the text, a missing key leaves it encrypted
+                fields["exception"] = decrypt(fields["exception"], encryption)
         return failure_value(**{**fields, "error": decrypt_text(fields.get("error", ""), encryption)})
     return stored
 

@@ -64,7 +64,7 @@ class JsonArguments:
         return self._match(list(self._readings(document)), self._from_json)
 
     def convert(self, form: str, args: list[Any], kwargs: dict[str, Any]) -> Call:
-        """Like `decode`, for a document that `tq.payloads.pack_call` has split. `form` is its `call_form`."""
+        """Like `decode`, for a document that `pack_call` has split. `form` is its `call_form`."""
         if form == "array" and not kwargs:
             return self._match(list(self._readings(args)), self._from_json)
         if form == "object" and not args:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tq.app.shared_locks import new_shared_lock
-from tq.limits import OFFLOADED_BYTES_MAX
+from tq.app.interpreter.shared_locks import new_shared_lock
+from tq.model.limits import OFFLOADED_BYTES_MAX
 
 CACHE_BYTES_MAX = OFFLOADED_BYTES_MAX
 

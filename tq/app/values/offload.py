@@ -18,8 +18,8 @@ from tq.app.values.object_store import Deadline, ObjectLost, ObjectStore, Offloa
 from tq.app.values.offloader import Offloader
 from tq.app.values.spliced import joined_call, raw_result, split_items
 from tq.errors import BadRequest, TaskFailed
-from tq.limits import OFFLOAD_ABOVE_BYTES_MAX, OFFLOAD_ABOVE_BYTES_MIN, OFFLOADED_TOTAL_BYTES_MAX
-from tq.payloads import CALL_WITHOUT_INPUT, OFFLOADED_PREFIX
+from tq.model.limits import OFFLOAD_ABOVE_BYTES_MAX, OFFLOAD_ABOVE_BYTES_MIN, OFFLOADED_TOTAL_BYTES_MAX
+from tq.model.payloads import CALL_WITHOUT_INPUT, OFFLOADED_PREFIX
 
 ERROR_PREFIX = "OffloadFailed: "
 """Begins the error of an attempt that could not write or read a value."""
@@ -27,7 +27,6 @@ EARLIER_STORES_MAX = 4
 
 _UNIT_BYTES = {"B": 1, "kB": 1000, "KB": 1000, "KiB": 1024, "MB": 1000**2, "MiB": 1024**2}
 _SIZE = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,9}})?) ?({'|'.join(_UNIT_BYTES)})")
-_GROUP_TOO_LARGE = re.compile(r"the results of a group of [\d,]+ are too large to pass on.*references\Z")
 
 
 class Offload:
@@ -133,14 +132,8 @@ def is_same_store(first: Offload, second: Offload) -> bool:
     )
 
 
-def explain_failure(failure: TaskFailed, offload: Offload | None) -> None:
-    """Raise a failure again as one that is also an OffloadFailed, if that was its cause.
-
-    If a lower threshold would have prevented it, add that to its text. The broker does not know of the store.
-    """
-    if offload and offload.above > OFFLOAD_ABOVE_BYTES_MIN and _GROUP_TOO_LARGE.search(failure.text):
-        advice = f"lower `above` in tq.Offload from {offload.above:,} bytes and send the group again"
-        failure.args = (f"{failure.text}, or {advice}",)
+def explain_failure(failure: TaskFailed) -> None:
+    """Raise a failure again as one that is also an OffloadFailed, if that was its cause."""
     if failure.error.startswith(ERROR_PREFIX):
         raise TaskOffloadFailed(
             failure.text,

@@ -15,7 +15,7 @@ from tq.app.values.store_registry import StoreRegistry
 from tq.app.values.transfer_time import Deadline, TransferTime, at_once
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 0.1, 2.0
 KEEP_SECONDS_MAX = 60.0

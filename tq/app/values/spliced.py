@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgpack
 
 from tq.messages.workflows import AS_ARGUMENT
-from tq.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, FAILURE_PREFIX, OFFLOADED_PREFIX
-from tq.workflow_values import is_call_payload, with_input
+from tq.model.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, FAILURE_PREFIX, OFFLOADED_PREFIX
+from tq.workflows.values import is_call_payload, with_input
 
 _RECORDS = (ENCRYPTED_PREFIX, OFFLOADED_PREFIX, FAILURE_PREFIX)
 _CALL_WITH_INPUT = b"\x92\x91"

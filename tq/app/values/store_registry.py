@@ -26,7 +26,7 @@ from tq.app.values.transfer_time import TransferTime
 from tq.errors import Outcome, TqError
 
 if TYPE_CHECKING:
-    from tq.client.sync import Client
+    from tq.client.sync.client import Client
 
 KEY = "tq.offload.stores"
 """In the key-value store. Each field is a store's id, and its value is the store's name."""

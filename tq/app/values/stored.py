@@ -1,7 +1,7 @@
 """Converts between a serialized value and what the broker stores: first encryption, then offloading.
 
-Both directions block if the value is in the object store. On an event loop, ask `is_large` or
-`needs_download` first, and then use a thread.
+Both directions block if the value is in the object store, and reading also if it is a large result.
+On an event loop, ask `is_large` or `needs_download` first, and then use a thread.
 """
 
 from __future__ import annotations
@@ -10,15 +10,16 @@ from os.path import commonprefix
 from typing import Protocol
 
 from tq.app.values.encryption import Encryption, decrypt, encrypt
+from tq.app.values.large_results import ResultReader
 from tq.app.values.object_store import Deadline
 from tq.app.values.offload import Offload, Uploads, download
 from tq.app.values.offloader import Offloader
 from tq.errors import PayloadTooLarge
-from tq.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
-from tq.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX
+from tq.model.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
+from tq.model.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX, REFERENCE_PREFIX
 
-_EITHER_PREFIX = commonprefix([ENCRYPTED_PREFIX, OFFLOADED_PREFIX]) or b""
-"""Lets one search rule out both."""
+_ANY_PREFIX = commonprefix([ENCRYPTED_PREFIX, OFFLOADED_PREFIX, REFERENCE_PREFIX]) or b""
+"""Lets one search rule out all three."""
 
 
 class ValueOwner(Protocol):
@@ -32,6 +33,9 @@ class ValueOwner(Protocol):
 
     @property
     def _offloader(self) -> Offloader | None: ...
+
+    @property
+    def _results(self) -> ResultReader | None: ...
 
 
 def to_stored(
@@ -51,7 +55,7 @@ def to_stored(
     uploads: takes the object, which the caller then writes.
     """
     if (offloader := owner._offloader) is None or not is_large(data, owner):
-        return encrypt(data, owner.encryption, what, bytes_max=bytes_max, is_call=is_call)
+        return encrypt(data, owner.encryption, what, bytes_max=bytes_max, is_call=is_call, can_offload=True)
     if len(data) > OFFLOADED_BYTES_MAX:
         raise PayloadTooLarge(f"{what} takes {len(data):,} bytes, and the limit is {OFFLOADED_BYTES_MAX:,}")
     data = encrypt(data, owner.encryption, what, bytes_max=2 * OFFLOADED_BYTES_MAX, is_call=is_call)
@@ -64,8 +68,10 @@ def to_stored(
 
 def from_stored(data: bytes, owner: ValueOwner, deadline: Deadline = None) -> bytes:
     """Return what the broker would deliver without either. Raises OffloadFailed or DecryptionFailed."""
-    if _EITHER_PREFIX not in data and owner.encryption is None:
+    if _ANY_PREFIX not in data and owner.encryption is None:
         return data
+    if (results := owner._results) is not None:
+        data = results.restore(data, deadline)
     if OFFLOADED_PREFIX in data:
         data = download(data, owner._offloader, deadline)
     return decrypt(data, owner.encryption)
@@ -78,7 +84,7 @@ def is_large(data: bytes, owner: ValueOwner) -> bool:
 
 def needs_download(data: bytes, owner: ValueOwner) -> bool:
     """Whether `from_stored` may block."""
-    return owner.offload is not None and OFFLOADED_PREFIX in data
+    return data.find(REFERENCE_PREFIX) >= 0 or (owner.offload is not None and OFFLOADED_PREFIX in data)
 
 
 def size_limit(owner: ValueOwner, bytes_max: int) -> int:

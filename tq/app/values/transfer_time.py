@@ -8,8 +8,8 @@ from concurrent.futures import Future, wait
 from typing import TypeVar
 
 from tq.app.running import RunningTask
-from tq.limits import OFFLOADED_BYTES_MAX
-from tq.object_stores import start_thread
+from tq.model.limits import OFFLOADED_BYTES_MAX
+from tq.object_stores.access import start_thread
 
 T = TypeVar("T")
 Deadline = RunningTask | float | None

@@ -4,6 +4,7 @@
    order of their arrival, and the API server that holds them counts them towards its memory budget.
 2. An admitted write counts until it is answered, even if its sender has left, because the log still has it.
 3. Only requests that wait for nothing but the log are counted.
+4. While the store or the journal is behind, no large write is admitted, and smaller ones count as large.
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ from collections.abc import Callable
 from functools import partial
 
 from tq.broker.backend import ReplyCallback
+from tq.broker.backpressure import Backpressure
 from tq.errors import TqError
 from tq.messages import Reply
 from tq.protocol.operations import Idempotency, Resource, requests_where
 
 LARGE_BYTES = 128 * 1024
 """Fewer bytes pass without waiting."""
+LARGE_BYTES_WHILE_BEHIND = 16 * 1024
 WINDOW_BYTES = 8 * 1024 * 1024
 """Enough to keep the log busy, and about a third of a second of a cloud volume's writes."""
 GATED = requests_where(lambda op: Resource.NEW_DATA in op.uses and op.idempotency is Idempotency.SAFE_WRITE)
@@ -29,14 +32,24 @@ GATED = requests_where(lambda op: Resource.NEW_DATA in op.uses and op.idempotenc
 class BulkGate:
     """Makes large writes take turns. Use it only from the event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, backpressure: Backpressure | None = None) -> None:
+        self._backpressure = backpressure
         self._admitted_bytes = 0
         self._waiting: OrderedDict[Callable[[], None], None] = OrderedDict()
 
     @property
+    def large_bytes(self) -> int:
+        """The size from which a write must pass the gate."""
+        return LARGE_BYTES_WHILE_BEHIND if self._is_behind else LARGE_BYTES
+
+    @property
+    def _is_behind(self) -> bool:
+        return self._backpressure is not None and self._backpressure.holds_large_writes
+
+    @property
     def is_open(self) -> bool:
         """Whether a write may enter without waiting."""
-        return self._admitted_bytes < WINDOW_BYTES and not self._waiting
+        return self._admitted_bytes < WINDOW_BYTES and not self._waiting and not self._is_behind
 
     @property
     def waiting_count(self) -> int:
@@ -45,6 +58,7 @@ class BulkGate:
     def wait(self, on_turn: Callable[[], None]) -> None:
         """Call `on_turn` once its write may enter. The gate must not be open."""
         self._waiting[on_turn] = None
+        self._wait_if_behind()
 
     def withdraw(self, on_turn: Callable[[], None]) -> None:
         """Forget a sender that has left while it was waiting."""
@@ -63,6 +77,13 @@ class BulkGate:
         on_reply(reply)
 
     def _admit_waiting(self) -> None:
-        while self._waiting and self._admitted_bytes < WINDOW_BYTES:
+        while self._waiting and self._admitted_bytes < WINDOW_BYTES and not self._wait_if_behind():
             on_turn, _ = self._waiting.popitem(last=False)
             on_turn()
+
+    def _wait_if_behind(self) -> bool:
+        """Return whether the store or the journal is behind, and if so, go on admitting after that."""
+        if self._backpressure is None or not self._backpressure.holds_large_writes:
+            return False
+        self._backpressure.wait(self._admit_waiting)
+        return True

@@ -23,7 +23,7 @@ from tq.broker.routing.peer_client import PeerClients
 from tq.broker.shares import SHARE_DIVISOR
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import Emit, GetHealth, Health, Reply, Request, SubmitWorkflow
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.model.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")
@@ -67,6 +67,8 @@ class DiskReserve:
         self._cluster = cluster
         self.add_cluster_disks: Callable[[Health], Health] = lambda health: health
         """Adds the nodes that cannot catch up to a health report; see `rejoin`."""
+        self.backlog_bytes: Callable[[], int] = lambda: 0
+        """Returns the size of the acknowledged rows that the store has yet to write."""
         self._quorum_problem = ""
         self._is_leader_refusing = False
         self._lease_floor_bytes = int(min(self.reserve_bytes, default) * LEASE_FLOOR)
@@ -164,7 +166,8 @@ class DiskReserve:
         return max(0, self.free_bytes - self._result_floor_bytes)
 
     def _usable_bytes(self) -> int:
-        return self.free_bytes - self._unmeasured_bytes - self._quorum_shortfall_bytes
+        unwritten_bytes = self._unmeasured_bytes + COPIES // 2 * self.backlog_bytes()
+        return self.free_bytes - unwritten_bytes - self._quorum_shortfall_bytes
 
     def _refuse_output(self, size: int) -> BrokerUnavailable | None:
         floor_bytes = self._result_floor_bytes // (2 if size <= SMALL_BYTES else 1)

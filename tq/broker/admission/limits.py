@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from tq.errors import BadRequest, QueueFull, TooManyConnections
-from tq.limits import HELLO_WAIT_MS, REQUESTS_MAX
+from tq.model.limits import HELLO_WAIT_MS, REQUESTS_MAX
 
 MIB = 1024 * 1024
 
@@ -82,28 +82,17 @@ class Admission:
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
 
-    def refuse_submit(
-        self, tasks: int, depth: int, *, hides_depth: bool = False
-    ) -> QueueFull | BadRequest | None:
-        """Return an error unless the whole batch of `tasks` fits on top of `depth` waiting tasks.
-
-        hides_depth: leave it out of the error, because it includes other namespaces' tasks.
-        """
+    def refuse_submit(self, tasks: int, depth: int) -> QueueFull | BadRequest | None:
+        """Return an error unless the whole batch of `tasks` fits on top of `depth` waiting tasks."""
         limit = self.limits.queue_depth_max
         if depth + tasks <= limit:
             return None
         if tasks > limit:
             # Not QueueFull, because a retry could never succeed.
             return BadRequest(f"a batch of {tasks} tasks exceeds the queue depth limit of {limit}; split it")
-        waiting = (
-            "too many tasks are waiting in all namespaces together,"
-            if hides_depth
-            else f"{depth} tasks are waiting"
-        )
         return QueueFull(
-            f"{waiting} and {tasks} more would exceed the limit of {limit}, which all "
-            "namespaces share; add workers, submit later, or raise broker.queue_depth_threshold "
-            "(--queue-depth-threshold)",
+            f"{depth} tasks are waiting and {tasks} more would exceed the limit of {limit}; add workers,"
+            " submit later, or raise broker.queue_depth_threshold (--queue-depth-threshold)",
             retry_after_ms=QUEUE_FULL_RETRY_MS,
         )
 

@@ -14,8 +14,8 @@ from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
-from tq.limits import TOKEN_CHARS_MAX
 from tq.messages import GetStats
+from tq.model.limits import TOKEN_CHARS_MAX
 from tq.telemetry.logs import get_logger
 from tq.telemetry.metrics_server import REQUEST_WAIT_S, ScrapeRejection, ScrapeVerdict
 

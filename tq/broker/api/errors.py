@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from tq import errors
 from tq.errors import BadRequest, OutcomeUnknown, PayloadTooLarge, TqError
-from tq.ids import to_text
 from tq.messages import Submit
+from tq.model.ids import to_text
 
 
 class ApiStatus(NamedTuple):

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from tq.retry_defaults import UNUSED_DELAYS, default_max_retries, has_unused_delays, with_written_delays
-from tq.task import OMITS_MAX_RETRIES, OMITS_OTHERS, OMITS_PRIORITY, OMITS_QUEUE, OMITS_TIMEOUT, TaskSpec
-from tq.task_options import OPTIONS
+from tq.model.options import OPTIONS
+from tq.model.retry_defaults import UNUSED_DELAYS, default_max_retries, has_unused_delays, with_written_delays
+from tq.model.task import (
+    OMITS_MAX_RETRIES,
+    OMITS_OTHERS,
+    OMITS_PRIORITY,
+    OMITS_QUEUE,
+    OMITS_TIMEOUT,
+    TaskSpec,
+)
 from tq.telemetry.logs import get_logger
 
 WARNINGS_MAX = 100

@@ -13,19 +13,19 @@ from typing import NamedTuple
 
 import msgpack
 
-from tq import ids
 from tq.errors import BadRequest, OutcomeUnknown
 from tq.messages import TaskRef
 from tq.messages.workflows import AS_ARGUMENT, CHAIN, SubmitWorkflow
-from tq.payloads import call_form, pack_call, parse_json
+from tq.model import ids
+from tq.model.metadata import JSON_ARGUMENTS, with_entries
+from tq.model.payloads import call_form, pack_call, parse_json
+from tq.model.task import TaskSpec
 from tq.protocol.validate import check_request
 from tq.schedules.templates import Nodes, template_of
-from tq.task import TaskSpec
-from tq.task_metadata import JSON_ARGUMENTS, with_entries
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
-from tq.workflow import Call, Node, plan
-from tq.workflow_values import is_call_payload
+from tq.workflows.tree import Call, Node, plan
+from tq.workflows.values import is_call_payload
 
 INLINE_BYTES_MAX = 8 * 1024
 """The largest request that is planned on the event loop. It holds at most about 1,000 tasks."""

@@ -26,9 +26,9 @@ from typing import NamedTuple, TypeAlias
 import bcrypt
 
 from tq.broker.auth.permissions import BUSY_RETRY_MS, AuthCallback, Principal
-from tq.credentials import masked_repr
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.host import lower_thread_priority
+from tq.model.credentials import masked_repr
 from tq.panics import failures
 from tq.telemetry.logs import get_logger
 

@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from tq import ids
 from tq.broker.backend import ReplyCallback
 from tq.errors import NotLeader, TqError
-from tq.messages import Reply, Request
+from tq.messages import Reply, Request, TaskFilter
 from tq.messages.namespaces import NamespaceSettings
+from tq.model import ids
+from tq.model.task import State
 from tq.protocol.operations import Scope, requests_where
-from tq.task import State
 from tq.telemetry.logs import ITEMS_MAX, get_logger
 
 AUDITED = requests_where(lambda operation: operation.is_audited)
@@ -121,6 +121,8 @@ def target_of(request: Request) -> dict[str, object]:
         if isinstance(value, bytes):
             if name.endswith("_id"):
                 target[name] = ids.to_text(value)
+        elif isinstance(value, TaskFilter):
+            target |= _describe_filter(value)
         elif hasattr(value, "_fields"):
             target |= _describe(value)
         elif isinstance(value, tuple):
@@ -134,6 +136,16 @@ def target_of(request: Request) -> dict[str, object]:
         elif isinstance(value, str | int) and (value or value != request._field_defaults.get(name)):
             target[name] = value
     return target
+
+
+def _describe_filter(where: TaskFilter) -> dict[str, object]:
+    """Of an argument, a metadata entry or a published value, only the name is logged."""
+    fields = where.given
+    for name in fields.keys() & {"argument", "metadata", "published"}:
+        fields[name] = [entry.partition("=")[0] for entry in fields[name]]
+    if where.state:
+        fields["state"] = State(where.state).name.lower()
+    return fields | ({"as_of": str(where.as_of)} if where.as_of else {})
 
 
 def _describe(record: object) -> dict[str, object]:

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 from tq.config.reach import Reach, reach_of
 from tq.errors import AuthenticationFailed, PermissionDenied, TqError
 from tq.messages import DeclareSchedules, Request
-from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE, name_error
+from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE, name_error
 from tq.protocol.operations import OPERATIONS, Scope
 from tq.protocol.operations import Permission as Permission
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from tq.broker.backup.archive import Archive, Generation
 from tq.broker.backup.layout import Conflict, generation_name
-from tq.object_stores import in_thread
+from tq.object_stores.access import in_thread
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")

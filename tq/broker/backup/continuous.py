@@ -18,7 +18,7 @@ from tq.clock import Clock
 from tq.config import BackupSection
 from tq.errors import TqError
 from tq.messages import Health
-from tq.object_stores import in_thread
+from tq.object_stores.access import in_thread
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")

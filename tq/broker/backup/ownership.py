@@ -9,7 +9,7 @@ from typing import NamedTuple
 from tq.broker.backup.archive import STAGING_SUFFIX, Archive, Contents, Generation
 from tq.broker.backup.layout import HEAD, Head
 from tq.errors import BadRequest
-from tq.object_stores import in_thread
+from tq.object_stores.access import in_thread
 
 _OTHER_URL = "give this cluster another backup.directory"
 

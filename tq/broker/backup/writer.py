@@ -10,7 +10,7 @@ from tq.broker.backup.conflicts import Conflicts
 from tq.broker.backup.layout import HEAD, Base, Head, Listing
 from tq.broker.backup.source import BackupSource
 from tq.errors import BrokerUnavailable
-from tq.object_stores import in_thread
+from tq.object_stores.access import in_thread
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")

@@ -1,4 +1,4 @@
-"""The native backend: runs one engine per namespace over a shared log, store and disk thread."""
+"""The native backend: runs one engine per namespace over a shared log, store and store thread."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from asyncio import AbstractEventLoop, Task, gather, to_thread
 from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
+from tq.broker.backpressure import Backpressure
 from tq.broker.engine.admin.backups import BackupRunner
 from tq.broker.engine.admin.history_limit import HistoryLimit
 from tq.broker.engine.commit.applier import Applier, Outcomes
@@ -32,8 +33,8 @@ from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.store import NodeStore
 from tq.clock import Clock
 from tq.messages import Request
-from tq.namespaces import DEFAULT_NAMESPACE
-from tq.task import TaskSpec
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.task import TaskSpec
 from tq.version import FLOOR_VERSION
 
 SYNC_SECONDS = 5.0
@@ -64,13 +65,16 @@ class NativeBackend:
         on_version: Callable[[int], None] | None = None,
         disk_space: Callable[[], DiskSpace | None] = lambda: None,
         on_corruption: Callable[[str], None] | None = None,
+        is_near_stall: Callable[[], bool] = lambda: False,
     ) -> None:
-        """on_fatal: receives errors that must stop the process: failed writes, broken invariants, corruption.
+        """disk: the store's thread.
+        on_fatal: receives errors that must stop the process: failed writes, broken invariants, corruption.
         event_bus: receives the task and worker events of `default`.
         cluster: None for a standalone broker.
         on_version: see `Applier`.
         disk_space: returns None if the store has no disk, or it is not watched yet.
         on_corruption: see `BackupRunner`.
+        is_near_stall: see `Backpressure`.
         """
         self._log = log
         self._on_corruption = on_corruption
@@ -78,8 +82,15 @@ class NativeBackend:
         self._loop = loop
         self._settings = settings
         self._clock = clock
+        self.backpressure = Backpressure(loop, is_leader=lambda: log.is_leader, is_near_stall=is_near_stall)
         self._applier = applier = Applier(
-            store, disk, loop, on_synced=log.release, on_fatal=on_fatal, on_version=on_version
+            store,
+            disk,
+            loop,
+            on_synced=log.release,
+            on_fatal=on_fatal,
+            on_version=on_version,
+            backpressure=self.backpressure,
         )
         self._state = applier.default.machine.state
         self._table = applier.default.machine.namespaces
@@ -88,7 +99,7 @@ class NativeBackend:
         self._commit = GroupCommit(
             loop,
             log,
-            stamp=self._now_ms,
+            stamp=self.log_time_ms,
             version=lambda: self._state.version,
             foresee=applier.foresee,
             apply=applier.apply,
@@ -97,6 +108,7 @@ class NativeBackend:
             on_fatal=on_fatal,
             wait_ms=settings.wal_sync_interval_ms,
             elapsed_ns=clock.monotonic_ns,
+            backpressure=self.backpressure,
         )
         self.checkpoint = applier.checkpoint
         self._jobs = PeriodicJobs(loop)
@@ -207,6 +219,7 @@ class NativeBackend:
             return
         self._is_stopped = True
         self._jobs.stop()
+        self.backpressure.stop()
         backends = list(self.namespaces.values())
         for backend in backends:
             if not self._is_clustered:  # a node that still leads here has probably lost its quorum
@@ -221,6 +234,7 @@ class NativeBackend:
         # Collected with no await after the flush, so that they count exactly the entries that the store has.
         unsaved = self._collect_unsaved_history()
         await self._log.close()
+        await self._applier.wait_until_written()
         if unsaved:
             await to_thread(write_unsaved, self._settings.data_dir, unsaved)
 
@@ -268,7 +282,10 @@ class NativeBackend:
         return self._state.index
 
     def log_time_ms(self) -> int:
-        """Return the timestamp that an entry would get if this node proposed one now."""
+        """Return the timestamp that an entry would get if this node proposed one now.
+
+        Until the node has taken over, the entry clock may date from before it had heard any peer's time.
+        """
         return self._now_ms() if self._is_leader else max(self._state.clock_ms, self._clock.now_ms())
 
     def _now_ms(self) -> int:

@@ -24,9 +24,10 @@ from tq.broker.machine.workflows.rows import Durable, WorkflowRows
 from tq.broker.output.budget import output_of
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
-from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Abort, Claimed, Deliver, Delivery, Drain, Recall, SettleItem
-from tq.task import LEASE_SLACK_MS, Cause, Limit, lease_ms
+from tq.model.limits import PREFETCH_WAIT_MS_MAX
+from tq.model.task import LEASE_SLACK_MS, Cause, Limit, lease_ms
+from tq.workflows.results import find_reference
 
 CHUNK_BYTES = 2 * 1024 * 1024
 """Payload bytes per push, which the last payload may exceed: a few milliseconds on the loop."""
@@ -42,6 +43,10 @@ LAST_ISOLATION_S = 1.0
 """The same for a task that one more crash would dead-letter. A dying process can be slow to disconnect."""
 RENEW_MS = LEASE_SLACK_MS // 2
 """An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
+CANNOT_LOAD = (
+    "its input is too large for one message, and this worker cannot read it in pages;"
+    " run the task on an up-to-date Python or Node worker"
+)
 _CONCURRENCY, _RATE, _FAIR_BY, _DEBOUNCE, _UNIQUE, _BREAKER = map(int, Limit)
 """Plain integers, because flag arithmetic is slow."""
 
@@ -157,14 +162,17 @@ class TaskDispatcher(Component):
             )
             seconds = LAST_ISOLATION_S if is_last else ISOLATION_S
             self._loop.call_later(seconds, self._end_isolation, session_id, tasks, isolated)
-        peer = self._registry.peer_of(session_id)
+        presence = self._registry.presence(session_id)
+        peer = None if presence is None else presence.peer
+        if presence is not None and not presence.loads_results:
+            tasks = tuple([task for task in tasks if not self._park_if_referring(session_id, task)])
         if session_id in self._claims:
             deliveries = self._take_chunk(peer, tasks) if peer is None or _has_room(peer) else []
             self.end_claim(session_id, *deliveries)
             tasks = tasks[len(deliveries) :]
             if not tasks:
                 return
-        if peer is None:
+        if peer is None or not tasks:
             # The tasks are redelivered when the worker registers again.
             return
         if peer not in self._unsent and not is_behind(peer) and _has_room(peer):
@@ -174,6 +182,18 @@ class TaskDispatcher(Component):
                 return
             tasks = tasks[len(deliveries) :]
         self._enqueue(peer, tasks)
+
+    def _park_if_referring(self, session_id: bytes, task: LiveTask) -> bool:
+        """Park a task whose input is a reference, for a worker that would take that for the value."""
+        member = None if task.extras is None else task.extras.member
+        if member is None or not (member.input_mode and member.input_seq) or task.lease is None:
+            return False
+        payload = self._buffer.payloads([task.seq])[task.seq]
+        found = find_reference(delivered_payload(task.task_id, member, payload, self._buffer.member_result))
+        if found is not None:
+            item = SettleItem(task.task_id, task.lease.token, Cause.SNOOZED, error=CANNOT_LOAD)
+            self._propose(SettleTasks(session_id, (item._replace(park_reason=CANNOT_LOAD),)))
+        return found is not None
 
     def _end_isolation(
         self, session_id: bytes, tasks: Sequence[LiveTask], isolated: tuple[tuple[bytes, int], ...]
@@ -270,8 +290,8 @@ class TaskDispatcher(Component):
             payloads = self._buffer.payloads([task.seq for task in batch])
             for task in batch:
                 payload = payloads[task.seq]
-                if task.extras is not None and task.extras.member is not None:
-                    payload = delivered_payload(task.extras.member, payload, self._buffer.member_result)
+                if task.extras is not None and (member := task.extras.member) is not None:
+                    payload = delivered_payload(task.task_id, member, payload, self._buffer.member_result)
                 chunk.append(delivery := self._delivery(task, payload))
                 budget -= len(payload)
                 if delivery.metadata:

@@ -13,12 +13,12 @@ from tq.broker.machine.state import Declaration, MachineState
 from tq.errors import BadRequest
 from tq.messages import Request, SetSchedule, Submit, SubmitWorkflow, WorkflowNode
 from tq.messages.declared import DeclaredOptions
-from tq.parameters import Parameters, name_arguments
-from tq.parsing import cost_permille, fit_key
-from tq.payloads import readable_payload
-from tq.task import OMITS_OTHERS, OMITS_PRIORITY, OMITS_QUEUE, FlowSpec, RateSpec, TaskSpec
-from tq.task_metadata import JSON_ARGUMENTS, LIMITS_OFF
-from tq.task_options import early_expiry_error
+from tq.model.metadata import JSON_ARGUMENTS, LIMITS_OFF
+from tq.model.options import early_expiry_error
+from tq.model.parameters import Parameters, name_arguments
+from tq.model.parsing import cost_permille, fit_key
+from tq.model.payloads import readable_payload
+from tq.model.task import OMITS_OTHERS, OMITS_PRIORITY, OMITS_QUEUE, FlowSpec, RateSpec, TaskSpec
 
 DECODED_BYTES_MAX = 1024 * 1024
 """The payloads of one request that the leader decodes, on its event loop, to format their keys."""

@@ -2,7 +2,7 @@
 
 A worker settles an attempt that it cannot stop, so that the failure is reported and the slot is free. The
 keys stay with the session until the worker settles the lease again, the session closes, or ABANDONED_MS_MAX
-has passed.
+has passed. A revoked attempt is listed even without keys, so that its task can be shown as stopping.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from collections.abc import Iterable
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
-from tq.task import ABANDONED_MS_MAX
+from tq.broker.machine.versions import CANCELLED_RUNS_VERSION
+from tq.model.task import ABANDONED_MS_MAX
 
 SESSION_ABANDONED_MAX = 1_000
 """Bounds a session's row. Further attempts free their keys at once."""
@@ -27,7 +28,7 @@ def keep_keys(state: MachineState, session: Session, leases: Iterable[tuple[byte
             keys = state.flow.hold(state.live_tasks[lease[0]])
         elif keys := session.revoked.get(lease, ()):
             session.revoked[lease] = ()
-        if keys:
+        if keys or (lease in session.revoked and state.version >= CANCELLED_RUNS_VERSION):
             add(state, session, lease, state.clock_ms + ABANDONED_MS_MAX, keys)
             state.changed_sessions[session.session_id] = session
 

@@ -7,17 +7,18 @@ from tq.broker.machine.handlers.submit import find_failed_dependency, link_depen
 from tq.broker.machine.old_data import RESTART_COUNT_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
+from tq.broker.machine.references import release_reference
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
 from tq.broker.machine.timeline import delete_timeline, note_revival
 from tq.broker.machine.timers import DUE
-from tq.broker.machine.versions import KEPT_START_TIME_VERSION
-from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Durable, Owner
+from tq.broker.machine.versions import KEPT_START_TIME_VERSION, SAVED_EXCEPTION_VERSION
+from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Durable, Owner, exception_key
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus
-from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import TASK
-from tq.task import ATTEMPTS_SHOWN_MAX, BLOCKED, DEAD_LETTER, PENDING, SCHEDULED, STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.task import ATTEMPTS_SHOWN_MAX, BLOCKED, DEAD_LETTER, PENDING, SCHEDULED, STATUS_OF_STATE
 
 
 def check_revival(state: MachineState, task_id: bytes, record: EndedRecord) -> InvalidStatus | None:
@@ -145,6 +146,8 @@ def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None
     state.write(Table.INDEX, (INDEX_CLASS[record.state], record.queue_type, record.seq), None)
     if record.extras is not None and (key := record.expiry_key()):
         state.write(Table.INDEX, key, None)
+    if record.state == DEAD_LETTER and state.version >= SAVED_EXCEPTION_VERSION:
+        state.workflows.rows[exception_key(record.seq)] = None
     state.deleted[task_id] = None
 
 
@@ -162,8 +165,11 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
         state.write(Table.ATTEMPT, (record.seq, number), None)
     if record.extras is not None:
         delete_timeline(state, record)
+        release_reference(state, record.seq)
         if record.has_progress:
             delete_progress(state, record.seq)
+        if (member := record.member) is not None and member.input_seq and not member.parent_seq:
+            state.write(Table.RESULT, member.input_seq, None)  # its own copy; see `stopped_calls`
     if record.is_owner:
         _delete_owner(state, state.workflows.owner(record.seq))
 

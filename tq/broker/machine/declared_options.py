@@ -10,9 +10,9 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import CommandHandlers, Declaration, MachineState
 from tq.broker.machine.workflows.rows import pack, unpack
 from tq.broker.tables import Table
-from tq.limits import DECLARED_TYPES_MAX
 from tq.messages import Done
 from tq.messages.declared import DeclaredOptions
+from tq.model.limits import DECLARED_TYPES_MAX
 
 OPTIONS_PREFIX = "options/"
 """Prefix of the META keys of the declarations. They sort after the row that holds the version."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from tq.broker.machine.old_data import DRAIN_KILLS_VERSION
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.task import DRAIN_KILLS_MAX
+from tq.model.task import DRAIN_KILLS_MAX
 
 
 def was_draining(state: MachineState, lease: Lease) -> bool:

@@ -23,8 +23,9 @@ from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE
 from tq.broker.machine.workflows.endings import on_task_ended
 from tq.broker.machine.workflows.ordered_keys import retain_ordered_key
 from tq.broker.tables import Table
-from tq.ids import to_text
-from tq.task import (
+from tq.messages.workflows import TASK
+from tq.model.ids import to_text
+from tq.model.task import (
     ATTEMPTS_SHOWN_MAX,
     BLOCKED,
     COMPLETED,
@@ -168,6 +169,8 @@ def on_dependency_completed(state: MachineState, dependent: LiveTask) -> None:
     assert extras is not None, "a dependent has extras"
     extras.missing -= 1
     if extras.missing:
+        if extras.member is not None and extras.member.role != TASK:  # see `workflows.awaited_tasks`
+            state.continue_pass(state.workflows.owner(dependent.seq))
         return
     if extras.schedule_at_ms > state.clock_ms:
         state.wait_until(dependent, SCHEDULED, extras.schedule_at_ms)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple, get_args, get_type_hints
 
-from tq.bounds import Option, Since, marker_of
+from tq.model.bounds import Option, Since, marker_of
 
 
 class _Gate(NamedTuple):

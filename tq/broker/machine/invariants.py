@@ -16,7 +16,7 @@ from tq.broker.machine.records import ALONE, ISOLATED, RESERVED, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
-from tq.task import (
+from tq.model.task import (
     ABANDONED_MS_MAX,
     BLOCKED,
     COMPLETED,
@@ -48,7 +48,8 @@ def check_invariants(state: MachineState) -> None:
     named = Counter(
         one for task in state.live_tasks.values() if task.extras for one in task.extras.dependencies
     )
-    assert state.dependency_counts == named, "every dependency of a live task is counted"
+    named.update(state.references.values())
+    assert state.dependency_counts == named, "every reference and dependency of a live task is counted"
     _check_timers(state)
     _check_unique(state)
     check_flow(state)
@@ -172,7 +173,7 @@ def _check_abandoned(state: MachineState) -> None:
     counts: Counter[KeyId] = Counter()
     for session in state.sessions.values():
         for lease, (until_ms, keys) in session.abandoned.items():
-            assert keys and until_ms <= state.clock_ms + ABANDONED_MS_MAX, "it holds keys for a bounded time"
+            assert until_ms <= state.clock_ms + ABANDONED_MS_MAX, "it is listed for a bounded time"
             assert all(key[0] in (QUEUE, TYPE) or key in state.flow.keys for key in keys), "its keys exist"
             timers.append((until_ms, session.session_id, *lease))
             counts.update(keys)

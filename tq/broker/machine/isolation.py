@@ -16,7 +16,7 @@ from tq.broker.machine.ready_queue import Consumers
 from tq.broker.machine.records import ALONE, BESIDE, RESERVED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
-from tq.task import CRASH_LIMIT, SCHEDULED, lease_ms
+from tq.model.task import CRASH_LIMIT, SCHEDULED, lease_ms
 
 RESERVED_MS = 30_000
 """How long a task waits for its worker's other tasks. It doubles after each crash beside them."""

@@ -12,7 +12,7 @@ from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.tables import Table
 from tq.messages import Done
-from tq.task import ATTEMPTS_SHOWN_MAX
+from tq.model.task import ATTEMPTS_SHOWN_MAX
 
 UNREPORTED_MAX = 1_000
 """Attempts per session. Further ones go without a stack."""

@@ -37,7 +37,7 @@ from tq.broker.machine.workflows import answers, compensations, outcomes, publis
 from tq.broker.machine.workflows import submit as workflow_submit
 from tq.broker.machine.workflows.passes import run_agenda
 from tq.broker.tables import Table
-from tq.task import COMPLETED
+from tq.model.task import COMPLETED
 
 _HANDLERS = (
     answers.HANDLERS

@@ -11,9 +11,9 @@ from tq.broker.machine.commands import AddNamespace, ChangeNamespace, RemoveName
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.tables import Table
 from tq.errors import BadRequest, NamespaceNotFound, TqError
-from tq.limits import NAMESPACES_MAX
 from tq.messages import Done, NamespaceSettings
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.model.limits import NAMESPACES_MAX
+from tq.model.namespaces import DEFAULT_NAMESPACE
 
 NAMESPACES_KEY = "namespaces"
 DEFAULT_NUMBER = 0

@@ -14,9 +14,9 @@ from zlib import crc32
 from tq.broker.machine.commands import DeclareParameters
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows.rows import pack, unpack
-from tq.limits import PARAMETER_PERIODS_MAX
 from tq.messages import Done
-from tq.parameters import UNKNOWN, Parameters
+from tq.model.limits import PARAMETER_PERIODS_MAX
+from tq.model.parameters import UNKNOWN, Parameters
 
 BUCKETS = 4_096
 BUCKET_TYPES_MAX = 8

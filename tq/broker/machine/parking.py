@@ -14,7 +14,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.tables import Table
 from tq.messages import SettleItem
-from tq.task import SCHEDULED, Attempt
+from tq.model.task import SCHEDULED, Attempt
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 3_600_000
 _DOUBLINGS_MAX = (BACKOFF_MS_MAX // BACKOFF_MS_MIN).bit_length()

@@ -15,7 +15,7 @@ from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import WorkflowRows, pack_small, unpack
 from tq.messages import SettleItem
-from tq.task import RETRYING
+from tq.model.task import RETRYING
 
 Report: TypeAlias = tuple[int, str]
 """(permille, text)"""

@@ -14,7 +14,7 @@ from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Protocol
 
 from tq.broker.machine.candidates import PLAIN, Candidates
-from tq.task import PENDING, PRIORITY_MAX
+from tq.model.task import PENDING, PRIORITY_MAX
 
 if TYPE_CHECKING:
     from tq.broker.machine.flow.tree import Leaf

@@ -11,8 +11,8 @@ from sys import intern
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.broker.machine.decoding import row_decoder
-from tq.retry import DEFAULT_RETRY, RetryPolicy
-from tq.task import COMPLETED, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters, FlowSpec
+from tq.model.retry import DEFAULT_RETRY, RetryPolicy
+from tq.model.task import COMPLETED, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.flow.keys import Key
@@ -389,6 +389,10 @@ class EndedRecord(NamedTuple):
     worker_id: str = ""
     token: int = 0
     started_ms: int = 0
+
+    @property
+    def dependencies(self) -> Sequence[bytes]:
+        return () if self.extras is None else self.extras[0]
 
     @property
     def unique_key(self) -> str:

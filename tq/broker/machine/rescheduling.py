@@ -9,9 +9,9 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import DUE
 from tq.broker.machine.workflows.waits import find_suspended
 from tq.errors import BadRequest, InvalidStatus, TqError
-from tq.ids import to_text
-from tq.limits import TIME_MS_MAX
-from tq.task import BLOCKED, STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.limits import TIME_MS_MAX
+from tq.model.task import BLOCKED, STATUS_OF_STATE
 
 
 def is_repeat(state: MachineState, extras: TaskExtras | None, command: ChangeTask) -> bool:

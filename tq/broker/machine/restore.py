@@ -25,6 +25,7 @@ from tq.broker.machine.records import (
     decode_retry_policy,
     extras_from_record,
 )
+from tq.broker.machine.references import REFERENCE_PREFIX, restore_reference
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import (
     DEFERRED_PREFIX,
@@ -39,7 +40,7 @@ from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer, Timers
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.machine.workflows.table import AGENDA_PREFIX
 from tq.broker.tables import Table
-from tq.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Attempt, Counters
+from tq.model.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Attempt, Counters
 
 RESTORE_ORDER = (
     Table.META,
@@ -65,6 +66,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         state.workflows.restore(*record)
     elif table is Table.META and key.startswith(OPTIONS_PREFIX):
         restore_declaration(state, record)
+    elif table is Table.META and key.startswith(REFERENCE_PREFIX):
+        restore_reference(state, *record)
     elif table is Table.META and key.startswith(STAGED_PREFIX):
         state.staged[record[0]] = record[1]
     elif table is Table.META and key.startswith(HISTORY_PREFIX):
@@ -243,12 +246,14 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield from state.workflows.agenda.items()
     yield from state.workflows.alarms.items()
     yield from sorted(state.staged.items())
+    yield from sorted(state.references.items())
     yield from state.declared.values()
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())
     yield from sorted(state.history.items())
     yield from sorted(state.flow.overrides.items())
+    yield from sorted(state.flow.weights.items())
     for key_id in sorted(state.flow.keys):
         yield key_id, state.flow.keys[key_id].record()
     for name, resize in sorted(state.flow.resizes.items()):

@@ -19,7 +19,7 @@ from tq.broker.machine.records import ALONE, ISOLATED, PREFETCHED, RESERVED, STA
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import EXPIRY
-from tq.task import EXPIRED, IN_PROGRESS, lease_ms
+from tq.model.task import EXPIRED, IN_PROGRESS, lease_ms
 
 ENTRY_LEASES_MAX = 1_000
 """From version 3, the leases that one entry grants. Ticks grant the rest."""

@@ -29,11 +29,11 @@ from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows.scheduled import add_run, has_started, is_run
 from tq.broker.tables import Table
 from tq.errors import BadRequest, ScheduleNotFound, TqError
-from tq.limits import SCHEDULE_BACKLOG_MAX, SCHEDULES_MAX
 from tq.messages import Changed, Done, ScheduleDeleted, ScheduleSpec, TaskRef
+from tq.model.limits import SCHEDULE_BACKLOG_MAX, SCHEDULES_MAX
+from tq.model.metadata import due_time_entry, with_entries
+from tq.model.task import PENDING
 from tq.protocol.schemas import schema_of
-from tq.task import PENDING
-from tq.task_metadata import due_time_entry, with_entries
 
 SCHEDULE_PREFIX = "schedule/"
 """Prefix of the META keys of schedules. They sort after the row that holds the version."""

@@ -15,7 +15,7 @@ from tq.broker.machine.candidates import Candidates
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ISOLATED, Lease
-from tq.task import OTHER_TYPES, Attempt
+from tq.model.task import OTHER_TYPES, Attempt
 
 NO_SESSION = "this session is closed; register again"
 

@@ -33,8 +33,8 @@ from tq.broker.tables import Table
 from tq.errors import TqError
 from tq.messages import Reply
 from tq.messages.declared import DeclaredOptions
-from tq.retry import RetryPolicy
-from tq.task import (
+from tq.model.retry import RetryPolicy
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,
@@ -86,6 +86,10 @@ class Archive(KvRows, Protocol):
 
     def member_result(self, seq: int) -> bytes:
         """Return the result of a completed task that is part of a workflow."""
+        ...
+
+    def result(self, seq: int) -> bytes | None:
+        """Return that of any completed task. Outside workflows, an empty result has no row."""
         ...
 
 
@@ -174,8 +178,10 @@ class MachineState:
         self.pauses: dict[str, Pause] = {}
         # Task id -> the tasks blocked on it, by id, in ascending order of `LiveTask.order`.
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
-        # Task id -> how many live tasks name it as a dependency, whether or not it has ended.
+        # Task id -> how often `references` or a live task's dependencies name it, ended or not.
         self.dependency_counts: dict[bytes, int] = {}
+        # By seq: the task whose large result, or whose member's, this one refers to.
+        self.references: dict[int, bytes] = {}
         # By task type, oldest first.
         self.declared: OrderedDict[str, Declaration] = OrderedDict()
         # Groups that may have become able to lease since the scheduler last ran.
@@ -503,8 +509,11 @@ class MachineState:
 
     def store_member_result(self, task: LiveTask, result: bytes) -> None:
         """Store a result that later commands may read."""
-        self.member_results[task.seq] = result
-        self.write(Table.RESULT, task.seq, result)
+        self.store_result(task.seq, result)
+
+    def store_result(self, seq: int, result: bytes) -> None:
+        self.member_results[seq] = result
+        self.write(Table.RESULT, seq, result)
 
     def find_result(self, seq: int) -> bytes:
         return self.member_results[seq] if seq in self.member_results else self.archive.member_result(seq)

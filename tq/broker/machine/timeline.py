@@ -16,8 +16,8 @@ from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.broker.tables import KV_TABLE
-from tq.limits import TIMELINE_ERROR_CHARS_MAX, TIMELINE_RECORDS_MAX
-from tq.task import BLOCKED
+from tq.model.limits import TIMELINE_ERROR_CHARS_MAX, TIMELINE_RECORDS_MAX
+from tq.model.task import BLOCKED
 
 _KEY = Struct(">2sQH")
 _PREFIX = b"\xffj"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.records import LiveTask, extras_from_record
+from tq.broker.machine.records import EndedRecord, LiveTask, extras_from_record
 from tq.broker.machine.state import MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import EXPIRY
 from tq.broker.machine.versions import UNSTARTED_FREES_KEY_VERSION
-from tq.broker.machine.workflows.rows import Durable
-from tq.task import CANCELLED, EXPIRED
+from tq.broker.machine.workflows.rows import Durable, WorkflowRows
+from tq.model.task import CANCELLED, EXPIRED
 
 
 def is_held(state: MachineState, held: UniqueKeyOwner) -> bool:
@@ -16,18 +16,22 @@ def is_held(state: MachineState, held: UniqueKeyOwner) -> bool:
         return True
     if held.until_ms <= state.clock_ms:
         return False
-    return state.version < UNSTARTED_FREES_KEY_VERSION or not _was_dropped_unstarted(state, held.task_id)
+    return keeps_key(state, state.workflows, state.find_ended(held.task_id))
 
 
-def _was_dropped_unstarted(state: MachineState, task_id: bytes) -> bool:
-    """A run that ends in a wait, or continues as new, leaves no attempt."""
-    record = state.find_ended(task_id)
+def keeps_key(state: MachineState, rows: WorkflowRows, record: EndedRecord | None) -> bool:
+    """Whether a task that has ended holds its key until the TTL has passed."""
     assert record is not None, "deleting a task frees its key"
+    return state.version < UNSTARTED_FREES_KEY_VERSION or not _was_dropped_unstarted(rows, record)
+
+
+def _was_dropped_unstarted(rows: WorkflowRows, record: EndedRecord) -> bool:
+    """A run that ends in a wait, or continues as new, leaves no attempt."""
     if record.state not in (CANCELLED, EXPIRED) or record.attempts:
         return False
     extras = extras_from_record(record.extras)
     assert extras is not None, "a task with a key has extras"
-    owner = state.workflows.owner(record.seq) if extras.is_owner else None
+    owner = rows.owner(record.seq) if extras.is_owner else None
     return not (extras.restarts or (isinstance(owner, Durable) and owner.has_reached_steps))
 
 

@@ -8,7 +8,7 @@ from itertools import islice
 
 from tq.broker.machine import isolation, parking
 from tq.broker.machine.exhaustion import FATAL_PREFIX
-from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, NO_CLOSURE, Closure, Key
+from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, FAIRNESS, NO_CLOSURE, Closure, Key
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import (
     ALONE,
@@ -25,10 +25,10 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.inboxes import names_of
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Durable, StepRecord
 from tq.broker.machine.workflows.waits import is_suspended
-from tq.ids import ID_BYTES, to_text
 from tq.messages.workflows import CALL, SLEEP
-from tq.parsing import format_rate
-from tq.task import (
+from tq.model.ids import ID_BYTES, to_text
+from tq.model.parsing import format_rate
+from tq.model.task import (
     ABANDONED_MS_MAX,
     BLOCKED,
     IN_PROGRESS,
@@ -142,6 +142,8 @@ def _why_in_workflow(state: MachineState, task: LiveTask, extras: TaskExtras) ->
         return f"{why}: its steps are being discarded, after any compensations below it have ended"
     if member is not None and not member.is_started:
         return f"waiting for its turn in {to_text(member.parent_id)}"
+    if isinstance(owner, Composite) and extras.missing > 1:
+        return _why_blocked(state, task)
     if isinstance(owner, Composite):
         failure = (
             f"; it will fail, because {owner.failure}" if owner.phase == RUNNING and owner.failure else ""
@@ -159,7 +161,12 @@ def _describe_wait(state: MachineState, step: StepRecord) -> str:
         call = f"waiting for the call {step.name!r}, task {to_text(step.child_id)}"
         if step.child_id not in state.live_tasks:
             return f"{call}, to stop and to be compensated"
+        child = state.live_tasks[step.child_id].extras
+        if child is not None and child.missing > 1 and child.dependencies:
+            call += f", which waits for task {to_text(child.dependencies[-1])}"
         return f"{call},{until}" if until else call
+    if step.kind == SLEEP and step.error:
+        return f"{step.error}; waiting{until} to try it again, in case new code is being deployed"
     if step.kind == SLEEP:
         return f"sleeping in {step.name!r}{until}"
     names = names_of(step)
@@ -253,6 +260,8 @@ def _why_held(state: MachineState, key: Key) -> str:
         return _why_closed(key, key.closure)
     role, name, text = key.id
     limit = f"the override of {role} {name!r}" if key.is_cap else f"{role} limit {name!r}"
+    if role == FAIRNESS:
+        limit = f"the override of queue {name!r}"
     held = f"held by {limit}" + (f", key {text!r}" if text else "")
     if key.is_full:
         full = f"{held}: {key.running} of {key.size.concurrency} running; it may start when one finishes"

@@ -14,7 +14,7 @@ from tq.broker.metrics.label_budget import SharedLabels
 from tq.broker.metrics.rendering import render_in_slices
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import BackendSamples, BackupSamples, HealthSamples, LogSamples, StoreSamples
-from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
+from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.telemetry.metrics_server import MetricsPage
 from tq.version import VERSION
 

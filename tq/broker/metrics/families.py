@@ -18,7 +18,7 @@ from tq.broker.metrics.samples import (
     QuotaSamples,
     StoreSamples,
 )
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.model.namespaces import DEFAULT_NAMESPACE
 
 NAMESPACE_LABEL = "tq_namespace"
 """Not `namespace`, which Kubernetes service discovery sets."""
@@ -199,7 +199,19 @@ def of_health(measures: HealthSamples) -> Iterator[Metric]:
         "tq_disk_sync_wait_seconds", "How long the oldest unfinished sync has waited.", measures.sync_wait_s
     )
     yield _gauge(
-        "tq_disk_slow", "1 while syncs are so slow that the node avoids leading.", measures.is_disk_slow
+        "tq_disk_slow", "1 while the disk is so slow that the node avoids leading.", measures.is_disk_slow
+    )
+    writes = measures.writes
+    yield _gauge("tq_store_backlog_bytes", "Committed rows that wait for the store.", writes.backlog_bytes)
+    yield _counters(
+        "tq_write_stall_seconds",
+        "Time for which writes had to wait for RocksDB's flushes and compactions.",
+        ("writes",),
+        {
+            ("large",): writes.behind_s,
+            ("store",): writes.store_stalled_s,
+            ("journal",): writes.journal_stalled_s,
+        },
     )
     yield _counter("tq_disk_read_errors", "Reads that failed with an I/O error.", measures.read_errors)
     yield _gauge(
@@ -291,7 +303,7 @@ def _counters(
     name: str,
     meaning: str,
     labels: tuple[str, ...],
-    values: Mapping[tuple[str, str], int] | Mapping[tuple[str], int],
+    values: Mapping[tuple[str, str], int] | Mapping[tuple[str], float],
 ) -> Metric:
     family = CounterMetricFamily(name, meaning, labels=labels)
     for key, value in values.items():

@@ -11,7 +11,7 @@ from operator import add
 from typing import TypeVar
 
 from tq.broker.metrics.samples import LABELS_MAX, OTHER, BackendSamples, Histogram
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.model.namespaces import DEFAULT_NAMESPACE
 
 LABELS_MIN = 5
 """A namespace may have this many labels, whatever the others have."""

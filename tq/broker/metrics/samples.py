@@ -165,6 +165,20 @@ class StoreSamples(NamedTuple):
     events: Mapping[str, int]
 
 
+class WriteProgress(NamedTuple):
+    """How the store and the journal keep up with their writers. The times are totals."""
+
+    backlog_bytes: int = 0
+    """The rows that wait for the store."""
+    stored_bytes: int = 0
+    behind_s: float = 0.0
+    """See `Backpressure`."""
+    journal_stalled_s: float = 0.0
+    store_stalled_s: float = 0.0
+    store_job: int | None = None
+    """See `DiskThread.running_job`."""
+
+
 class HealthSamples(NamedTuple):
     """A node's disk and clock. `clock_error_ms` is how far the machine's clock is ahead of log time."""
 
@@ -173,6 +187,7 @@ class HealthSamples(NamedTuple):
     is_corrupt: bool
     clock_error_ms: int
     read_errors: int = 0
+    writes: WriteProgress = WriteProgress()
 
 
 class BackupSamples(NamedTuple):

@@ -31,11 +31,11 @@ from pathlib import Path
 
 import msgpack
 
+from tq.broker.gc_freeze import run_tool
 from tq.broker.storage.data_dir import DataDir
 from tq.clock import SystemClock
-from tq.collector import run_tool
 from tq.errors import StoreDamaged, TqError
-from tq.object_stores import is_url
+from tq.object_stores.access import is_url
 
 # Each command imports only what it needs, because a restore starts this program several times.
 

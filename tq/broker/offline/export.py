@@ -13,10 +13,11 @@ from typing import Any, NamedTuple, cast
 from rocksdict import Cache, Rdict
 
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata, unpack_row
+from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine import kv_rows
 from tq.broker.machine.flow.keys import OVERRIDE_PREFIX
 from tq.broker.machine.namespaces import DEFAULT_NUMBER, NAMESPACES_KEY, NamespaceTable
-from tq.broker.machine.records import TaskExtras, decode_retry_policy, extras_from_record
+from tq.broker.machine.records import Member, TaskExtras, decode_retry_policy, extras_from_record
 from tq.broker.machine.schedules import SCHEDULE_PREFIX, Schedule, decode_schedule_spec
 from tq.broker.machine.workflows import rows as workflow_rows
 from tq.broker.rocksdb import rows
@@ -24,10 +25,10 @@ from tq.broker.rocksdb.integrity import open_verified
 from tq.broker.storage import data_dir, keys, rocks
 from tq.broker.tables import KV_TABLE, SHARED_TABLE_OF, Table
 from tq.errors import NamespaceNotFound, TqError
-from tq.ids import new_id, to_text
 from tq.messages.workflows import TASK, ErrorHandler
-from tq.protocol.schemas import schema_of
-from tq.task import (
+from tq.model.ids import new_id, to_text
+from tq.model.metadata import RESTARTS, earlier_restarts
+from tq.model.task import (
     BLOCKED,
     COMPLETED,
     DEAD_LETTER,
@@ -40,12 +41,14 @@ from tq.task import (
     FlowSpec,
     TaskSpec,
 )
-from tq.task_metadata import RESTARTS, earlier_restarts
-from tq.workflow import Call, Composite, Node, plan
+from tq.protocol.schemas import schema_of
+from tq.workflows.results import find_reference, reference_in
+from tq.workflows.tree import Call, Composite, Node, plan
 
 CACHE_BYTES = 64 * 1024**2
 RESULT_TTL_MS_MIN = 24 * 3600 * 1000
 """A recovered task's result is kept this long, so that a repeated recovery does not run it again."""
+_LOST_INPUT = "it undoes a cancelled child, whose result cannot be passed to it again"
 
 
 class Item(NamedTuple):
@@ -179,8 +182,15 @@ class _Reader:
                 "lost", members, text=f"the workflow had ended as {STATUS_OF_STATE[record.state]}"
             )
             return
+        spec, result = self._with_body(task), self._result(record.seq)
+        if reference_in(result) is not None:
+            yield self._item("lost", members, text="it had completed, but its result is too large to copy")
+            return
+        if record.state != COMPLETED and self._loses_input(task):
+            yield self._item("lost", members, text=_LOST_INPUT)
+            return
         self._unique_keys += self._unique_ttl_ms(task) > 0
-        spec, counters, progress = self._with_body(task), record.counters or NO_COUNTERS, ""
+        counters, progress = record.counters or NO_COUNTERS, ""
         if record.state != COMPLETED:  # a retry would not find its steps
             progress = self._progress(members)
             spec = self._with_restarts(spec, task, starts_over=bool(progress))
@@ -193,7 +203,7 @@ class _Reader:
             spec.task_type,
             record.state,
             spec.payload,
-            self._tables.get(Table.RESULT, keys.seq_key(record.seq)) or b"",
+            result,
             error,
             spec.queue,
             spec.priority,
@@ -223,7 +233,9 @@ class _Reader:
                 yield self._item("outside", members)
             return
         progress = self._progress(members)
-        if not _is_composite(task):
+        if self._loses_input(task):
+            yield self._item("lost", members, text=_LOST_INPUT)
+        elif not _is_composite(task):
             yield self._item("waiting", members, self._to_submit(task, starts_over=bool(progress)), progress)
         elif not self._workflows.composite(task.seq).missing:  # otherwise its submit was not acknowledged
             try:
@@ -232,6 +244,11 @@ class _Reader:
                 yield self._item("lost", members, text=error.text)
             else:
                 yield self._item("workflow", members, parts, progress)
+
+    def _loses_input(self, task: _Task) -> bool:
+        if _own_input(task) is None:
+            return False
+        return _is_composite(task) or find_reference(self._with_body(task).payload) is not None
 
     def _progress(self, members: list[_Task]) -> str:
         """Describe what a task, or a workflow with these members, would do again."""
@@ -321,7 +338,13 @@ class _Reader:
     def _with_body(self, task: _Task) -> TaskSpec:
         key = keys.seq_key(task.seq)
         metadata = unpack_metadata(self._tables.get(Table.EXTRA, key) if task.extras.has_metadata else None)
-        return task.spec._replace(payload=self._tables.get(Table.PAYLOAD, key) or b"", metadata=metadata)
+        payload = self._tables.get(Table.PAYLOAD, key) or b""
+        if (member := _own_input(task)) is not None:
+            payload = delivered_payload(task.spec.task_id, member, payload, self._result)
+        return task.spec._replace(payload=payload, metadata=metadata)
+
+    def _result(self, seq: int) -> bytes:
+        return self._tables.get(Table.RESULT, keys.seq_key(seq)) or b""
 
     def _live_task(self, seq: int, row: Any) -> _Task:
         """See `LiveTask.record`."""
@@ -371,6 +394,12 @@ class _Reader:
             yield Item("note", text=f"the override of the {row[0]} {row[1]!r}")
         if count := kv_rows.Totals.unpack(self._tables.get(KV_TABLE, kv_rows.TOTALS_ROW)).keys:
             yield Item("note", text=f"the key-value store, where Celery keeps results (keys: {count:,})")
+
+
+def _own_input(task: _Task) -> Member | None:
+    """Return the member row of a stopped call's compensation, which has no parent to pass its input."""
+    member = task.extras.member
+    return member if member is not None and member.input_seq and not member.parent_seq else None
 
 
 def _is_composite(task: _Task) -> bool:

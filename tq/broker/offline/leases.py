@@ -11,7 +11,7 @@ from tq.broker.machine.commands import CloseSession, Command, SettleTasks
 from tq.broker.machine.records import PREFETCHED, RESERVED
 from tq.broker.machine.state import MachineState
 from tq.messages import SettleItem
-from tq.task import Cause
+from tq.model.task import Cause
 
 SKIPPED_INDEXES = 1_000_000
 """The entry's distance from the backup's last one.

@@ -13,7 +13,7 @@ from tq.broker.offline.leases import SKIPPED_INDEXES, closing_commands
 from tq.broker.replication.journal import records
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.rocks import RocksStore
-from tq.object_stores import sync_paths
+from tq.object_stores.access import sync_paths
 
 
 class Replay:

@@ -23,7 +23,7 @@ from typing import NamedTuple, TypeAlias
 from tq.broker.backend import Peer, holds_up_reads, namespace_of, read_progress
 from tq.broker.shares import Shares
 from tq.errors import BrokerUnavailable, TqError
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.model.namespaces import DEFAULT_NAMESPACE
 
 SMALL_BYTES = 4 * 1024
 """Messages up to this size never wait for the account. Each connection may buffer this much."""

@@ -1,10 +1,15 @@
-"""Judges a node's disk by how long its syncs take. It does no I/O, so the simulator runs it too."""
+"""Judges a node's disk by how long its syncs take, and by how its store keeps up.
+
+It does no I/O, so the simulator runs it too.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
+
+from tq.broker.metrics.samples import WriteProgress
 
 SLOW_S, STALLED_S = 0.2, 2.0
 """The defaults. A cluster derives both from its election timeout."""
@@ -14,6 +19,11 @@ SLOW_SYNCS = 3
 """The disk turns slow once this many more syncs were slow than fast, and recovers in the same way."""
 IDLE_S = 2.0
 """A disk that has had no sync for this long needs a probe, or its condition would go unnoticed."""
+STORE_WINDOW_S = 10.0
+SLOW_BEHIND_S, RECOVERED_BEHIND_S = 5.0, 1.0
+"""The disk turns slow once large writes have waited this much of the window, at under SLOW_BYTES_PER_S."""
+STORE_STALLED_S = 10.0
+"""The longest that one job of the store may take. Its sync can have 64 MiB to write."""
 
 
 class DiskCondition(IntEnum):
@@ -45,6 +55,12 @@ class DiskWatch:
         self._syncs = self._syncs_seen = 0
         self._active_at = clock()
         self.is_slow = False
+        self.is_store_slow = False
+        self._progress: deque[tuple[float, WriteProgress]] = deque()
+        self._store_job: int | None = None
+        self._store_job_at = 0.0
+        self.store_waiting_s = 0.0
+        """How long the store's job in progress has been seen to run."""
         self.is_corrupt = False
         """Set by whoever has read a bad checksum."""
         self.is_unreadable = False
@@ -60,19 +76,20 @@ class DiskWatch:
     def allowance_s(self, size: int) -> float:
         """The further time that the next sync may take for its data before it counts as stalled.
 
-        The previous sync's data counts too, since this one may wait behind its write to the store.
+        The previous sync's data counts too, since this one shares the disk with its write to the store.
         """
         return (self._last_size + size) / SLOW_BYTES_PER_S
 
     @property
     def condition(self) -> DiskCondition:
-        if self._queued and self.waiting_s >= self._stalled_s + self._queued[0][1]:
+        is_sync_late = self._queued and self.waiting_s >= self._stalled_s + self._queued[0][1]
+        if is_sync_late or self.store_waiting_s >= max(STORE_STALLED_S, self._stalled_s):
             return DiskCondition.STALLED
         if self.is_corrupt:
             return DiskCondition.CORRUPT
         if self.is_unreadable:
             return DiskCondition.UNREADABLE
-        return DiskCondition.SLOW if self.is_slow else DiskCondition.GOOD
+        return DiskCondition.SLOW if self.is_slow or self.is_store_slow else DiskCondition.GOOD
 
     def needs_probe(self) -> bool:
         """Ask about once a second."""
@@ -97,6 +114,22 @@ class DiskWatch:
             self._set_slow_syncs(min(self._slow_syncs + 1, SLOW_SYNCS))
         elif self._slow_syncs:
             self._set_slow_syncs(self._slow_syncs - 1)
+
+    def record_progress(self, progress: WriteProgress) -> None:
+        """Judge the work that no commit waits for. Call it about once a second."""
+        now = self._clock()
+        if progress.store_job is None or progress.store_job != self._store_job:
+            self._store_job, self._store_job_at = progress.store_job, now
+        self.store_waiting_s = now - self._store_job_at
+        self._progress.append((now, progress))
+        while now - self._progress[0][0] > STORE_WINDOW_S:
+            self._progress.popleft()
+        _, oldest = self._progress[0]
+        behind_s = progress.behind_s - oldest.behind_s
+        is_long = behind_s >= (RECOVERED_BEHIND_S if self.is_store_slow else SLOW_BEHIND_S)
+        self.is_store_slow = (
+            is_long and progress.stored_bytes - oldest.stored_bytes < behind_s * SLOW_BYTES_PER_S
+        )
 
     def mark_slow(self) -> None:
         """Count the disk as slow at once, until its syncs prove otherwise."""

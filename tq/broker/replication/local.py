@@ -92,10 +92,8 @@ class LocalLog:
         self._in_flight = (index, data, future)
         if self._relaxed_ms is not None:
             self._disk.call(self._journal.write, self._written)
-        elif self._syncer.suits_loop(len(data)):
-            self._written(self._sync_on_loop())
         else:
-            self._syncer.sync_on_thread(len(data), self._written)
+            self._sync(len(data))
         return future
 
     def release(self, upto: int) -> None:
@@ -144,12 +142,16 @@ class LocalLog:
         # A power loss in relaxed mode left the store ahead of the journal. Continue from the store's index.
         journal.reset(EntryId(after, TERM, 0))
 
-    def _sync_on_loop(self) -> Exception | None:
+    def _sync(self, entry_bytes: int) -> None:
         try:
-            self._syncer.sync_on_loop()
+            is_synced = self._syncer.sync_on_loop(entry_bytes)
         except Exception as error:  # noqa: BLE001 - `_written` reports it, as it does for the disk thread
-            return error
-        return None
+            self._written(error)
+            return
+        if is_synced:
+            self._written(None)
+        else:
+            self._syncer.sync_on_thread(entry_bytes, self._written)
 
     def _written(self, result: object) -> None:
         """Continue on the loop after the write has succeeded or failed."""

@@ -15,6 +15,7 @@ from tq.broker.rocksdb.options import (
     family_options,
     fit_small_disk,
     is_on_small_disk,
+    size_thread_pools,
 )
 from tq.broker.rocksdb.wal_reader import end_of_records
 from tq.errors import StoreDamaged
@@ -44,6 +45,7 @@ def open_rdict(
     if is_on_small_disk(path):
         for each in (options, *by_family.values()):
             fit_small_disk(each)
+    size_thread_pools()
     tries = 0
     while True:
         try:

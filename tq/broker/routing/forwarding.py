@@ -31,8 +31,8 @@ from tq.messages import (
     Request,
     Watch,
 )
+from tq.model.task import TaskSpec
 from tq.protocol.operations import Idempotency, Route, requests_where, wait_ms_of
-from tq.task import TaskSpec
 
 IDEMPOTENT_WRITES = requests_where(
     lambda op: op.idempotency is Idempotency.SAFE_WRITE and op.route is not Route.SESSION

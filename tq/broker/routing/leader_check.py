@@ -25,8 +25,8 @@ from tq.messages import (
     Request,
     TransferLeadership,
 )
+from tq.model.task import TaskSpec
 from tq.protocol.operations import Route, requests_where
-from tq.task import TaskSpec
 
 NODE_LOCAL = requests_where(lambda op: op.route is Route.LOCAL)
 """Requests that any node handles itself."""

@@ -26,7 +26,7 @@ from tq.broker.routing.peer_client import PeerClients
 from tq.broker.routing.stats_relay import StatsRelay
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import ListNamespaces, Namespaces, Reply
-from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
+from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 
 CATCH_UP_POLL_SECONDS, CATCH_UP_POLLS_MAX = 0.02, 100
 """How long a follower waits to apply the creation of a namespace that the leader has."""

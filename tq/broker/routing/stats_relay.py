@@ -12,10 +12,10 @@ from tq.broker.events import EventBus, Fields
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
 from tq.errors import TqError
-from tq.ids import to_text
 from tq.json_views import Document
 from tq.json_views.stats import STATS, latest_minute
 from tq.messages import GetSeries, GetStats, ListWorkers, Reply, Series, Stats, Workers, WorkerView
+from tq.model.ids import to_text
 
 RELAY_SECONDS = 1.0
 

@@ -7,9 +7,9 @@ from itertools import islice
 
 from tq.broker.backend import Peer, ReplyCallback
 from tq.errors import TqError
-from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import Push, Reply, TaskEnded, Watch, Watching
-from tq.task import TaskView
+from tq.model.limits import BATCH_ITEMS_MAX
+from tq.model.task import TaskView
 
 
 class ForwardedWatches:

@@ -1,4 +1,4 @@
-"""A single thread for blocking disk I/O, which keeps it off the event loop.
+"""A thread for blocking disk I/O, which keeps it off the event loop. The journal and the store each have one.
 
 Jobs run in submission order, so a sync covers every earlier write. A round trip costs about 30 microseconds,
 a third of `run_in_executor`, and finished jobs share one wake-up of the loop. Both matter at thousands of
@@ -21,7 +21,7 @@ Done = Callable[[Any], None]
 """Takes the job's result, or the exception it raised."""
 
 JOBS_MAX = 10_000
-"""Callers keep one entry and a few syncs in flight, so reaching this limit is a bug."""
+"""Callers keep one entry, a few syncs or a bounded backlog in flight, so reaching this is a bug."""
 LATE_SECONDS = 1.5
 """A job that blocks the loop is reported after one to two of these intervals."""
 
@@ -31,8 +31,19 @@ _log = get_logger("broker")
 class DiskThread:
     """Runs jobs in FIFO order on a dedicated thread. Call all methods on the event loop."""
 
-    def __init__(self, loop: AbstractEventLoop, on_fatal: Callable[[BaseException], None]) -> None:
-        """`on_fatal` gets any exception from a `run` job, on the loop, and should stop the process."""
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        on_fatal: Callable[[BaseException], None],
+        *,
+        name: str = "tq-disk",
+        beside: DiskThread | None = None,
+    ) -> None:
+        """`on_fatal` gets any exception from a `run` job, on the loop, and should stop the process.
+
+        beside: another thread on the same disk, whose jobs could make a sync on the loop slow.
+        """
+        self._beside = beside
         self._loop = loop
         self._on_fatal = on_fatal
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Done | None] | None] = SimpleQueue()
@@ -43,12 +54,17 @@ class DiskThread:
         self._blocking: object | None = None
         """Identifies the call of `run_on_loop` that is in progress."""
         self._stopped: Future[None] | None = None
-        self._thread = Thread(target=self._work, name="tq-disk")
+        self._thread = Thread(target=self._work, name=name)
 
     @property
     def is_idle(self) -> bool:
-        """Whether every job has run. It stays true until the loop queues another."""
-        return self._jobs_run == self._jobs_queued
+        """Whether every job has run, also `beside`. It stays true until the loop queues another."""
+        return self._jobs_run == self._jobs_queued and (self._beside is None or self._beside.is_idle)
+
+    @property
+    def running_job(self) -> int | None:
+        """The number of the job in progress, or None. One that does not change shows a stall."""
+        return None if self._jobs_run == self._jobs_queued else self._jobs_run
 
     def start(self) -> None:
         self._thread.start()
@@ -61,12 +77,12 @@ class DiskThread:
         """Queue a job; `done` is called on the loop with its result or exception."""
         self._put(job, done)
 
-    def run_on_loop(self, job: Callable[[], object]) -> None:
+    def run_on_loop(self, job: Callable[[], Result]) -> Result:
         """Run a job now, which saves two thread switches. The thread must be idle, and reports a stall."""
         assert self.is_idle, "jobs must not overlap"
         self._blocking = object()
         try:
-            job()
+            return job()
         finally:
             self._blocking = None
 

@@ -22,7 +22,7 @@ from tq.broker.storage.data_dir import (
 )
 from tq.clock import Clock
 from tq.errors import StoreDamaged
-from tq.ids import new_id, to_text
+from tq.model.ids import new_id, to_text
 
 QUARANTINE_PREFIX = "damaged-"
 QUARANTINES_MAX = 2

@@ -3,7 +3,7 @@
 The contract, checked by `tests/integration/conformance`:
 - `write` is atomic across tables and visible to the next read, but not durable until `sync` returns.
 - Batches become durable in order: after a crash the store holds a prefix of them.
-- Only the disk thread calls `write`, `sync` and `checkpoint`. Any thread may read.
+- Only the store's thread calls `write`, `sync` and `checkpoint`, which may block. Any thread may read.
 - Corruption raises StoreDamaged with its location, and is never reported as a missing key.
 - A failed write or sync raises OSError, as does every later one. The process is expected to stop.
 """

@@ -7,9 +7,9 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from tq import BadRequest, Client
-from tq.app.connection import AppConnection, ConnectionSettings
+from tq.app.framework.sending import AppConnection, ConnectionSettings
 from tq.integrations.broker_url import BrokerUrl, parse_broker_url
-from tq.parsing import Location, parse_location
+from tq.model.parsing import Location, parse_location
 
 ENDPOINTS_MAX = 64
 """Distinct URLs whose clients are kept."""

@@ -8,10 +8,9 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
-from tq import App, BadRequest, DecryptionFailed, Priority, Task, TaskNotFound, ids
-from tq.app.plain_sends import note_plain_send
-from tq.app.submitter import Prepared
-from tq.app.values.stored import from_stored, to_stored
+from tq import App, BadRequest, DecryptionFailed, Priority, Task, TaskNotFound
+from tq.app.framework.sending import Prepared, from_stored, note_plain_send, to_stored
+from tq.client.task import without_omissions
 from tq.integrations.django import results
 from tq.integrations.django.app_backend import AppBackend
 from tq.integrations.django.project import app_for, app_path, project_app
@@ -19,6 +18,7 @@ from tq.integrations.django.results import DjangoTask, TaskResult
 from tq.integrations.django.tasks_api import BaseTaskBackend, checked_task_class, result_missing, send_signal
 from tq.integrations.django.transactions import after_commit, has_outbox, submit_on_commit
 from tq.integrations.outbox.rows import decode
+from tq.model import ids
 
 DEFAULT_OPTIONS: dict[str, Any] = {"URL": None, "ON_COMMIT": True, "MAX_RETRIES": 0, "TIMEOUT": "30d"}
 
@@ -77,7 +77,7 @@ class Backend(BaseTaskBackend, AppBackend):
             max_retries=self._options["MAX_RETRIES"],
             metadata=results.metadata_of(result),
         )
-        call: Prepared[bytes] = Prepared(submitted._without_omissions(), is_raw=True)
+        call: Prepared[bytes] = Prepared(without_omissions(submitted.spec_with(b"")), is_raw=True)
         note_plain_send(task.module_path)
         call._run_hooks(app._send_hooks)
         if self._options["ON_COMMIT"]:

@@ -7,8 +7,7 @@ from contextlib import suppress
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import Error, close_old_connections, connections, reset_queries
 
-from tq.app.context import TaskContext
-from tq.app.middleware import AsyncCall, SyncCall
+from tq.app.framework.running import AsyncCall, SyncCall, TaskContext
 
 
 def clean_connections(call: SyncCall, context: TaskContext) -> object:

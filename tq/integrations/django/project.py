@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 from tq import App, BadRequest, Encryption, Offload
 from tq.integrations.broker_url import parse_broker_url
 from tq.integrations.django.app_backend import AppBackend
-from tq.parameters import Parameters
+from tq.model.parameters import Parameters
 
 SHARED_APP_PATH = "tq.integrations.django:app"
 

@@ -14,10 +14,10 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from tq import BadRequest, Cause, Priority, State, TaskInfo
-from tq.app.hints import without_cure
-from tq.app.values.stored import ValueOwner, from_stored
+from tq.app.framework import without_cure
+from tq.app.framework.sending import ValueOwner, from_stored
 from tq.integrations.django.tasks_api import base, is_task, loaded
-from tq.task import Attempt
+from tq.model.task import Attempt
 
 BACKEND_KEY = "django_backend"
 """The metadata entry that holds the alias in TASKS."""

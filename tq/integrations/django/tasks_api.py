@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured
 
-from tq.app.hints import warn_once
+from tq.app.framework import warn_once
 
 PACKAGES = ("django.tasks", "django_tasks")
 _JSON_MODULES = {"django.tasks": "django.utils.json", "django_tasks": "django_tasks.utils"}

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tq import App, Client, TqError
-from tq.app.submitter import Prepared
-from tq.namespaces import DEFAULT_NAMESPACE
-from tq.parsing import namespace_in
+from tq.app.framework.sending import Prepared
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.parsing import namespace_in
 
 ASK_TIMEOUT_S = 0.9
 ASK_AGAIN_S = 30.0

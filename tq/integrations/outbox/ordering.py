@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 from typing import NamedTuple
 
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 
 
 class Key(NamedTuple):

@@ -25,12 +25,12 @@ from tq import (
     TqError,
     Unsupported,
 )
-from tq.app.hints import warn_once
+from tq.app.framework import warn_once
 from tq.integrations.outbox.namespaces import Selection, describe
 from tq.integrations.outbox.ordering import NO_KEYS, Entry, Key, Keys, Scan, Status, waiting_rows
 from tq.integrations.outbox.rows import Row, decode, keys_in
-from tq.namespaces import DEFAULT_NAMESPACE
-from tq.parsing import Duration, duration_s
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.parsing import Duration, duration_s
 
 BATCH_ROWS_MAX = 500
 BATCH_BYTES_MAX = 4 * 1024 * 1024

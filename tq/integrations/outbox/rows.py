@@ -6,10 +6,11 @@ from typing import Any, Protocol, get_args, get_type_hints
 
 import msgpack
 
-from tq import BadRequest, Task, ids
+from tq import BadRequest, Task
 from tq.client.chunking import validation_problem
 from tq.integrations.outbox.ordering import NO_KEYS, Keys, keys_of
-from tq.task import TaskSpec
+from tq.model import ids
+from tq.model.task import TaskSpec
 
 
 class Row(Protocol):

@@ -52,7 +52,7 @@ from pydantic_ai.output import OutputContext
 from pydantic_ai.tools import AgentDepsT
 
 import tq
-from tq.app.control import Misconfigured, mark_unserializable
+from tq.app.framework.running import Misconfigured, mark_unserializable, running_task
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.approvals import PendingCalls, SignalWaiter
 from tq.integrations.pydantic_ai.changed_deps import DepsCheckingToolset
@@ -267,7 +267,7 @@ class _StepBackend(JournalCallableOperationBackend[None]):
             if isinstance(operation_id, ModelRequestId) and run.is_at_own_level:
                 await run.answer.before_request()
                 operation.prompt_digest, run.prompt_digest = run.prompt_digest, None
-            with run.resuming(), tq.current()._durable().side_checks.comparing_result():
+            with run.resuming(), running_task(tq.current()).durable().side_checks.comparing_result():
                 result, used = await tq.current().astep(run.model_step(name), operation.run)
                 if operation.prompt_digest is not None:
                     run.on_first_response(operation.prompt_digest, used)

@@ -23,7 +23,7 @@ from pydantic_ai.messages import (
 )
 
 import tq
-from tq.app.control import Misconfigured, marked_outcome
+from tq.app.framework.running import Misconfigured, marked_outcome
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.saved_runs import SavedRun
 

@@ -14,6 +14,7 @@ import re
 from collections.abc import Sequence
 
 import tq
+from tq.app.framework.running import running_task
 from tq.integrations.pydantic_ai import runs
 from tq.messages.workflows import STEP
 
@@ -90,9 +91,10 @@ class GivenAnswer:
     async def _park_if_used(self, change: str) -> None:
         ctx = tq.current()
         later = {ctx.step_prefix + name for name in self._later_names()}
-        if ctx.steps is not None and ctx.steps.checker.may_contradict(later):
+        steps = running_task(ctx).steps
+        if steps is not None and steps.checker.may_contradict(later):
             name, text = runs.step_name(f"{self._agent}__answer"), f"the agent {self._agent!r} {change}"
-            await ctx.steps.aperform(STEP, name, ctx.steps.checker.check_agent_output, later, text)
+            await steps.aperform(STEP, name, steps.checker.check_agent_output, later, text)
 
     def _later_names(self) -> list[str]:
         """Return the steps after its last request, without its own, such as the tools of its last turn."""

@@ -21,7 +21,7 @@ from pydantic_ai import (
 )
 
 from tq.integrations.pydantic_ai.saved_runs import SAVED_RUN
-from tq.limits import STEPS_MAX
+from tq.model.limits import STEPS_MAX
 
 
 class ListingToolset(WrapperToolset[Any]):

@@ -12,7 +12,7 @@ from uuid import UUID, uuid5
 from weakref import WeakKeyDictionary
 
 import tq
-from tq.task import NAME_CHARS_MAX
+from tq.model.task import NAME_CHARS_MAX
 
 DIGEST_CHARS = 16
 

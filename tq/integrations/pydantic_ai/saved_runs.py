@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 from pydantic_ai import RunContext
 
 import tq
+from tq.app.framework.running import running_task
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.changed_prompts import NumberedRuns, digest_of_prompt, numbered_runs
 from tq.integrations.pydantic_ai.given_answers import REPEATED_RUN, GivenAnswer
@@ -69,13 +70,15 @@ class SavedRun:
     def resuming(self) -> AbstractContextManager[None]:
         """Let a run that had failed go on, although the task caught the failure and saved later runs."""
         ctx = tq.current()
-        is_behind = ctx.steps is not None and ctx.steps.checker.has_unreplayed_steps
+        steps = running_task(ctx).steps
+        is_behind = steps is not None and steps.checker.has_unreplayed_steps
         return ctx.optional_steps() if self._has_failed and is_behind else nullcontext()
 
     def has_had_second_run(self) -> bool:
         """For the first run without a `run_id`: whether an earlier attempt came to a request of the next."""
         ctx, ending = tq.current(), self._suffix + runs.numbered_suffix(2)
-        failed = () if ctx.steps is None else ctx.steps.replay.history.failed_steps
+        steps = running_task(ctx).steps
+        failed = () if steps is None else steps.replay.history.failed_steps
         names = [*self._saved, *(name.removeprefix(ctx.step_prefix) for name in failed)]
         return any(name.startswith(f"{self.agent}__") and name.endswith(ending) for name in names)
 
@@ -145,7 +148,8 @@ def _withdrawn_after(requests: Set[str]) -> list[str]:
     """Return the steps at this level that follow all these saved ones, and whose failure a retry withdrew."""
     ctx, found = tq.current(), []
     prefix = ctx.step_prefix
-    for step in () if ctx.steps is None else reversed(ctx.steps.replay.saved.values()):
+    steps = running_task(ctx).steps
+    for step in () if steps is None else reversed(steps.replay.saved.values()):
         if step.kind == STEP and step.name.startswith(prefix):
             name = step.name.removeprefix(prefix)
             if step.state == WAITING and not step.is_cancelled:

@@ -8,7 +8,6 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Any, Self
 
-from tq import ids
 from tq.errors import BadRequest
 from tq.integrations.rustq.aio_runner import Runner
 from tq.integrations.rustq.engine import (
@@ -26,8 +25,9 @@ from tq.integrations.rustq.options import DEFAULT_OPTIONS, DEFAULT_WORKER, JobOp
 from tq.integrations.rustq.plugins import engine_of, job_types
 from tq.integrations.rustq.results import decode_result
 from tq.integrations.rustq.storage import JobStorage
-from tq.parsing import Duration, duration_s
-from tq.task import NAME_CHARS_MAX
+from tq.model import ids
+from tq.model.parsing import Duration, duration_s
+from tq.model.task import NAME_CHARS_MAX
 
 CALL_SECONDS = 30.0
 """Default timeout of `add`, long enough to cover a RabbitMQ restart."""

@@ -15,8 +15,8 @@ from types import UnionType
 from typing import Any, Union, get_args, get_origin
 from uuid import UUID
 
-from tq.app.hints import warn_once
-from tq.app.values.classes import ValueTypes, function_hints, signature_of, underlying
+from tq.app.framework import warn_once
+from tq.app.framework.annotations import JsonArguments, ValueTypes, function_hints, signature_of, underlying
 from tq.errors import BadRequest
 from tq.integrations.rustq.serde_input import from_serde
 
@@ -53,8 +53,6 @@ class AnnotationDecoder:
             warn_once(f"{label} gets plain JSON, not {hint!r}; put the value in a dataclass, or pass decode=")
         if not records or _accepts_any_object(hint):
             return partial(from_serde, hint) if _mentions(hint, (bytes, bytearray)) else None
-        from tq.app.values.json_arguments import JsonArguments  # deferred: only typed handlers need it
-
         arguments = JsonArguments(function, ValueTypes([function], {}), ignores_unknown_fields=True)
         convert = partial(_convert_serde, partial(arguments.convert_parameter, parameter.name), hint)
         if all(hasattr(cls, _TYPED_DICT_MARK) for cls in records):

@@ -8,8 +8,8 @@ from enum import StrEnum
 from typing import Self
 
 from tq.errors import BadRequest
-from tq.parsing import Duration, duration_ms
-from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, EXPONENTIAL, FIXED, RetryPolicy
+from tq.model.parsing import Duration, duration_ms
+from tq.model.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, EXPONENTIAL, FIXED, RetryPolicy
 
 DELAY_MS_CAP = 2**32 - 1
 """RabbitMQ's maximum TTL, 49 days. tq caps longer delays; rustq truncates them to 32 bits."""

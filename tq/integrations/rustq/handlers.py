@@ -15,7 +15,7 @@ from tq.errors import BadRequest
 from tq.integrations.rustq.annotations import AnnotationDecoder
 from tq.integrations.rustq.job import Job
 from tq.integrations.rustq.results import encode_result
-from tq.task import NAME_CHARS_MAX
+from tq.model.task import NAME_CHARS_MAX
 
 Decode: TypeAlias = Callable[[Any], Any]
 """Converts the JSON value to the handler's argument. An exception dead-letters the job."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from tq.errors import BadRequest
 from tq.integrations.rustq.backoff import DEFAULT_BACKOFF, BackoffStrategy
 from tq.integrations.rustq.serde import dumps, encode
-from tq.task import NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
+from tq.model.task import NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 
 DOCUMENT_BYTES_MAX = 5 * PAYLOAD_BYTES_MAX
 """The payload is an array of numbers, which takes up to four characters per byte."""

@@ -15,7 +15,6 @@ from typing import NamedTuple, TypeVar
 from aiormq import spec
 from aiormq.channel import Channel
 
-from tq import ids
 from tq.client.chunking import validation_problem
 from tq.client.task import Task
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge, Unsupported
@@ -30,9 +29,10 @@ from tq.integrations.rustq.rabbitmq.connection import (
     guarded,
 )
 from tq.integrations.rustq.storage import JobStorage, with_defaults
-from tq.limits import TIME_MS_MAX
-from tq.retry import DELAY_MS_MAX
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, RETRIES_MAX, TIMEOUT_MS_MAX, EndedTask
+from tq.model import ids
+from tq.model.limits import TIME_MS_MAX
+from tq.model.retry import DELAY_MS_MAX
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, RETRIES_MAX, TIMEOUT_MS_MAX, EndedTask
 
 ID_SPACE = uuid.UUID("6f6b8a52-7c1d-5d1e-9a40-7471727573ff")
 """UUIDv5 namespace for job ids that are not UUIDs."""

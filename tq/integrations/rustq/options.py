@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from tq.app.hints import warn_once
+from tq.app.framework import warn_once
 from tq.client.task import PriorityLike, priority_number
 from tq.errors import BadRequest
 from tq.integrations.rustq.backoff import DEFAULT_BACKOFF, DELAY_MS_CAP, BackoffStrategy
-from tq.parsing import Duration, duration_ms
-from tq.task import RETRIES_MAX, TIMEOUT_MS_MAX, Priority
+from tq.model.parsing import Duration, duration_ms
+from tq.model.task import RETRIES_MAX, TIMEOUT_MS_MAX, Priority
 
 DEFAULT_RETRIES = 3
 CONCURRENCY_MAX = 10_000

@@ -19,7 +19,7 @@ from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
 from tq.integrations.rustq import redis_scripts
 from tq.integrations.rustq.job import BadJob, Job, JobStatus, from_json
 from tq.integrations.rustq.storage import CRASHES_MAX, HOLD_MS, LEASE_MS, Claim, End, Entry, Trace, Verdict
-from tq.urls import check_url, parse_redis_url
+from tq.model.urls import check_url, parse_redis_url
 
 CONNECTIONS_MAX = 16
 SOCKET_SECONDS = 10.0

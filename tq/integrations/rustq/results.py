@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tq.app.hints import warn_once
+from tq.app.framework import warn_once
 from tq.integrations.rustq import serde
 from tq.integrations.rustq.job import BadJob, cut
 

@@ -9,7 +9,7 @@ from functools import lru_cache
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, TypeVar, Union, get_args, get_origin
 
-from tq.app.values.classes import class_hints
+from tq.app.framework.annotations import class_hints
 
 CLASSES_REMEMBERED_MAX = 1_024
 _NUMBER_LISTS = (Any, object, list, list[int], list[Any], Sequence[int])

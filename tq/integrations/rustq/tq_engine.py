@@ -6,13 +6,10 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, cast
 
-from tq import ids
-from tq.app.app import App
-from tq.app.control import Fatal
-from tq.client.aio import AsyncClient
+from tq import App, Fatal
+from tq.client.aio.client import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.task import Task
-from tq.credentials import optional_key
 from tq.errors import BadRequest, BrokerUnavailable, TaskNotFound, Unsupported
 from tq.integrations.rustq.backoff import BackoffStrategy
 from tq.integrations.rustq.engine import EngineOptions, NewJob, WorkerMetrics
@@ -22,8 +19,10 @@ from tq.integrations.rustq.names import names_of
 from tq.integrations.rustq.options import JobOptions, WorkerOptions
 from tq.integrations.rustq.results import encode_result
 from tq.integrations.rustq.storage import JobStorage
-from tq.parsing import duration_s, parse_location
-from tq.task import TIMEOUT_MS_MAX, State
+from tq.model import ids
+from tq.model.credentials import optional_key
+from tq.model.parsing import duration_s, parse_location
+from tq.model.task import TIMEOUT_MS_MAX, State
 from tq.worker.embedded import EXIT_OK, EXIT_REFUSED, ConnectOptions, Worker
 from tq.worker.embedded import WorkerOptions as RuntimeOptions
 

@@ -16,10 +16,9 @@ from sqlalchemy import Connection, Engine, MetaData, Table, event
 from sqlalchemy.orm import Session, object_session, registry, scoped_session
 from sqlalchemy.util import await_only
 
-from tq import App, BadRequest, Handle
-from tq.app.hints import warn_once
-from tq.app.submitter import Prepared, check_calls
-from tq.app.values.object_store import in_thread
+from tq import App, BadRequest, Handle, Task
+from tq.app.framework import warn_once
+from tq.app.framework.sending import Prepared, check_calls, in_thread
 from tq.integrations.outbox.namespaces import label_for, owner_of
 from tq.integrations.outbox.ordering import Scan
 from tq.integrations.outbox.relay import PAUSE_S, Pauses, poll_interval_s
@@ -29,7 +28,7 @@ from tq.integrations.sqlalchemy.relay import CommitRelay, Relay, ask_namespace
 from tq.integrations.sqlalchemy.sessions import SessionRows, sync_session_of, watch_sessions
 from tq.integrations.sqlalchemy.storage import log
 from tq.integrations.sqlalchemy.table import define_table
-from tq.parsing import Duration
+from tq.model.parsing import Duration
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
@@ -104,7 +103,7 @@ class Outbox:
             raise BadRequest(f"outbox.send needs a call such as f.prepare(42), not a {type(call).__name__}")
         check_calls(self._app, [call], "outbox.send")
         call._run_hooks(self._app._send_hooks)
-        row = self._row_class(**columns_of(call.draft))
+        row = self._row_class(**columns_of(Task.from_spec(call.draft)))
         row.large_call = None if call.upload is None else call
         row.app, row.encoded, row.send_number = owner_of(call, self._app), row.spec, next(_send_numbers)
         handle_class = AwaitableHandle if hasattr(session, "aclose") else Handle

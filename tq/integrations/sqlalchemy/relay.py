@@ -24,7 +24,7 @@ from tq.integrations.outbox.ordering import Scan, Status
 from tq.integrations.outbox.relay import BATCH_ROWS_MAX, BaseRelay, Destination, Pauses, fitting, submit_rows
 from tq.integrations.sqlalchemy.storage import is_autocommit, log
 from tq.integrations.sqlalchemy.table import MYSQL_DIALECTS, now
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 
 DELETE_ROWS_MAX = 400
 """Each binds two values, and SQLite before 3.32 allows 999."""

@@ -18,8 +18,8 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.mysql import LONGBLOB
 
-from tq.limits import NAMESPACE_CHARS_MAX
-from tq.task import NAME_CHARS_MAX
+from tq.model.limits import NAMESPACE_CHARS_MAX
+from tq.model.task import NAME_CHARS_MAX
 
 MYSQL_DIALECTS = ("mysql", "mariadb")
 UUID_CHARS = 36

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tq.app.context import TaskContext
-from tq.app.definition import Definition
+from tq.app.running import RunningTask
+from tq.app.tasks.definition import Definition
 from tq.clock import Clock
 from tq.messages import Delivery
-from tq.task import lease_ms
-from tq.worker.attempt import RELEASED, TIMEOUT, AttemptResult, RunningAttempt, as_stored
-from tq.worker.batches.envelope import pack_batch, unpack_results
+from tq.model.task import lease_ms
+from tq.worker.attempt import RunningAttempt
 from tq.worker.batches.splitting import BatchSplitter
+from tq.worker.calls.envelope import pack_batch, unpack_results
 from tq.worker.link.heartbeat import HeartbeatSender
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.worker_session import WorkerSession
+from tq.worker.results import RELEASED, TIMEOUT, AttemptResult, as_stored
 from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
 
 _NOT_TIMED_OUT = AttemptResult(RELEASED, error="another item of its batch timed out", delay_ms=0)
@@ -40,7 +41,7 @@ class BatchAttempt(RunningAttempt):
         """Takes its items from `splitter`, which keeps any that must run again. `on_end` gets its time."""
         items = splitter.take()
         delivery, now_ms = pack_batch(items), clock.monotonic_ms()
-        context = TaskContext(delivery, _ItemReporter(items, session.heartbeats), clock, now_ms)
+        context = RunningTask(delivery, _ItemReporter(items, session.heartbeats), clock, now_ms)
         super().__init__(delivery, definition, context, now_ms, session)
         self.key = (items[0].task_id, items[0].token)
         self.items = items
@@ -53,14 +54,14 @@ class BatchAttempt(RunningAttempt):
     def leases(self) -> list[LeaseKey]:
         return [(item.task_id, item.token) for item in self.items]
 
-    def settle(self, result: AttemptResult, took_ms: int, reporter: AttemptReporter) -> None:
+    def settle(self, result: AttemptResult, took_ms: int, reporter: AttemptReporter) -> None:  # type: ignore[override]
         """Report and settle each item as a task of its own."""
         result = result._replace(logs=reporter.logs_to_keep(self, result))
         name, session = self.definition.name, self.session
         for item, own in self.splitter.record(*self._item_results(result, took_ms)):
             reporter.report_item(name, item, own.cause, took_ms)
             if own.cause in FAILURE_VERBS:
-                context = TaskContext(item, session.heartbeats, self._clock, self.started_ms)
+                context = RunningTask(item, session.heartbeats, self._clock, self.started_ms)
                 reporter.report_failure(name, context, own, took_ms)
             session.settle((item.task_id, item.token), as_stored(own, self.definition))
         reporter.report_batch(self, result, took_ms)

@@ -6,12 +6,13 @@ from collections import deque
 from collections.abc import Container, Iterable
 from math import inf
 
-from tq.app.batch_policy import BatchPolicy
+from tq.app.tasks.batch_policy import BatchPolicy
 from tq.app.values.offload import offloaded_bytes
-from tq.limits import BATCH_PAYLOAD_BYTES_MAX
 from tq.messages import Delivery
-from tq.payloads import OFFLOADED_PREFIX
+from tq.model.limits import BATCH_PAYLOAD_BYTES_MAX
+from tq.model.payloads import OFFLOADED_PREFIX
 from tq.worker.link.result_sender import LeaseKey
+from tq.workflows.results import find_reference
 
 ITEM_OVERHEAD_BYTES = 64
 """Covers the numbers of a packed delivery."""
@@ -37,6 +38,8 @@ class Backlog:
             size = len(item.payload) + len(item.task_type) + len(item.queue) + ITEM_OVERHEAD_BYTES
             if OFFLOADED_PREFIX in item.payload:
                 size += offloaded_bytes(item.payload)
+            if (found := find_reference(item.payload)) is not None:
+                size += found[0].size
             if item.metadata:
                 size += sum([len(name.encode()) + len(text.encode()) for name, text in item.metadata.items()])
             self._entries.append((now_ms, size, item))

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
-from tq.app.definition import Definition
-from tq.limits import CAPACITY_MAX
+from tq.app.tasks.definition import Definition
 from tq.messages import Delivery
-from tq.task import LEASE_SLACK_MS, lease_ms
-from tq.worker.attempt import CANCELLED, LEASE_LOST, AttemptResult
+from tq.model.limits import CAPACITY_MAX
+from tq.model.task import LEASE_SLACK_MS, lease_ms
 from tq.worker.batches.attempt import BatchAttempt
 from tq.worker.batches.backlog import Backlog
 from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.link.connection import WorkerIdentity
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
+from tq.worker.results import CANCELLED, LEASE_LOST, AttemptResult
 from tq.worker.slots.consumer import Consumer
 from tq.worker.slots.scheduler import SLOT_WAIT_MS_MAX
 from tq.worker.worker_options import WorkerOptions

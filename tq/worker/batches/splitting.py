@@ -18,8 +18,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Sequence
 
 from tq.messages import Delivery
-from tq.worker.attempt import CRASH, ERROR, FATAL, TIMEOUT, AttemptResult, truncate_error
 from tq.worker.link.result_sender import LeaseKey
+from tq.worker.results import CRASH, ERROR, FATAL, TIMEOUT, AttemptResult, truncate_error
 
 FAILED_ALONE_MAX = 3
 _NOT_SPLIT = (

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from tq.messages import Delivery
-from tq.task import Limit
+from tq.model.task import Limit
 from tq.telemetry.logs import get_logger
 from tq.worker.concurrency.resources import has_busy_children
 from tq.worker.slots.scheduler import SlotScheduler

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import psutil
 
-from tq.worker.concurrency.cgroups import ControlGroup, Memory
+from tq.worker.cgroups import ControlGroup, Memory
 from tq.worker.lease_keeper import KEEPER_MODULE
 
 OWN_CORES_MAX = 0.7

@@ -14,11 +14,12 @@ from collections.abc import Callable, Mapping
 from tq.clock import Clock
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RunningAttempt
-from tq.worker.concurrency.controller import LONG_RUN_S, SLOTS_MIN, SlotController
 from tq.worker.concurrency.resources import Resources
 from tq.worker.executors.base import Executor
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.slots.consumer import Consumer
+from tq.worker.slots.controller import LONG_RUN_S, SlotController
+from tq.worker.worker_options import SLOTS_MIN
 
 log = get_logger("worker")
 

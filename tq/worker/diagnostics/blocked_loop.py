@@ -10,7 +10,7 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 
-from tq.app.context import CURRENT, TaskContext
+from tq.app.running import RUNNING, RunningTask
 from tq.worker.diagnostics.stacks import thread_stack
 
 SAMPLE_S = 0.1
@@ -63,7 +63,7 @@ class BlockWatch:
         else:
             self._blocks.append(_Block(holder, max(before_ms, now_ms - FIRST_SAMPLE_MS_MAX), now_ms, stack))
 
-    def annotate(self, stack: str, context: TaskContext, started_ms: int) -> str:
+    def annotate(self, stack: str, context: RunningTask, started_ms: int) -> str:
         """Add to an attempt's stack what has held it up.
 
         A dead letter's location is the last frame. That is the blocker's only while the block lasts:
@@ -75,7 +75,7 @@ class BlockWatch:
         is_held = last.ended_ms == self._sampled_ms and last.holder != _describe(context)
         return "\n\n".join(filter(None, (stack, note) if is_held else (note, stack)))
 
-    def _explain(self, context: TaskContext, started_ms: int) -> str:
+    def _explain(self, context: RunningTask, started_ms: int) -> str:
         """Say how long other tasks have held up this attempt, and where the worst one was. May be empty."""
         own = _describe(context)
         blocks = [each for each in self._blocks if each.ended_ms > started_ms and each.holder != own]
@@ -101,13 +101,13 @@ class BlockWatch:
         self._is_probing = False
 
 
-def _context_of(task: asyncio.Task[object]) -> TaskContext | None:
+def _context_of(task: asyncio.Task[object]) -> RunningTask | None:
     """Find the attempt that an asyncio task belongs to. `Task.get_context` needs Python 3.12."""
     variables = [task.get_context()] if hasattr(task, "get_context") else gc.get_referents(task)
-    return next((each.get(CURRENT) for each in variables if isinstance(each, Context)), None)
+    return next((each.get(RUNNING) for each in variables if isinstance(each, Context)), None)
 
 
-def _describe(context: TaskContext) -> str:
+def _describe(context: RunningTask) -> str:
     return (
         f"{'the batch of ' if context.is_batch else ''}task {context.task_id} ({context.delivery.task_type})"
     )

@@ -21,14 +21,14 @@ from functools import partial, wraps
 from typing import Any, TypeAlias
 
 from tq import host
-from tq.app.context import CURRENT, TaskContext
-from tq.app.shared_locks import new_shared_lock
+from tq.app.interpreter.shared_locks import new_shared_lock
+from tq.app.running import RUNNING, RunningTask
 from tq.worker.diagnostics.relay_link import RelayLink
 
 STARTING_MAX = 32
 """The pipes that this process holds at once, for commands that are starting."""
 
-Keep: TypeAlias = Callable[[TaskContext, str, str, int], None]
+Keep: TypeAlias = Callable[[RunningTask, str, str, int], None]
 """Takes the attempt, the name of the stream, some text, and a number that tells concurrent streams apart."""
 
 
@@ -44,7 +44,7 @@ class _Capture:
 
 
 _starting: set[int] = set()
-_streams: dict[TaskContext, list[tuple[RelayLink, int]]] = {}
+_streams: dict[RunningTask, list[tuple[RelayLink, int]]] = {}
 
 
 def note_own_streams() -> None:
@@ -64,7 +64,7 @@ def capture_commands(keep: Keep) -> None:
             setattr(asyncio.subprocess, name, wrapped)
 
 
-def finish_commands(context: TaskContext) -> None:
+def finish_commands(context: RunningTask) -> None:
     """Keep what the attempt's commands have written so far, and stop reading."""
     if _streams and (streams := _streams.pop(context, None)):
         relay = streams[-1][0]  # any earlier one has exited
@@ -92,7 +92,7 @@ def _wrap_async(start: Callable[..., Any], keep: Keep, *, is_variadic: bool) -> 
 @contextmanager
 def _redirected(options: dict[str, Any], keep: Keep, *, are_keywords: bool) -> Iterator[None]:
     """Replace the inherited streams in `options` with pipes, and close this process's ends afterwards."""
-    context = CURRENT.get(None)
+    context = RUNNING.get(None)
     is_wanted = are_keywords and os.getpid() == _Capture.pid and not _is_detached(options)
     with ExitStack() as stack:
         if is_wanted and context is not None and not context.has_ended:
@@ -115,7 +115,7 @@ def _is_detached(options: dict[str, Any]) -> bool:
 
 
 def _open_pipe(
-    context: TaskContext, target: int, on_text: Callable[[str, int], None], stack: ExitStack
+    context: RunningTask, target: int, on_text: Callable[[str, int], None], stack: ExitStack
 ) -> int | None:
     """Return the writing end of a pipe to `target`, which `stack` closes, or None to leave it alone."""
     if _file_of(target) not in _Capture.own_files or os.isatty(target) or len(_starting) >= STARTING_MAX:

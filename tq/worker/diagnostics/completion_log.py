@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from tq.messages import Delivery
-from tq.task_metadata import log_fields
+from tq.model.metadata import log_fields
 from tq.telemetry.logs import WINDOW_MS, Logger, log_withheld
 
 LINES_MAX = 100

@@ -6,7 +6,7 @@ import signal
 from collections import deque
 from collections.abc import Callable
 
-from tq.worker.concurrency.cgroups import ControlGroup
+from tq.worker.cgroups import ControlGroup
 
 SAMPLES_KEPT = 10
 """An out-of-memory kill is counted before its victim has exited, so the latest sample may include it."""

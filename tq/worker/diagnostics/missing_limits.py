@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tq.app.definition import Registry
-from tq.ids import to_text
+from tq.app.tasks.definition import Registry
 from tq.messages import Delivery
-from tq.task import Limit
-from tq.task_metadata import LIMITS_OFF
+from tq.model.ids import to_text
+from tq.model.metadata import LIMITS_OFF
+from tq.model.task import Limit
 from tq.telemetry.logs import get_logger
 
 log = get_logger("worker")

@@ -13,7 +13,7 @@ from itertools import count
 from subprocess import DEVNULL, run
 from time import monotonic
 
-from tq.app.shared_locks import new_shared_lock
+from tq.app.interpreter.shared_locks import new_shared_lock
 from tq.worker.diagnostics import relay_process
 from tq.worker.diagnostics.relay_process import CLOSED, DATA, FINISH, HEADER, OPEN
 from tq.worker.signals import signals_blocked

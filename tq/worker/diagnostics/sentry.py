@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from tq.app.context import CURRENT, TaskContext
+from tq.app.running import RUNNING, RunningTask
 
 T = TypeVar("T")
 
@@ -18,7 +18,7 @@ REPORTS_IN_FLIGHT_MAX = 32
 _report_slots = threading.BoundedSemaphore(REPORTS_IN_FLIGHT_MAX)
 
 
-def scoped(inner: AbstractContextManager[T], context: TaskContext) -> AbstractContextManager[T]:
+def scoped(inner: AbstractContextManager[T], context: RunningTask) -> AbstractContextManager[T]:
     """Wrap `inner` in the attempt's own Sentry scope, so that tags and breadcrumbs do not leak."""
     sdk = _active_sdk() if "sentry_sdk" in sys.modules else None
     return inner if sdk is None else _task_scope(sdk, context, inner)
@@ -26,12 +26,12 @@ def scoped(inner: AbstractContextManager[T], context: TaskContext) -> AbstractCo
 
 def report_exception(error: BaseException) -> None:
     """Report the running attempt's exception, unless a stop request caused it."""
-    sdk, context = _active_sdk(), CURRENT.get(None)
+    sdk, context = _active_sdk(), RUNNING.get(None)
     if sdk is not None and context is not None and not context.cancelled:
         sdk.capture_exception(error)
 
 
-def report_failure(context: TaskContext, message: str) -> None:
+def report_failure(context: RunningTask, message: str) -> None:
     """Report a timeout or crash, which has no exception. Events are grouped by message.
 
     The caller is the worker's main loop, which sends the heartbeats. The SDK can block for seconds, as when
@@ -43,7 +43,7 @@ def report_failure(context: TaskContext, message: str) -> None:
         threading.Thread(target=copy_context().run, args=arguments, name="tq-sentry").start()
 
 
-def _capture_message(sdk: Any, context: TaskContext, message: str) -> None:
+def _capture_message(sdk: Any, context: RunningTask, message: str) -> None:
     try:
         with _task_scope(sdk, context, nullcontext()):
             sdk.capture_message(message, level="error", fingerprint=[message])
@@ -58,10 +58,12 @@ def _active_sdk() -> Any:
 
 
 @contextmanager
-def _task_scope(sdk: Any, context: TaskContext, inner: AbstractContextManager[T]) -> Iterator[T]:
+def _task_scope(sdk: Any, context: RunningTask, inner: AbstractContextManager[T]) -> Iterator[T]:
     with sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
-        for name in ("task_id", "task_type", "queue", "attempt"):
-            scope.set_tag(f"tq.{name}", getattr(context, name))
+        scope.set_tag("tq.task_id", context.task_id)
+        scope.set_tag("tq.task_type", context.task_type)
+        scope.set_tag("tq.queue", context.delivery.queue)
+        scope.set_tag("tq.attempt", context.delivery.attempt)
         with inner as value:
             yield value

@@ -12,7 +12,7 @@ from itertools import dropwhile, takewhile
 from typing import Any
 
 import tq
-from tq.app.asyncio_internals import Frame, task_chains, thread_chains
+from tq.app.interpreter.asyncio_internals import Frame, task_chains, thread_chains
 
 HEADING = "Stack (most recent call last):"
 FRAMES_MAX = 60

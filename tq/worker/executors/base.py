@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
-from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
+from tq.worker.attempt import RunningAttempt
+from tq.worker.results import RELEASED, AttemptResult
 
 INTERRUPT_AFTER_S = 0.2
 """Time for a handler to notice `ctx.cancelled` before Stopped is raised in it."""

@@ -13,8 +13,8 @@ from functools import lru_cache
 from types import CodeType, FrameType
 
 from tq.app.resources.waits import Latch
-from tq.client.transport.sync_connection import ThreadWaiter
-from tq.client.transport.sync_waits import Signal
+from tq.client.sync.connection import ThreadWaiter
+from tq.client.sync.waits import Signal
 from tq.clock import sleep_interruptibly
 
 CODE_OBJECTS_MAX = 256

@@ -7,8 +7,9 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import copy_context
 
-from tq.worker.attempt import AttemptResult, RunningAttempt
+from tq.worker.attempt import RunningAttempt
 from tq.worker.executors.base import FinishedCallback
+from tq.worker.results import AttemptResult
 
 
 class ResultMailbox:

@@ -13,7 +13,7 @@ from typing import cast
 import msgpack
 
 from tq.errors import PayloadTooLarge
-from tq.limits import FRAME_BYTES_MAX
+from tq.model.limits import FRAME_BYTES_MAX
 
 READY, ENDED, PROGRESS, EXTEND, STEP, PART = 0, 1, 2, 3, 4, 5
 """The child's messages: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms],

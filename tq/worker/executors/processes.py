@@ -22,15 +22,16 @@ from contextlib import suppress
 from itertools import islice, pairwise
 
 from tq.telemetry.logs import get_logger
-from tq.worker.attempt import CRASH, RELEASED, AttemptResult, RunningAttempt, truncate_error
+from tq.worker.attempt import RunningAttempt
+from tq.worker.calls.stop_casualties import requeued
 from tq.worker.diagnostics.exits import OomWatch
 from tq.worker.executors.base import REQUEUE_DELAY_MS, FinishedCallback
 from tq.worker.executors.child_process import UNWIND_S, ChildCommand, ChildProcess
 from tq.worker.executors.code_watch import CodeWatch
+from tq.worker.executors.prefetch_buffer import PrefetchBuffer
 from tq.worker.executors.tickets import TICKETS_MAX
+from tq.worker.results import CRASH, RELEASED, AttemptResult, truncate_error
 from tq.worker.signals import has_stop_arrived
-from tq.worker.slots.prefetch_buffer import PrefetchBuffer
-from tq.worker.stop_casualties import requeued
 
 log = get_logger("worker")
 

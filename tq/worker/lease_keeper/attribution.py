@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from tq.app.asyncio_internals import Frame
-from tq.ids import to_text
+from tq.app.interpreter.asyncio_internals import Frame
 from tq.messages import Delivery, SettleItem
-from tq.task import Cause
+from tq.model.ids import to_text
+from tq.model.task import Cause
 from tq.worker.diagnostics.crash_file import CrashFile, Dump
 from tq.worker.diagnostics.stacks import format_stack
 

@@ -10,10 +10,10 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from tq.client.transport.aio_connection import ClientConnection
+from tq.client.aio.connection import ClientConnection
 from tq.errors import Outcome, TqError
 from tq.messages import SetCapacity, Settle, SettleItem
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.telemetry.logs import get_logger
 from tq.worker.diagnostics.crash_file import CrashFile
 from tq.worker.diagnostics.exits import OomWatch, describe_exit

@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tq.client.routing import Address, NodeSelector
+from tq.client.aio.connection import ClientConnection
 from tq.client.tls import client_context
-from tq.client.transport.aio_connection import ClientConnection
 from tq.dialling.routes import Dial
+from tq.dialling.selector import Address, NodeSelector
 from tq.errors import NotLeader, TqError
 from tq.messages import Deliver, Delivery, Drain, Push, Register
-from tq.parameters import Parameters
-from tq.parsing import parse_location
+from tq.model.parameters import Parameters
+from tq.model.parsing import parse_location
 from tq.telemetry.logs import configure
 from tq.worker.startup import StartupSettings
 
@@ -40,6 +40,7 @@ class KeptSession:
             # Without them, a new leader would conclude that the worker's handlers declare no names.
             parameters=tuple((name, Parameters(*fields)) for name, fields in identity["parameters"]),
             reports_stacks=True,
+            loads_results=True,  # or the broker would park a task that is running
         )
         self.leases: dict[bytes, Delivery] = {}
         self.is_draining = False

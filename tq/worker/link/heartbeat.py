@@ -13,9 +13,9 @@ import psutil
 
 from tq.clock import Clock
 from tq.errors import LeaseLost
-from tq.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
 from tq.messages import SETTLED_OK, Delivery, Extend, Heartbeat, Reply, Settled
-from tq.task import TIMEOUT_MS_MAX, lease_ms
+from tq.model.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
+from tq.model.task import TIMEOUT_MS_MAX, lease_ms
 from tq.worker.link.result_sender import LeaseKey, Requester
 
 PROGRESS_SECONDS = 0.2

@@ -13,19 +13,18 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from tq import ids
-from tq.app.definition import Definition
 from tq.app.schedules import declared_spec, periodic_task
+from tq.app.tasks.definition import Definition
 from tq.client.task import Task
 from tq.clock import Clock
 from tq.errors import BadRequest, PayloadTooLarge, TqError, Unsupported
 from tq.messages import Declared, DeclareSchedules, ScheduleSpec
+from tq.model.metadata import due_time_entry
 from tq.schedules.rules import declared_run_id
-from tq.task_metadata import due_time_entry
 from tq.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from tq.client.aio import AsyncClient
+    from tq.client.aio.client import AsyncClient
     from tq.schedules.timing import Cron, Interval
 
 log = get_logger("worker")
@@ -168,4 +167,4 @@ class PeriodicSubmitter:
         definition = entry.definition
         run_id = declared_run_id(definition.name, definition.options.queue, due_ms)
         options = definition.options.at(due_ms).merged({"metadata": due_time_entry(due_ms)})
-        return periodic_task(definition, options, ids.to_text(run_id))
+        return periodic_task(definition, options, run_id)

@@ -15,14 +15,14 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from tq import ids
-from tq.client.routing import back_off_s
+from tq.dialling.selector import back_off_s
 from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError
-from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import SETTLED_OK, SETTLED_UNKNOWN_LIMIT, Extend, Reply, Request, Settle, Settled, SettleItem
+from tq.model import ids
+from tq.model.limits import BATCH_ITEMS_MAX
 from tq.telemetry.logs import get_logger
-from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST, RELEASED, TIMEOUT
 from tq.worker.diagnostics.compensated_failures import CompensatedFailures
+from tq.worker.results import CANCELLED, ERROR, LEASE_LOST, RELEASED, TIMEOUT
 
 log = get_logger("worker")
 
@@ -316,4 +316,6 @@ def describe_unknown_limit(name: str) -> str:
 def _bytes_max(item: SettleItem) -> int:
     """Return an upper bound on the item's size, assuming four bytes per character."""
     report = "" if item.progress is None else item.progress[1]
-    return len(item.result) + 4 * (len(item.error) + len(item.pause) + len(item.logs) + len(report))
+    return len(item.result or item.exception) + 4 * (
+        len(item.error) + len(item.pause) + len(item.logs) + len(report)
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from tq.client.transport.send_buffer import SendBufferProbe
+from tq.client.send_buffer import SendBufferProbe
 from tq.worker.link.worker_session import WorkerSession
 
 

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from tq.clock import Clock
-from tq.messages import Abort, Delivery, Drain, Recall, Reply, Request, SettleItem
-from tq.worker.attempt import DONE, AttemptResult
+from tq.messages import Abort, Delivery, Drain, Recall, Reply, Request
 from tq.worker.link.connection import BrokerConnection, ConnectOptions, WorkerIdentity
 from tq.worker.link.heartbeat import HeartbeatSender
 from tq.worker.link.prefetch import PrefetchController
 from tq.worker.link.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.results import DONE, AttemptResult
 
 
 class Load(NamedTuple):
@@ -147,8 +147,7 @@ class WorkerSession:
     ) -> None:
         """is_confirmed: the broker counts the task as started, so losing its result would use an attempt."""
         progress = None if result.cause == DONE else self.heartbeats.last_progress(key[0])
-        fields = (*key, *result[:-2], progress, failed_steps, result.park_reason, result.is_unintended)
-        item = tuple.__new__(SettleItem, fields)  # skips a Python call
+        item = result.as_item(key, progress, failed_steps)
         if self.prefetch.hold_back_count and result.cause == DONE and not is_confirmed:
             self.results.hold_back(item, self.prefetch.hold_back_count)
         else:

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tq.app.app import App
-from tq.app.definition import FALLBACK_NAME
+from tq.app.tasks.definition import FALLBACK_NAME
 from tq.app.values.object_store import start_thread
-from tq.client.aio import AsyncClient
+from tq.client.aio.client import AsyncClient
 from tq.errors import BadRequest, PermissionDenied
 from tq.worker.replay_check import histories
 from tq.worker.replay_check.dry_run import History, Remarks, check_history, check_history_sync

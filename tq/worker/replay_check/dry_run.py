@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from tq import ids
-from tq.app.context import NullReporter, TaskContext
+from tq.app.reporter import NullReporter
+from tq.app.running import RunningTask
 from tq.app.steps import StepApp
 from tq.app.steps.deploys.advice import WARNING_EVENTS
 from tq.app.steps.exchanges import Exchange
@@ -22,13 +22,14 @@ from tq.clock import SystemClock
 from tq.errors import Unsupported
 from tq.messages import AwaitStep, Delivery, LoadSteps, Request, SaveStep, Step, StepPage
 from tq.messages.workflows import DONE, STEP, WAITING
+from tq.model import ids
 from tq.telemetry.task_logger import TaskLogger
-from tq.worker.attempt import AttemptResult
-from tq.worker.invoke import invoke_async, invoke_sync
+from tq.worker.calls.invoke import invoke_async, invoke_sync
+from tq.worker.results import AttemptResult
 
 if TYPE_CHECKING:
     from tq.app.app import App
-    from tq.app.definition import Definition
+    from tq.app.tasks.definition import Definition
 
 
 class History(NamedTuple):
@@ -87,12 +88,12 @@ def _mismatch(result: AttemptResult) -> str:
     return result.error.partition("\n")[0] if is_unread else result.park_reason
 
 
-class _DryContext(TaskContext):
+class _DryContext(RunningTask):
     __slots__ = ("_history", "_logger")
 
     def __init__(self, history: History) -> None:
         clock = SystemClock()
-        delivery = history.delivery._replace(saved_steps=len(history.steps))
+        delivery = history.delivery._replace(token=0, saved_steps=len(history.steps))
         super().__init__(delivery, NullReporter(), clock, clock.monotonic_ms())
         self._history = history
         self._logger = _SilentLogger("task", {})
@@ -101,9 +102,9 @@ class _DryContext(TaskContext):
     def logger(self) -> _SilentLogger:
         return self._logger
 
-    def _new_steps(self, app: StepApp, types: ValueTypes) -> Steps:
+    def create_steps(self, new_steps: object, app: StepApp, types: ValueTypes) -> Steps:
         offline: Any = _OfflineApp(app, self._history)
-        return Steps(self, offline, types, _NoStream, self._call, is_dry=True)
+        return Steps(self, offline, types, _NoStream, self.call, is_dry=True)
 
 
 class _SilentLogger(TaskLogger):

@@ -11,9 +11,8 @@ from typing import Any, TypeVar, cast
 
 import msgpack
 
-from tq import ids
-from tq.app.definition import Registry
-from tq.client.aio import AsyncClient
+from tq.app.tasks.definition import Registry
+from tq.client.aio.client import AsyncClient
 from tq.errors import BadRequest, TaskNotFound
 from tq.messages import (
     Delivery,
@@ -27,7 +26,8 @@ from tq.messages import (
     StepPage,
     TaskPage,
 )
-from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, TaskView
+from tq.model import ids
+from tq.model.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, TaskView
 from tq.worker.replay_check.dry_run import History
 
 Row = TypeVar("Row", Delivery, Step)

@@ -6,9 +6,9 @@ import re
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tq import ids
-from tq.app.steps.saved.exceptions import summary
+from tq.app.values.exceptions import summary
 from tq.messages import Delivery
+from tq.model import ids
 
 EXAMPLES_MAX = 3
 CAUSES_MAX = 20

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from tq.limits import CAPACITY_MAX
+from tq.model.limits import CAPACITY_MAX
 from tq.worker.attempt import RunningAttempt
-from tq.worker.concurrency.controller import Usage
+from tq.worker.slots.controller import Usage
 
 
 class SlotPool:

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 from tq.clock import Clock
-from tq.task import LEASE_SLACK_MS
+from tq.model.task import LEASE_SLACK_MS
 from tq.worker.attempt import RunningAttempt
+from tq.worker.executors.prefetch_buffer import PrefetchBuffer
 from tq.worker.slots.pool import SlotPool
-from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
 EXECUTORS = ("async", "thread", "process")
 SLOT_WAIT_MS_MAX = 1_000

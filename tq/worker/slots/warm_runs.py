@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from tq.app.context import TaskContext
+from tq.app.running import RunningTask
 from tq.clock import Clock
 from tq.messages import HoldWait
 from tq.worker.link.worker_session import WorkerSession
@@ -88,7 +88,7 @@ class WarmRuns:
 class WarmRun:
     """Implements `Warmth` for one attempt."""
 
-    def __init__(self, runs: WarmRuns, context: TaskContext, executor: str, duration_ms: int) -> None:
+    def __init__(self, runs: WarmRuns, context: RunningTask, executor: str, duration_ms: int) -> None:
         self.executor = executor
         self.duration_ms = duration_ms
         self.is_waiting = False
@@ -120,7 +120,7 @@ class WarmRun:
             self._renewal_ms = now_ms + RENEWAL_MS
             lease_ms = RENEWAL_MS + self.duration_ms + runs.lease_spare_ms + self._timeout_ms
             runs.session.heartbeats.request_extension(context.delivery, lease_ms)
-        context._deadline_ms = now_ms + self.duration_ms + self._timeout_ms
+        context.deadline_ms = now_ms + self.duration_ms + self._timeout_ms
         runs.holds[self] = hold
         return True
 
@@ -140,11 +140,11 @@ class WarmRun:
         """Call when the attempt has ended, even if its handler still runs."""
         self.end(has_outcome=False)
         self._runs.leaving.pop(self, None)
-        self._context._warmth = None
+        self._context.warmth = None
 
     def _restart_timeout(self) -> None:
         if self.is_waiting:
             now_ms = self._context.clock.monotonic_ms()
             self.waited_ms += now_ms - self.began_ms
-            self._context._deadline_ms = self._deadline_ms = now_ms + self._timeout_ms
+            self._context.deadline_ms = self._deadline_ms = now_ms + self._timeout_ms
             self.is_waiting = False

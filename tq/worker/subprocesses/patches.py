@@ -23,8 +23,8 @@ from typing import Any
 from weakref import finalize, ref
 
 from tq import host
-from tq.app.context import CURRENT
 from tq.app.resources.waits import is_in_generator
+from tq.app.running import RUNNING
 from tq.worker.subprocesses.tracking import Owner, end_or_leave, is_stopped, record, record_pool_call
 
 _RECORD = "_tq_command"
@@ -52,7 +52,7 @@ def watch_commands() -> None:
 
 def _owner() -> Owner | None:
     """Return the attempt to which a command belongs that starts now."""
-    if (context := CURRENT.get(None)) is not None:
+    if (context := RUNNING.get(None)) is not None:
         owner: Owner | None = Owner(context, () if context.steps is None else context.steps.enclosing())
     else:
         owner = _SUBMITTER.get()
@@ -174,7 +174,7 @@ def _note_wait(process: Any) -> None:
     if (command := vars(process).get(_RECORD)) is None:
         return
     submitter = _SUBMITTER.get()
-    waiter = CURRENT.get(None if submitter is None else submitter.context)
+    waiter = RUNNING.get(None if submitter is None else submitter.context)
     if waiter is not None and waiter is command.context():
         command.note_last_use()
 

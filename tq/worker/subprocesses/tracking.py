@@ -25,11 +25,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from tq import host
-from tq.app.context import CURRENT, TaskContext
 from tq.app.control import Stopped
-from tq.app.shared_locks import new_shared_lock
+from tq.app.interpreter.shared_locks import new_shared_lock
+from tq.app.running import RUNNING, RunningTask
 from tq.app.steps.subprocess_checks import Killed, Subprocesses
-from tq.ids import to_text
+from tq.model.ids import to_text
 from tq.telemetry.logs import get_logger
 from tq.worker import signals
 from tq.worker.subprocesses.process_trees import GRACE_S, GRACE_S_MIN, end_process_trees
@@ -48,7 +48,7 @@ DEADLINE_MARGIN_S = 0.2
 class Owner(NamedTuple):
     """An attempt, and the steps whose functions the code is in."""
 
-    context: TaskContext
+    context: RunningTask
     steps: Sequence[Key]
 
 
@@ -93,7 +93,7 @@ class Command:
             return not self.has_failed
         return host.have_children_succeeded(self.find_pids())
 
-    def stopped_by(self, context: TaskContext, used_at: float) -> int | None:
+    def stopped_by(self, context: RunningTask, used_at: float) -> int | None:
         """Return the signal that has reached it and stops the worker, or 0. None while that is still open.
 
         See `stop_casualties`. used_at: when the task was done with it, in case it has not been waited for.
@@ -101,9 +101,9 @@ class Command:
         ended_at, is_open = used_at if self.return_code is None else self.ended_at, False
         # A command may catch a signal and exit with any code, as ffmpeg does.
         for number in [self.fatal_signal] if self.fatal_signal else signals.spread_signals():
-            if context.draining and signals.has_arrived(number, self.started_at, ended_at):
+            if context.is_draining and signals.has_arrived(number, self.started_at, ended_at):
                 return number
-            may_follow = context.draining if number == host.KILL_SIGNAL else signals.is_taken(number)
+            may_follow = context.is_draining if number == host.KILL_SIGNAL else signals.is_taken(number)
             is_open |= may_follow and time.monotonic() < ended_at + signals.SPREAD_S
         return None if is_open and context.remaining > DEADLINE_MARGIN_S else 0
 
@@ -136,23 +136,23 @@ class Command:
         """
         if not self.is_ended_by_worker or self.is_signalled_by_task or self.stopped_thread is not None:
             return
-        if sys.exception() is None and (context := self.context()) and context is CURRENT.get(None):
+        if sys.exception() is None and (context := self.context()) and context is RUNNING.get(None):
             self.stopped_thread = threading.get_ident()
             raise Stopped("its command was ended")
 
 
 _lock = new_shared_lock()
-_commands: WeakKeyDictionary[TaskContext, list[Command]] = WeakKeyDictionary()
-_pool_calls: WeakKeyDictionary[TaskContext, set[Future[Any]]] = WeakKeyDictionary()
-_stopped: WeakSet[TaskContext] = WeakSet()
+_commands: WeakKeyDictionary[RunningTask, list[Command]] = WeakKeyDictionary()
+_pool_calls: WeakKeyDictionary[RunningTask, set[Future[Any]]] = WeakKeyDictionary()
+_stopped: WeakSet[RunningTask] = WeakSet()
 
 
-def commands_of(context: TaskContext) -> list[Command]:
+def commands_of(context: RunningTask) -> list[Command]:
     """Return the attempt's commands that may still run, and the last ones that have failed."""
     return _commands.get(context, []) if _commands else []
 
 
-def end_commands(context: TaskContext) -> None:
+def end_commands(context: RunningTask) -> None:
     """Apply the module's rules to a stopped attempt, in the background. Only the first call has an effect."""
     if context in _stopped:
         return
@@ -160,11 +160,11 @@ def end_commands(context: TaskContext) -> None:
     end_or_leave(context, _running_commands(context))
 
 
-def is_stopped(context: TaskContext) -> bool:
+def is_stopped(context: RunningTask) -> bool:
     return context in _stopped
 
 
-def end_or_leave(context: TaskContext, commands: list[Command]) -> None:
+def end_or_leave(context: RunningTask, commands: list[Command]) -> None:
     """Apply the first two rules. Each command gets them once, even if two threads pass it."""
     running = [each for each in commands if each.stop_claim.acquire(blocking=False)]
     left = [each for each in running if each.leave_if_shared()]
@@ -180,13 +180,13 @@ def end_or_leave(context: TaskContext, commands: list[Command]) -> None:
         _collect_dropped_later(left)
 
 
-def end_all_commands(context: TaskContext) -> None:
+def end_all_commands(context: RunningTask) -> None:
     """Kill the subprocesses of a stopped attempt whose own process is about to be killed."""
     if running := _running_commands(context):
         end_process_trees(partial(_claim_pids, running), GRACE_S_MIN)
 
 
-def _running_commands(context: TaskContext) -> list[Command]:
+def _running_commands(context: RunningTask) -> list[Command]:
     return [each for each in commands_of(context) if each.return_code is None]
 
 
@@ -203,12 +203,12 @@ def _collect_dropped_later(left: list[Command]) -> None:
         timer.start()
 
 
-def has_ended_commands(context: TaskContext) -> bool:
+def has_ended_commands(context: RunningTask) -> bool:
     """Whether the worker has ended a command of this attempt, whose result may therefore be wrong."""
     return any(each.is_ended_by_worker for each in commands_of(context))
 
 
-def has_raised_stopped(context: TaskContext, thread: int | None) -> bool:
+def has_raised_stopped(context: RunningTask, thread: int | None) -> bool:
     """Whether a wait for a killed subprocess has raised Stopped in this thread."""
     return thread is not None and any(each.stopped_thread == thread for each in commands_of(context))
 
@@ -242,7 +242,7 @@ def record(owner: Owner, find_pids: Callable[[], list[int]]) -> Command:
     return command
 
 
-def _check_subprocesses(context: TaskContext, step: Key, ended_at: float) -> Subprocesses | Killed:
+def _check_subprocesses(context: RunningTask, step: Key, ended_at: float) -> Subprocesses | Killed:
     """See `Steps.check_subprocesses`."""
     commands = [each for each in commands_of(context) if step in each.steps]
     if any(each.is_ended_by_worker for each in commands):
@@ -253,13 +253,13 @@ def _check_subprocesses(context: TaskContext, step: Key, ended_at: float) -> Sub
     return Subprocesses.NOT_KNOWN_YET if None in numbers else Subprocesses.UNDISTURBED
 
 
-def record_pool_call(context: TaskContext, future: Future[Any]) -> None:
+def record_pool_call(context: RunningTask, future: Future[Any]) -> None:
     with _lock:
         calls = _pool_calls.setdefault(context, set())
     calls.add(future)
     future.add_done_callback(calls.discard)
 
 
-def pool_calls_of(context: TaskContext) -> list[Future[Any]]:
+def pool_calls_of(context: RunningTask) -> list[Future[Any]]:
     """Return the unfinished calls that the attempt has given to thread pools, as with `asyncio.to_thread`."""
     return list(_pool_calls.get(context, ()))

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import NoReturn
 
 from tq import host
+from tq.worker.parent_link import CRASH_REPORT_WAIT_S, STOP_NOW
 from tq.worker.signals import ALL_SIGNALS, OWNED_SIGNALS
-from tq.worker.supervision.parent_link import CRASH_REPORT_WAIT_S, STOP_NOW
 
 
 def adopts_orphans() -> bool:

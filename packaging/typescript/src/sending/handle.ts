@@ -3,15 +3,24 @@
 import { checkInteger, checkOptions } from "../arguments.js";
 import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
-import { BadRequest, OutcomeUnknown, TaskFailed, TimeoutError, TqError } from "../errors.js";
-import { Cause, Role, State, Status, STEP_BYTES_MAX } from "../generated/constants.js";
+import {
+  BadRequest,
+  InvalidStatus,
+  OutcomeUnknown,
+  TaskFailed,
+  TaskNotFound,
+  TimeoutError,
+  TqError,
+} from "../errors.js";
+import { Cause, PAGE_NODES_MAX, Role, State, Status, STEP_BYTES_MAX } from "../generated/constants.js";
 import type { StreamPage, TaskView } from "../generated/messages.js";
 import { idFromText, idToText } from "../ids.js";
 import type { Objects } from "../offload/offloader.js";
 import { show } from "../text.js";
+import { withLargeResult } from "../values/large-results.js";
 import { pack } from "../values/pack.js";
 import { mayHaveReferences } from "../values/references.js";
-import { unpack } from "../values/unpack.js";
+import { restoredException, unpack } from "../values/unpack.js";
 import { pause, within } from "../waiting.js";
 import { type AskOptions, messageId, Question, type MessageOptions } from "./asking.js";
 import type { Abortable } from "./options.js";
@@ -23,9 +32,11 @@ import type { Sender } from "./sender.js";
 export type TaskStatus = (typeof Status)[keyof typeof Status];
 
 export interface Progress {
-  /** The completed tasks and all tasks, at any depth. A single task counts as 1. */
+  /** The completed tasks and all tasks, at any depth. A durable task counts itself and the tasks of its calls so far. */
   done: number;
   total: number;
+  /** How many of them are dead-lettered, cancelled or expired. `Handle.failures` lists them. */
+  failed: number;
   /** From 0 to 1: a task's latest `ctx.progress`, or else the share of completed tasks. */
   fraction: number;
   text: string;
@@ -61,6 +72,11 @@ export class Handle<Result = unknown> {
     this.#isRaw = isRaw;
   }
 
+  /** @internal */
+  get isRaw(): boolean {
+    return this.#isRaw;
+  }
+
   /** Wait for the result, through any outage. Rejects with TaskFailed, TaskNotFound or TimeoutError. */
   async result(options: WaitOptions = {}): Promise<Result> {
     checkOptions(options, ["timeout", "signal"], "result");
@@ -74,8 +90,11 @@ export class Handle<Result = unknown> {
         throw parking ? new TimeoutError(`${error.message}, because ${parking}`) : error;
       });
     if (task.state !== State.COMPLETED) throw failureOf(task);
+    const result =
+      task.result &&
+      (await withLargeResult(task.result, (read) => this.#sender.call("ReadResults", read, options.signal)));
     return decodeResult(
-      task.result && (await this.#restore(task.result, options)),
+      result && (await this.#restore(result, options)),
       this.#isRaw,
       `the result of task ${this.id}`,
     ) as Result;
@@ -89,6 +108,7 @@ export class Handle<Result = unknown> {
   /**
    * With `compensate: false`, neither the task's compensations nor those of its unfinished children run.
    * Rejects with InvalidStatus if the task has ended, or if it is running and `force` is not set.
+   * Cancelling a cancelled task does nothing, unless `compensate` is false, which it is too late for.
    */
   async cancel(options: Abortable & { force?: boolean; compensate?: boolean } = {}): Promise<void> {
     checkOptions(options, ["force", "compensate", "signal"], "cancel");
@@ -98,8 +118,9 @@ export class Handle<Result = unknown> {
     try {
       await this.#sender.call("Cancel", { taskId: this.#taskId, force, compensate }, signal);
     } catch (error) {
-      const task =
-        error instanceof OutcomeUnknown && (await this.#view(options.signal).catch(() => false as const));
+      const mayBeRepeat =
+        error instanceof OutcomeUnknown || (error instanceof InvalidStatus && compensate !== false);
+      const task = mayBeRepeat && (await this.#view(options.signal).catch(() => false as const));
       if (!task || task.state !== State.CANCELLED) throw error;
     }
   }
@@ -168,14 +189,56 @@ export class Handle<Result = unknown> {
     checkOptions(options, ["signal"], "progress");
     const { nodes } = await this.#sender.call(
       "GetWorkflow",
-      { taskId: this.#taskId, membersMax: 0 },
+      { taskId: this.#taskId, membersMax: 0, countsCalls: true },
       options.signal,
     );
-    const { done = 0, total = 0, role } = nodes[0] ?? {};
-    if (role !== Role.TASK || done) return { done, total, fraction: total ? done / total : 1, text: "" };
+    const { done = 0, total = 0, failed = 0, role, state } = nodes[0] ?? {};
+    const counts = { done, total, failed, fraction: total ? done / total : 1, text: "" };
+    if (role !== Role.TASK) return counts;
+    if (state === State.COMPLETED) return { ...counts, fraction: 1 };
     const task = await this.#view(options.signal);
-    const [permille, text] = task.state === State.COMPLETED ? [1000, ""] : (task.progress ?? [0, ""]);
-    return { done: Number(task.state === State.COMPLETED), total, fraction: permille / 1000, text };
+    if (task.state === State.COMPLETED) return { ...counts, done: done + 1, fraction: 1 };
+    return task.progress ? { ...counts, fraction: task.progress[0] / 1000, text: task.progress[1] } : counts;
+  }
+
+  /** Get the error of each task that `Progress.failed` counts, in member order, without waiting. */
+  async failures(options: Abortable = {}): Promise<TaskFailed[]> {
+    checkOptions(options, ["signal"], "failures");
+    const found = new Map<string, TaskFailed>();
+    await this.#addFailures(this.#taskId, true, found, options.signal);
+    return [...found.values()];
+  }
+
+  /** A task follows those of its calls. */
+  async #addFailures(
+    taskId: Uint8Array,
+    hasMembers: boolean,
+    found: Map<string, TaskFailed>,
+    signal: AbortSignal | undefined,
+  ): Promise<void> {
+    const read = {
+      taskId,
+      membersMax: PAGE_NODES_MAX,
+      nodesMax: PAGE_NODES_MAX,
+      countsCalls: true,
+      failedOnly: true,
+    };
+    for (let [offset, hasMore] = [0, hasMembers]; hasMore;) {
+      const [parent, ...below] = (await this.#sender.call("GetWorkflow", { ...read, offset }, signal)).nodes;
+      const members = below.filter(({ depth }) => depth === 1);
+      for (const member of members) {
+        await this.#addFailures(member.taskId, member.failedMembers > 0, found, signal).catch(
+          (error: unknown) => {
+            if (!(error instanceof TaskNotFound)) throw error; // otherwise its caller has discarded it
+          },
+        );
+      }
+      offset += members.length;
+      hasMore = members.length > 0 && offset < (parent?.failedMembers ?? 0);
+      if (!hasMore && parent?.role !== Role.TASK) return;
+    }
+    const task = await this.#sender.call("GetTask", { taskId, withResult: false }, signal);
+    if (task.state > State.COMPLETED) found.set(idToText(taskId), failureOf(task));
   }
 
   /**
@@ -248,7 +311,7 @@ export function decodeResult(result: Uint8Array | null, isRaw: boolean, what: st
 }
 
 /** @internal */
-export function failureOf(task: TaskView): TaskFailed {
+export function failureOf(task: TaskView, exception = task.exception): TaskFailed {
   const [taskId, status, { stateReason, error }] = [idToText(task.taskId), statusOf(task), task];
   const attempt = task.attempts.findLast((each) => each.endedMs);
   const cause =
@@ -260,6 +323,7 @@ export function failureOf(task: TaskView): TaskFailed {
     taskId,
     status,
     cause,
+    exception: restoredException(exception),
     error,
   });
 }

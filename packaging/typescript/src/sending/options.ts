@@ -178,7 +178,7 @@ export function expiryMs(expires: Duration | Date | undefined): number | undefin
     : Date.now() + durationMs(expires, "expires");
 }
 
-function priorityOf(priority: number | string): number {
+export function priorityOf(priority: number | string): number {
   const named: Record<string, number | undefined> = Priority;
   return checkInteger(
     (typeof priority === "string" && named[priority.toUpperCase()]) || priority,

@@ -69,9 +69,7 @@ export class Sender {
     const tasks = specs.map((task) => withId(this.offloader.referTask(task, objects, isRaw)));
     if (objects.size) await this.write(objects, signal);
     const holders: Existing[] = [];
-    const ids = await traceSend(tasks[0], tasks.length, () =>
-      this.#submit(tasks.map(withTrace), signal, holders),
-    );
+    const ids = await traceSend(tasks, () => this.#submit(tasks.map(withTrace), signal, holders));
     for (const holder of holders) {
       const sent = { ...(tasks[holder.position] as TaskSpec), payload: specs[holder.position]?.payload };
       checkHolder(sent, holder, isStart ? undefined : currentAttempt.getStore());
@@ -83,7 +81,10 @@ export class Sender {
     const objects: Objects = new Map();
     const nodes = this.offloader.referNodes(given, objects);
     if (objects.size) await this.write(objects, signal);
-    return traceSend(nodes[0]?.task, nodes.length, () => this.#submitParts(partsOf(nodes), signal));
+    return traceSend(
+      nodes.map(({ task }) => task),
+      () => this.#submitParts(partsOf(nodes), signal),
+    );
   }
 
   /** Write the objects that a request is about to refer to. The store's tries have limits of their own. */

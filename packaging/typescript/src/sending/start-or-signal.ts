@@ -1,7 +1,7 @@
 /**
- * Gives a signal to the task that holds a unique key, and starts that task if there is none.
+ * Gives a signal to the task that holds a unique key, which the sender finds or starts.
  *
- * A task that has closed or ended refuses the signal. The sender then waits for it to end and starts another, so an
+ * A task that has closed or ended refuses the signal. The sender then waits for it to end and tries again, so an
  * accepted signal always belongs to a task that can still receive it.
  */
 

@@ -1,6 +1,6 @@
 /**
  * Decides whom to ask whether a silent node has been replaced as leader, and judges the answers. It does no I/O.
- * To ask is to connect, because a cluster node's WELCOME names the leader that it hears. `tq/client/silence.py`
+ * To ask is to connect, because a cluster node's WELCOME names the leader that it hears. `tq/dialling/silence.py`
  * states the rules.
  */
 

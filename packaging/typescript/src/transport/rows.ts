@@ -90,10 +90,14 @@ export function toRow(name: keyof Rows, message: object, version: number): unkno
   return row;
 }
 
+const UPGRADE_RETRY_MS = 5_000;
+
 export function tooNew(what: string, since: number, version: number): Unsupported {
-  return new Unsupported(
+  const error = new Unsupported(
     `${what} needs protocol version ${since}, but the broker has ${version}; upgrade the broker`,
   );
+  error.retryAfterMs = UPGRADE_RETRY_MS;
+  return error;
 }
 
 function withOriginalKeys(map: object): object {

@@ -1,6 +1,6 @@
 /**
  * Decides when a program pings a silent node, asks another about it, or leaves it. It does no I/O.
- * `tq/client/silence.py` states the rules, and `tests/conformance/vectors/silence.json` holds Python and this
+ * `tq/dialling/silence.py` states the rules, and `tests/conformance/vectors/silence.json` holds Python and this
  * module to the same cases.
  *
  * Node cannot see whether its send buffer drains. A large request therefore gets extra time, during which a

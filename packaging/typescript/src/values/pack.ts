@@ -1,4 +1,4 @@
-/** Serializes values as msgpack that a Python task can read. `tq.payloads` defines the extension types. */
+/** Serializes values as msgpack that a Python task can read. `tq.model.payloads` defines the extension types. */
 
 import { types } from "node:util";
 
@@ -6,7 +6,7 @@ import { Encoder, ExtData } from "@msgpack/msgpack";
 
 import { isPlainObject } from "../arguments.js";
 import { BadRequest, PayloadTooLarge } from "../errors.js";
-import { Scalar, Tag } from "../generated/constants.js";
+import { PAYLOAD_BYTES_MAX, Scalar, Tag } from "../generated/constants.js";
 import { show } from "../text.js";
 
 const DEPTH_MAX = 200;
@@ -138,7 +138,7 @@ class Writer {
     const needed = this.#length + size;
     if (needed > this.bytesMax) {
       throw new PayloadTooLarge(
-        `${this.root} takes more than ${this.bytesMax} bytes; store the data elsewhere and pass a reference`,
+        `${this.root} takes more than ${this.bytesMax} bytes; ${this.bytesMax === PAYLOAD_BYTES_MAX ? "give the App an object store with `offload`, or " : ""}store the data elsewhere and pass a reference`,
       );
     }
     if (needed > this.#buffer.length) {

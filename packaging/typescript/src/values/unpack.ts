@@ -25,6 +25,41 @@ export function unpack(bytes: Uint8Array, what: string): unknown {
   throw new BadRequest(`${what} is not msgpack`);
 }
 
+/** The form of `SettleItem.exception`, which Python's `values/failures.py` defines. */
+export interface SavedException {
+  classes: string[];
+  text: string;
+  record?: { attributes: Record<string, [form: string, contents: unknown]> };
+}
+
+/** The bytes from which an error was restored, for a task that passes it on. */
+export const savedExceptions = new WeakMap<object, Uint8Array>();
+
+/** Rebuild the error that has failed a task, unless there is none or it is encrypted. It is of the class `Error`. */
+export function restoredException(
+  bytes: Uint8Array | undefined,
+): (Error & Record<string, unknown>) | undefined {
+  const saved = bytes?.length ? (readable(bytes) as SavedException | undefined) : undefined;
+  if (!bytes || !saved) return undefined;
+  const error = new Error(saved.text);
+  const name = saved.classes[0]?.split(/[:.]/).at(-1);
+  for (const [key, [form, contents]] of Object.entries(saved.record?.attributes ?? {})) {
+    if (form !== "value" || key.startsWith("_") || key === "message") continue;
+    const value = readable(contents as Uint8Array);
+    Object.defineProperty(error, key, { value, enumerable: true, writable: true, configurable: true });
+  }
+  savedExceptions.set(error, bytes);
+  return Object.assign(error, { name }) as Error & Record<string, unknown>;
+}
+
+function readable(bytes: Uint8Array): unknown {
+  try {
+    return unpack(bytes, "the error");
+  } catch {
+    return undefined; // the failure must still reach its caller
+  }
+}
+
 /**
  * Return where each item starts and ends in the nested arrays of one value. An array that starts with `record` is one
  * item. Data that cannot be read has none.
@@ -164,6 +199,7 @@ class Reader {
         taskId,
         status,
         cause,
+        exception: restoredException((contents as { exception?: Uint8Array }).exception),
         error,
       });
     }

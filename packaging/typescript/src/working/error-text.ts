@@ -46,11 +46,16 @@ export function withAdvice(description: string, advice: string): string {
 export function headline(error: unknown): string {
   if (typeof error !== "object" || error === null) return show(error);
   if (!isErrorLike(error)) return `an object with the properties ${show(Object.keys(error))}`;
-  const { name, constructor } = error as Partial<Error>;
-  return `${name && name !== "Error" ? name : constructor.name}: ${error.message}`;
+  return `${errorName(error)}: ${error.message}`;
 }
 
-function frames(error: unknown): string {
+/** A subclass that sets no `name` inherits "Error". */
+export function errorName({ name, constructor }: Error): string {
+  return name && name !== "Error" ? name : constructor.name;
+}
+
+/** The stack without the message, which may quote data. */
+export function frames(error: unknown): string {
   if (!isErrorLike(error) || typeof error.stack !== "string") return "";
   return (error.stack.replace(error.message, "").match(/\n {4}at .*/g) ?? []).join("");
 }

@@ -1,10 +1,11 @@
-/** Masks the secrets that URLs hold, in the errors that are stored with a task. `tq/masked_urls.py` has the rules. */
+/** Masks the secrets that URLs hold, in the errors that are stored with a task. `tq/model/masked_urls.py` has the rules. */
 
-const PASSWORD = /^([^\s/:@?#["]*:)(?:[^\s/?#"]+(?=@)|(?!\d*[/?#])[^\s@"]+(?=@))/;
+const PASSWORD =
+  /^(?:([^\s/:@?#["]{0,19}:)|[^\s/:@?#["]{20,}:)(?:[^\s/?#"]+(?=@)|(?!\d*[/?#])[^\s@"]+(?=@))|^[^\s/?#"]+(?=@)/;
 const WORD = /[^\s"<>]+/g;
 const VALUE = /=[^&#]*[^&#)\]}',.:;]/g;
 
-/** Mask the password and the query's values of each URL or path in a text. It takes linear time. */
+/** Mask the password or token and the query's values of each URL or path in a text, in linear time. */
 export function maskUrls(text: string): string {
   const parts = text.split("://").map((part, index) => (index ? part.replace(PASSWORD, "$1***") : part));
   return parts.join("://").replace(WORD, withoutValues);

@@ -1,9 +1,10 @@
 /** A worker's use of the object store. Only a lost object fails a task; any fault of the store parks it. */
 
-import { OffloadFailed } from "../errors.js";
+import { OffloadFailed, TaskNotFound } from "../errors.js";
 import { OFFLOADED_BYTES_MAX } from "../generated/constants.js";
 import { StoreFault } from "../offload/faults.js";
 import { nameFor, type Objects, type Offloader } from "../offload/offloader.js";
+import { findLargeResult, withLargeResult } from "../values/large-results.js";
 import { mayHaveReferences } from "../values/references.js";
 import { pause } from "../waiting.js";
 import type { Attempt } from "./attempt.js";
@@ -14,6 +15,8 @@ import { parked, unintended } from "./outcomes.js";
 const [PAUSE_MS, PAUSE_MS_MAX] = [100, 2_000];
 /** How long a finished value is kept for a store that is unavailable: at most, and if its task allows no retry. */
 const [KEEP_MS_MAX, KEEP_UNREPEATABLE_MS] = [60_000, 3_600_000];
+/** How long a page of a large result may take, which outlasts a failover. */
+const PAGE_MS = 30_000;
 const UNWRITTEN_TASKS_MAX = 10_000;
 const PROBE = Uint8Array.of(0xc0);
 
@@ -30,7 +33,9 @@ export class Transfers {
   constructor(readonly offloader: Offloader) {}
 
   /** Return a value as it was serialized. */
-  async restore(attempt: Attempt, data: Uint8Array): Promise<Uint8Array> {
+  async restore(attempt: Attempt, stored: Uint8Array): Promise<Uint8Array> {
+    const data =
+      findLargeResult(stored) < 0 ? stored : await attempt.clock.without(loadLargeResult(attempt, stored));
     if (!mayHaveReferences(data)) return data;
     const restoring = this.offloader.restore(data, (name, size) => this.#read(attempt, name, size));
     return attempt.clock.without(restoring).catch(endRun);
@@ -102,6 +107,19 @@ export class Transfers {
       this.#cache.delete(oldest);
       this.#cachedBytes -= length;
     }
+  }
+}
+
+/** Throws EndRun. Only a deleted result fails the task. */
+async function loadLargeResult(attempt: Attempt, data: Uint8Array): Promise<Uint8Array> {
+  const { taskId: leasedId, token } = attempt.delivery;
+  try {
+    return await withLargeResult(data, (read) =>
+      attempt.owner.client.call("LoadResults", { ...read, leasedId, token }, { timeoutMs: PAGE_MS }),
+    );
+  } catch (error) {
+    const text = `a large result cannot be read from the broker\n${headline(error)}`;
+    throw new EndRun(error instanceof TaskNotFound ? unintended(text) : parked(text), true);
   }
 }
 

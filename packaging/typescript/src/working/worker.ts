@@ -223,6 +223,7 @@ export class Worker implements AttemptOwner {
       isDraining: this.isDraining,
       parkingTypes: this.exhaustion.types,
       parksOnDeploys: true,
+      loadsResults: true,
       deployExceptions: definitions.filter(([, each]) => !each.parksOnDeploys).map(([name]) => name),
       taskOptions: definitions.flatMap(([, { options }]) => options ?? []),
     });
@@ -408,7 +409,10 @@ export class Worker implements AttemptOwner {
     const batch: [Attempt, SettleItem][] = [];
     let bytes = 0;
     for (const [attempt, item] of this.#results) {
-      bytes += (item.result?.length ?? 0) + (item.error?.length ?? 0) + (item.progress?.[1].length ?? 0);
+      bytes +=
+        ((item.result ?? item.exception)?.length ?? 0) +
+        (item.error?.length ?? 0) +
+        (item.progress?.[1].length ?? 0);
       if (batch.length === constants.BATCH_ITEMS_MAX || (batch.length && bytes > SETTLE_BYTES_MAX)) break;
       batch.push([attempt, item]);
     }

@@ -9,10 +9,10 @@ from tests.integration.broker.api.serving import serving
 from tests.integration.broker.auth.certificates import Authority
 from tests.support.waiting import async_wait_until
 from tq.broker.admission import bulk_gate
-from tq.ids import new_id
 from tq.messages import Submit
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 from tq.protocol.events import Leadership
-from tq.task import TaskSpec
 
 WINDOW = 512 * 1024
 """A window that one write of this size fills."""

@@ -21,7 +21,7 @@ from tq.messages import (
     Submit,
     Submitted,
 )
-from tq.task import COMPLETED, IN_PROGRESS, PENDING, TaskSpec, TaskView
+from tq.model.task import COMPLETED, IN_PROGRESS, PENDING, TaskSpec, TaskView
 
 
 class MemoryBackend:

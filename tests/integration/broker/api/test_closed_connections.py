@@ -23,7 +23,6 @@ import tq
 from lab.generated_cluster import HOSTS, GeneratedCluster
 from tests.support.garbage import collector_disabled, until_freed
 from tests.support.waiting import DEADLINE_S, async_wait_until, wait_until
-from tq import ids
 from tq.broker.api.stream_peer import StreamPeer
 from tq.broker.auth.setup import tls_of
 from tq.broker.lifecycle import Fatal
@@ -31,6 +30,7 @@ from tq.broker.node import Node
 from tq.clock import SystemClock
 from tq.config import load_broker
 from tq.messages import GetTask, Register
+from tq.model import ids
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto import taskqueue_pb2_grpc
 from tq.protocol.connection import Connection, Role

@@ -12,8 +12,8 @@ from tq.broker.auth.permissions import OpenAccess
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.messages import GetTask, Submit, Submitted
+from tq.model.task import TaskView
 from tq.protocol.events import Welcomed
-from tq.task import TaskView
 
 READS = 20
 

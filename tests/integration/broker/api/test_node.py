@@ -14,10 +14,10 @@ from tests.integration.broker.api.serving import ProtocolClient
 from tests.support.nodes import config, node
 from tq.broker.lifecycle import EXIT_DAMAGED, EXIT_UNAVAILABLE, CannotStart
 from tq.errors import BrokerUnavailable
-from tq.ids import new_id
 from tq.messages import Deliver, Draining, GetTask, Register, Registered, Submit, Submitted
+from tq.model.ids import new_id
+from tq.model.task import PENDING, TaskSpec, TaskView
 from tq.protocol.events import Welcomed
-from tq.task import PENDING, TaskSpec, TaskView
 
 OBJECTS = 500_000
 SCANNED_MAX = 250_000

@@ -9,7 +9,7 @@ from tests.integration.broker.api.rest_workflows import finished, submit, task
 from tests.support.json_schemas import conforming
 from tests.support.waiting import wait_until
 from tq import Client
-from tq.broker.engine.queries import filters
+from tq.broker.engine.queries import scan
 from tq.json_views.stats import DEAD_LETTERS
 from tq.json_views.tasks import CHANGED, TASK_PAGE
 from tq.messages import ForgetMany
@@ -114,7 +114,10 @@ def test_one_retry_resumes_whole_runs_and_counts_each_root_cause(http, admin, se
     done = admin.run(
         "retry-all", "--yes", *(["--group", group["fingerprint"]] if selection == "group" else [])
     )
-    assert (done.out.split(), done.errors) == (["retried", "4", "skipped", "0"], "")
+    assert (done.out.split(), done.errors) == (
+        ["retried", "4", "skipped", "0"],
+        "tq-admin: found 4 dead letters\n",
+    )
     assert [finished(http, run)["result_decoded"]["value"] for run in runs] == [4, 2]
     assert http.get("/stats").json()["propagated_count"] == 0
 
@@ -238,8 +241,8 @@ def test_every_api_lists_top_level_tasks_and_those_that_await_a_signal(http, stu
 def test_a_filtered_list_does_bounded_work_and_its_cursor_finds_each_task_once(
     http, admin, monkeypatch, order
 ):
-    monkeypatch.setattr(filters, "STEP_ROWS", 2)
-    monkeypatch.setattr(filters, "EXAMINED_MAX", 4)
+    monkeypatch.setattr(scan, "INDEX_ROWS", 2)
+    monkeypatch.setattr(scan, "ROWS_MAX", 4)
     runs = [submit(http, {"group": [task("add", queue="idle")] * size}) for size in (0, 9, 1, 1)]
     pages, query = [], {"top_level": True, "limit": 1, "order": order}
     while not pages or query["cursor"]:
@@ -251,10 +254,9 @@ def test_a_filtered_list_does_bounded_work_and_its_cursor_finds_each_task_once(
     assert admin.run("list", "--top-level").out.endswith("4 of 4 tasks\n")
 
 
-@pytest.mark.parametrize("other", ["offset", "fingerprint"])
-def test_a_filtered_list_refuses_what_it_cannot_honour(http, other):
-    response = http.get("/tasks", params={"top_level": True, other: "10"})
-    assert response.status_code == 400 and f"{other}: cannot be combined" in response.text
+def test_a_filtered_list_refuses_what_it_cannot_honour(http):
+    response = http.get("/tasks", params={"top_level": True, "offset": "10"})
+    assert response.status_code == 400 and "offset: goes only with" in response.text
 
 
 @pytest.mark.parametrize(("words", "ending"), [(50, "wording'"), (500, "…")])

@@ -9,11 +9,12 @@ import pytest
 
 from tests.support.json_schemas import conforming
 from tests.support.parking import TRACEBACK, exhaust, park, suspend
-from tq import BadRequest, Client, ids
-from tq.app.handle import Handle
+from tq import BadRequest, Client
+from tq.app.sending.handle import Handle
 from tq.json_views.tasks import CHANGED, TASK_PAGE
 from tq.messages import ListTasks, RetryMany
 from tq.messages.workflows import SIGNAL, SLEEP
+from tq.model import ids
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 
@@ -63,8 +64,7 @@ def test_the_list_is_filtered_and_paged(addresses, client, name, oldest_first):
     assert (found, page.next_cursor) == (tasks if oldest_first else tasks[::-1], 0)
     assert client.list_tasks(parked=True, task_type=name + "b").total == 2
     assert client.list_tasks(parked=True, queue="other").total == 0
-    with pytest.raises(BadRequest, match="status: cannot be combined with parked"):
-        client.list_tasks(parked=True, status="pending")
+    assert client.list_tasks(parked=True, status="pending").total == 0
 
 
 def test_a_parked_task_shows_its_error_and_a_waiter_learns_why(addresses, admin, client, name):
@@ -181,9 +181,9 @@ def test_a_retry_says_why_it_leaves_tasks_that_wait_for_other_code(addresses, ad
 
 
 def test_a_retry_of_parked_tasks_is_checked(admin, client):
-    assert "give either an ID or --parked" in admin.run("retry").errors
-    assert "need an ID" in admin.run("retry", "--parked", "--restart").errors
-    with pytest.raises(BadRequest, match="cannot be combined with parked"):
+    assert "ID or filters" in admin.run("retry").errors
+    assert "an ID" in admin.run("retry", "--parked", "--from-step", "charge").errors
+    with pytest.raises(BadRequest, match="fingerprint: this operation does not apply"):
         client.call(RetryMany(fingerprint="00ff", parked=True))
 
 

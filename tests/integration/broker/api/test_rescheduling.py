@@ -8,10 +8,11 @@ import grpc
 import pytest
 
 from tests.support.parking import suspend
-from tq import BadRequest, Client, InvalidStatus, OutcomeUnknown, Task, ids
-from tq.app.handle import Handle
+from tq import BadRequest, Client, InvalidStatus, OutcomeUnknown, Task
+from tq.app.sending.handle import Handle
 from tq.messages import UpdateTask
 from tq.messages.workflows import SIGNAL
+from tq.model import ids
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 
@@ -98,7 +99,7 @@ def test_empty_cancels_what_waits_in_one_queue_after_a_confirmation(addresses, a
     other = client.submit_task("report", b"", queue="other")
 
     refused = admin.run("empty", "default")
-    assert refused.exit_code == 2 and "Cancel 601 waiting tasks in queue 'default'" in refused.errors
+    assert refused.exit_code == 2 and "Cancel 601 tasks in queue 'default'" in refused.errors
     done = admin.document("empty", "default", "--yes")
 
     assert done == {"queue": "default", "cancelled": 600, "running": 0, "waiting": 1}

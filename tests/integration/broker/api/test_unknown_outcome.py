@@ -14,9 +14,9 @@ from tq.broker.service import Caller, Service
 from tq.broker.stackduck.grpc.completion import JobFinisher
 from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.errors import OutcomeUnknown, TqError
-from tq.ids import new_id
 from tq.messages import Claim, GetTask, Register, Reply, Request, Settle
-from tq.task import Cause, TaskSpec, TaskView
+from tq.model.ids import new_id
+from tq.model.task import Cause, TaskSpec, TaskView
 
 
 @pytest.mark.parametrize(("runs_again", "status"), [(False, "failed"), (True, "in_progress")])

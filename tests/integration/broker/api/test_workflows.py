@@ -11,12 +11,14 @@ import pytest
 from tests.integration.broker.api.rest_workflows import finished, submit, task
 from tests.support.json_schemas import conforming
 from tests.support.waiting import wait_until
-from tq import ids
 from tq.broker.api.rest.models.workflows import read_workflow
 from tq.broker.api.workflows import send_parts
+from tq.broker.engine.workflows import results
+from tq.broker.machine.workflows import passes
 from tq.errors import OutcomeUnknown
 from tq.json_views.workflows import STEP_PAGE, WORKFLOW, decodable_steps
 from tq.messages import Step, StepPage
+from tq.model import ids
 from tq.proto import schedules_pb2, taskqueue_pb2
 from tq.proto import workflows_pb2 as pb
 from tq.proto.schedules_pb2_grpc import SchedulesStub
@@ -313,7 +315,7 @@ def test_admin_collapses_a_group_but_shows_its_failed_member(http, admin, positi
     assert finished(http, task_id)["status"] == "dead_letter"
 
     printed = admin.run("status", task_id).out
-    assert "│  ├─ fail_once" in printed and f"│  └─ {27 if position == 1 else 26} more" in printed
+    assert "│  ├─ fail_once" in printed and "│  └─ 26 more" in printed
     root, group = admin.document("status", task_id)["workflow"]["nodes"][:2]
     assert group["task_id"] in admin.run("status", root["failed_task_id"]).out.partition("part of")[2]
 
@@ -324,3 +326,37 @@ def test_admin_collapses_a_group_but_shows_its_failed_member(http, admin, positi
 def test_admin_adds_nothing_for_an_ordinary_task(http, admin):
     task_id = http.post("/tasks", json={"task_type": "t", "queue": "idle"}).json()["task_id"]
     assert not {"workflow", "steps"} & admin.document("status", task_id).keys()
+
+
+def test_a_large_result_is_read_in_pages_over_rest_and_grpc(http, stub, addresses, monkeypatch):
+    monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 100)
+    monkeypatch.setattr(results, "PAGE_BYTES_MAX", 100)
+    texts = [letter * 60 for letter in "abc"]
+    task_id = submit(http, {"group": [task("add", [text, ""]) for text in texts]})
+
+    found = finished(http, task_id)
+    assert (found["status"], found["result"], found["result_bytes"]) == ("completed", None, 187)
+    assert found["result_decoded"]["value"] == {"paged": True, "bytes": 187}
+    with grpc.insecure_channel(addresses["grpc"]) as channel:
+        shown = TaskQueueStub(channel).GetTaskStatus(taskqueue_pb2.GetTaskStatusRequest(task_id=task_id))
+    assert shown.result_error == found["result_error"] and not shown.HasField("result")
+    data, cursor = b"", ""
+    for _ in texts:
+        page = http.get(f"/tasks/{task_id}/result", params={"cursor": cursor}).json()
+        same = stub.ReadResults(pb.ReadResultsRequest(task_id=task_id, cursor=cursor))
+        assert (same.data, same.next_cursor or None) == (b64decode(page["data_base64"]), page["next_cursor"])
+        data, cursor = data + same.data, same.next_cursor
+    assert (msgpack.unpackb(data), cursor) == (texts, "")
+
+
+def test_failed_members_are_listed_first_or_alone(http, stub):
+    task_id = submit(http, {"group": [task("add", [1]), task("fail_once", ["listed"]), task("add", [2])]})
+    finished(http, task_id)
+
+    def listed(failed):
+        nodes = http.get(f"/workflows/{task_id}", params={"failed": failed}).json()["nodes"]
+        return [node["failed"] for node in nodes]
+
+    assert list(map(listed, ("in_order", "first", "only"))) == [[1, 0, 1, 0], [1, 1, 0, 0], [1, 1]]
+    nodes = stub.GetWorkflow(pb.GetWorkflowRequest(task_id=task_id, failed_only=True)).nodes
+    assert [(node.failed, node.failed_members) for node in nodes] == [(1, 1), (1, 0)]

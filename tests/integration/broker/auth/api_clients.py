@@ -17,7 +17,6 @@ import websockets
 
 from tests.integration.broker.api.serving import ProtocolClient
 from tests.support.samples import SAMPLES
-from tq import ids
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.api.rest.app import RestContext
@@ -35,6 +34,7 @@ from tq.errors import Unsupported
 from tq.messages import (
     Request,
 )
+from tq.model import ids
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.schedules_pb2_grpc import SchedulesStub
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub

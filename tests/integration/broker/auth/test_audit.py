@@ -10,7 +10,6 @@ from tests.integration.broker.auth.api_clients import APIS, Recorder, server_par
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.support.logged import logged
 from tests.support.samples import SAMPLES
-from tq import ids
 from tq import messages as m
 from tq.broker.auth.audit import (
     AUDITED,
@@ -24,8 +23,9 @@ from tq.broker.auth.audit import (
 from tq.broker.auth.permissions import principal
 from tq.clock import ManualClock
 from tq.errors import NotLeader, PermissionDenied
+from tq.model import ids
+from tq.model.task import COMPLETED, PENDING, EndedTask, FlowSpec, TaskSpec
 from tq.protocol.operations import Idempotency, Permission, requests_where
-from tq.task import COMPLETED, PENDING, EndedTask, FlowSpec, TaskSpec
 from tq.telemetry import logs
 
 OPS = Actor("ops", "10.0.0.1", "shop")

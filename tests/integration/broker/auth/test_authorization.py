@@ -24,12 +24,12 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, NullPeer, Service
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable, PermissionDenied, RateLimited, TqError
-from tq.ids import new_id
 from tq.messages import Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
 from tq.messages.workflows import StepRef, SubmitWorkflow, WorkflowNode
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived
-from tq.task import TaskSpec
 
 
 def make_service(

@@ -13,9 +13,9 @@ from tq.broker.auth.permissions import PERMISSION_OF, Permission
 from tq.broker.auth.rate_limit import BUCKETS_MAX, UNMETERED, Bucket, Quota, RateLimiter
 from tq.clock import ManualClock
 from tq.errors import RateLimited
-from tq.ids import new_id
 from tq.messages import GetStats, GetTask, Heartbeat, ListTasks, Request, Settle, Submit
-from tq.task import TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 
 
 def submit(count: int) -> Submit:

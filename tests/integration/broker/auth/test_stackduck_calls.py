@@ -13,11 +13,11 @@ import pytest
 from tests.integration.broker.auth.api_clients import Recorder, server_parts
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.support.samples import TASK_ID
-from tq import ids
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import Permission
 from tq.broker.stackduck.grpc.dead_letters import DeadLetters
 from tq.broker.stackduck.grpc.servicer import StackDuck
+from tq.model import ids
 from tq.proto import stackduck_dead_letters_pb2 as dead
 from tq.proto import stackduck_pb2 as pb
 from tq.proto.stackduck_dead_letters_pb2_grpc import DeadLetterServiceStub

@@ -10,9 +10,9 @@ from tq.broker.auth.rate_limit import RateLimiter
 from tq.clock import ManualClock
 from tq.messages import SubmitWorkflow, TaskRef, WorkflowNode
 from tq.messages.workflows import Compensation
+from tq.model.task import BLOCKED, TaskSpec
 from tq.proto.workflows_pb2 import SubmitWorkflowRequest
 from tq.proto.workflows_pb2_grpc import WorkflowsStub
-from tq.task import BLOCKED, TaskSpec
 
 MEMBERS = [{"task": {"task_type": "t"}}] * 1_199
 RATE_PER_S = 100

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from tests.integration.broker.api.rest.serving import get, running
 from tests.support.waiting import async_wait_until
-from tq import ids
 from tq.admin import offline
 from tq.broker.backup.archive import Archive, Generation
 from tq.broker.offline.export import export_namespace
 from tq.broker.offline.rebuild import from_archive
+from tq.model import ids
 
 
 @asynccontextmanager

@@ -9,9 +9,10 @@ import pytest
 from tests.integration.broker.api.rest.serving import running
 from tests.integration.broker.backup.running import backing_up, uploaded
 from tests.support.admin import Admin
-from tq import AsyncClient, Cause, ids, messages
+from tq import AsyncClient, Cause, messages
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.leases import REASON
+from tq.model import ids
 
 NAMESPACES = ("default", "shop")
 WORKER = messages.Register(b"a-worker-session", "worker", ("default",), ("t",), 0)

@@ -21,7 +21,7 @@ from tq.broker.offline.leases import SKIPPED_INDEXES
 from tq.broker.offline.rebuild import from_archive
 from tq.broker.tables import Table
 from tq.errors import BadRequest, BrokerUnavailable
-from tq.object_stores import REQUEST_RETRIES_MAX
+from tq.object_stores.access import REQUEST_RETRIES_MAX
 from tq.telemetry.logs import iso_time
 
 S3_URL = "s3://bucket/tq"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.ids import to_text
+from tq.model.ids import to_text
 
 
 def name(number: int) -> str:

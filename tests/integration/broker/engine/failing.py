@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.integration.broker.engine.harness import Engine
 from tq.messages import Settle, SettleItem
-from tq.task import Cause, TaskSpec
+from tq.model.task import Cause, TaskSpec
 
 
 async def fail(engine: Engine, *specs: TaskSpec, error: str = "it broke") -> list[bytes]:

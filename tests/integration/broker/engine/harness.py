@@ -17,9 +17,9 @@ from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import TqError
-from tq.ids import new_id
 from tq.messages import Deliver, Delivery, Push, Register, Reply, Request, Submit
-from tq.task import TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 from tq.version import FLOOR_VERSION
 
 FEED_EVENTS = 1_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.integration.broker.engine.harness import Engine
 from tq.broker.engine.backend import EngineSettings
 from tq.messages import ListTasks, TaskPage
-from tq.task import COMPLETED
+from tq.model.task import COMPLETED
 
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000

@@ -1,8 +1,8 @@
 """Shorthand for firing schedules in an engine."""
 
 from tests.integration.broker.engine.harness import spec
-from tq.ids import new_id
 from tq.messages import Register, ScheduleSpec
+from tq.model.ids import new_id
 
 SPEC = ScheduleSpec("s", spec("report"), every_ms=1_000, missed="all")
 

@@ -35,7 +35,7 @@ from tq.messages import (
     TaskPage,
     Workers,
 )
-from tq.task import DEAD_LETTER, IN_PROGRESS, PENDING, Cause
+from tq.model.task import DEAD_LETTER, IN_PROGRESS, PENDING, Cause
 
 MINUTE_MS = 60_000
 

@@ -12,7 +12,6 @@ from tq.broker.engine.limits.allowances import ALLOWANCE_TASKS
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service
 from tq.errors import BadRequest, QueueFull
-from tq.ids import new_id
 from tq.messages import (
     Cancel,
     CreateNamespace,
@@ -23,10 +22,11 @@ from tq.messages import (
     SettleItem,
     Submit,
 )
-from tq.namespaces import ANY_NAMESPACE
+from tq.model.ids import new_id
+from tq.model.namespaces import ANY_NAMESPACE
+from tq.model.task import Cause
 from tq.protocol.operations import Permission
-from tq.task import Cause
-from tq.workflow import GROUP, Call, Composite, plan
+from tq.workflows.tree import GROUP, Call, Composite, plan
 
 LIMIT = 150
 ROOMY = 10_000
@@ -176,9 +176,9 @@ async def test_a_backend_without_allowances_keeps_the_brokers_limit(monkeypatch)
     async with limited("broker") as site:
         (sender,) = await site.start(1)
         await site.send(LIMIT)
-        plain = site.backend.capabilities._replace(allowances=False)
+        plain = site.backend.capabilities._replace(depth_limits=False)
         monkeypatch.setattr(type(site.backend), "capabilities", plain)
-        await site.refuses(1, sender)
+        await Site(site.engine, site.backend, LIMIT).refuses(1, sender)
 
 
 def group_of(count, sender):

@@ -12,7 +12,7 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.messages import Existing, Settle, SettleItem, Submit, Submitted
-from tq.task import Cause
+from tq.model.task import Cause
 
 
 class CountingStore(MemoryStore):

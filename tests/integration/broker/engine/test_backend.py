@@ -12,7 +12,6 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import OutcomeUnknown, TaskNotFound
-from tq.ids import new_id
 from tq.messages import (
     Claim,
     Claimed,
@@ -26,7 +25,8 @@ from tq.messages import (
     Watch,
     Watching,
 )
-from tq.task import COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, TaskView
+from tq.model.ids import new_id
+from tq.model.task import COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, TaskView
 
 
 async def test_task_is_delivered_settled_and_reported_to_watchers(engine: Engine) -> None:

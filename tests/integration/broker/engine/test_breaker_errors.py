@@ -2,7 +2,7 @@
 
 from tests.integration.broker.engine.harness import running_engine, spec
 from tq.messages import ListLimits, ReopenLimit, Settle, SettleItem
-from tq.task import BreakerSpec, Cause, FlowSpec
+from tq.model.task import BreakerSpec, Cause, FlowSpec
 
 
 async def test_a_broken_key_has_its_own_latest_error_until_it_is_reopened():

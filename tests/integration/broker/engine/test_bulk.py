@@ -14,7 +14,6 @@ from tq.broker.engine.queries import dead_letters as dead_groups
 from tq.broker.engine.queries import dead_letters as dead_rows
 from tq.broker.engine.queries.dead_letters import fingerprint_of
 from tq.errors import BadRequest
-from tq.ids import to_text
 from tq.messages import (
     CancelMany,
     Changed,
@@ -25,7 +24,8 @@ from tq.messages import (
     RetryMany,
     TaskPage,
 )
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, SCHEDULED
+from tq.model.ids import to_text
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, SCHEDULED
 
 WALK_STEPS_MAX = 10
 

@@ -4,12 +4,12 @@ from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tq.admin.commands.timeline import _detail
 from tq.admin.commands.workflows import _step_row
 from tq.broker.api.grpc.workflow_service import _step as grpc_step
-from tq.ids import new_id
 from tq.json_views.timeline import TIMELINE
 from tq.json_views.workflows import STEP, STEP_KINDS
 from tq.messages import AwaitStep, GetTimeline, ListSteps, ListTasks, Retry, SaveStep, Signal
 from tq.messages.workflows import CALL, CANCELLED_TEXT, FAILED, SIGNAL, SLEEP
-from tq.task import BLOCKED, Cause
+from tq.model.ids import new_id
+from tq.model.task import BLOCKED, Cause
 
 
 async def step_events(engine, task):

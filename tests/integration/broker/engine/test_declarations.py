@@ -7,7 +7,7 @@ from tq.broker.engine.settings import EngineSettings
 from tq.errors import LeaseLost
 from tq.messages import Deregister, GetTask, Heartbeat, Register
 from tq.messages.declared import DeclaredOptions
-from tq.task import OMITS_ALL
+from tq.model.task import OMITS_ALL
 
 
 def registration(age, queue, **fields):

@@ -9,7 +9,6 @@ import pytest
 from tests.integration.broker.engine.harness import Engine, FakePeer, spec
 from tests.support.waiting import DEADLINE_S
 from tq.broker.engine.dispatcher import CHUNK_BYTES, RENEW_MS
-from tq.ids import new_id
 from tq.messages import (
     Abort,
     Cancel,
@@ -22,7 +21,8 @@ from tq.messages import (
     Settle,
     SettleItem,
 )
-from tq.task import lease_ms
+from tq.model.ids import new_id
+from tq.model.task import lease_ms
 
 LONG = b"p" * CHUNK_BYTES
 """One such payload fills a chunk."""

@@ -8,7 +8,7 @@ from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import spec
 from tq.broker.engine.queries.error_location import error_location
 from tq.messages import GroupDeadLetters, RetryMany
-from tq.worker.attempt import error_text
+from tq.worker.results import error_text
 
 SITE = "/venv/lib/python3.12/site-packages"
 

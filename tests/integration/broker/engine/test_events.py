@@ -14,9 +14,9 @@ from tests.integration.broker.engine.harness import (
     spec,
 )
 from tq.broker.events import LINGER_MS, BrokerEvent, EventBus, Subscription
-from tq.ids import to_text
 from tq.messages import Cancel, Deregister, Extend, SetCapacity, Settle, SettleItem, Submit
-from tq.task import Cause
+from tq.model.ids import to_text
+from tq.model.task import Cause
 
 
 def publish(event_bus: EventBus, *numbers: int) -> None:

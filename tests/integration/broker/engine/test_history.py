@@ -13,7 +13,6 @@ from tq.broker.engine.reporting.history.rings import RINGS
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
-from tq.ids import new_id
 from tq.messages import (
     Deregister,
     GetSeries,
@@ -29,7 +28,8 @@ from tq.messages import (
     Settle,
     SettleItem,
 )
-from tq.task import Cause
+from tq.model.ids import new_id
+from tq.model.task import Cause
 
 HOUR_MS = 3_600_000
 DAY, WEEK = 1_440, 10_080

@@ -6,7 +6,7 @@ from tests.integration.broker.engine.harness import spec
 from tq.broker.engine.holding_back import AGE_MS_MIN
 from tq.messages import Prefetch, SetLimit, SubmitWorkflow, Watch, WorkflowNode
 from tq.messages.workflows import CHAIN
-from tq.task import FlowSpec
+from tq.model.task import FlowSpec
 
 
 async def may_hold_back(engine, age_ms=AGE_MS_MIN):

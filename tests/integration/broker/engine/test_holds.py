@@ -8,12 +8,12 @@ from tests.integration.broker.engine.harness import FakePeer, spec
 from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tests.support.logged import logged
 from tq import messages as m
-from tq.broker.engine.queries import filters
+from tq.broker.engine.queries import scan
 from tq.errors import BadRequest, LeaseLost
-from tq.ids import new_id
-from tq.limits import WARM_MS_MAX
 from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, TIMED_OUT, WAITING
-from tq.task import IN_PROGRESS, Cause
+from tq.model.ids import new_id
+from tq.model.limits import WARM_MS_MAX
+from tq.model.task import IN_PROGRESS, Cause
 
 
 @pytest.fixture
@@ -171,8 +171,8 @@ async def test_every_view_shows_the_warm_wait(engine, task):
 
 
 async def test_running_tasks_do_not_hide_a_waiting_one_if_none_is_warm(engine, worker, task, monkeypatch):
-    monkeypatch.setattr(filters, "STEP_ROWS", 1)
-    monkeypatch.setattr(filters, "EXAMINED_MAX", 1)
+    monkeypatch.setattr(scan, "FIRST_INDEX_ROWS", 1)
+    monkeypatch.setattr(scan, "ROWS_MAX", 1)
     await engine.call(m.AwaitStep(ref(task, "go"), SIGNAL))
     await settle(engine, worker, task, cause=Cause.SNOOZED, delay_ms=0)
     await engine.submit(spec())

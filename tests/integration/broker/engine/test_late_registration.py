@@ -9,9 +9,9 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tq.broker.replication.memory import MemoryLog
 from tq.errors import OutcomeUnknown
-from tq.ids import new_id
 from tq.messages import GetTask, ListWorkers, Register, ResumeQueue
-from tq.task import PENDING
+from tq.model.ids import new_id
+from tq.model.task import PENDING
 
 
 class BelatedLog(MemoryLog):

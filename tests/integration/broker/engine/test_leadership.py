@@ -9,9 +9,9 @@ from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.leadership import LEASES_MAX
 from tq.clock import ManualClock
 from tq.errors import NotLeader
-from tq.ids import new_id
 from tq.messages import Claim, Deliver, GetTask, ResumeQueue, Settle, SettleItem, Watch
-from tq.task import CRASH_LIMIT, IN_PROGRESS, PENDING, TaskView
+from tq.model.ids import new_id
+from tq.model.task import CRASH_LIMIT, IN_PROGRESS, PENDING, TaskView
 
 HOUR_MS = 3_600_000
 

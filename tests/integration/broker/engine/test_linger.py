@@ -10,7 +10,7 @@ import pytest
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tq.broker.engine.commit import group_commit
 from tq.messages import Delivery, GetTask, Prefetch, Settle, SettleItem, Submit, Watch
-from tq.task import COMPLETED, Cause
+from tq.model.task import COMPLETED, Cause
 
 Test = Callable[[Engine], Awaitable[None]]
 

@@ -9,7 +9,7 @@ from tests.support.waiting import async_wait_until
 from tq.broker.engine.commit import applier
 from tq.broker.tables import Table
 from tq.messages import Retry, Settle, SettleItem, Watch
-from tq.task import Cause
+from tq.model.task import Cause
 
 
 @pytest.fixture(autouse=True)

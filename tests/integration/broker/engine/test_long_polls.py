@@ -22,7 +22,7 @@ from tq.messages import (
     TaskEnded,
     Watch,
 )
-from tq.task import CANCELLED, COMPLETED, PENDING, Cause, TaskView
+from tq.model.task import CANCELLED, COMPLETED, PENDING, Cause, TaskView
 
 WAIT_MS = 300_000
 

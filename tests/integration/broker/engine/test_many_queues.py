@@ -11,7 +11,6 @@ from tq.broker.engine.admin import retention
 from tq.broker.engine.queries import dead_letters, pagination
 from tq.broker.engine.reporting import counters, slices, statistics
 from tq.broker.engine.reporting.slices import SliceRunner, visit
-from tq.ids import new_id
 from tq.messages import (
     Cancel,
     GetStats,
@@ -24,7 +23,8 @@ from tq.messages import (
     Purge,
     SetLimit,
 )
-from tq.task import CANCELLED, DEAD_LETTER, PENDING, EndedTask, FlowSpec
+from tq.model.ids import new_id
+from tq.model.task import CANCELLED, DEAD_LETTER, PENDING, EndedTask, FlowSpec
 
 NAMES = [f"q{number:02}" for number in range(20)]
 

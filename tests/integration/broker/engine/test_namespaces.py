@@ -28,9 +28,9 @@ from tq.errors import (
     StoreDamaged,
     TaskNotFound,
 )
-from tq.ids import new_id
-from tq.limits import NAMESPACES_MAX
-from tq.task import COMPLETED, IN_PROGRESS, PENDING
+from tq.model.ids import new_id
+from tq.model.limits import NAMESPACES_MAX
+from tq.model.task import COMPLETED, IN_PROGRESS, PENDING
 
 HOUR_MS = 3_600_000
 

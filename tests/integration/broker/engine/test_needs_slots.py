@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec
 from tq.messages import GetStats, Heartbeat, ListWorkers, PauseQueue, SetCapacity, SetLimit
-from tq.task import FlowSpec
+from tq.model.task import FlowSpec
 
 ASKING = Heartbeat(running=1, needs_slots=True)
 

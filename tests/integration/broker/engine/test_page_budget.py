@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.integration.broker.engine.harness import Engine, spec
 from tq.broker.engine.queries.pagination import READ_BYTES_MAX, SHOWN_BYTES_MAX
 from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskPage
-from tq.task import ERROR_CHARS_MAX, Cause, TaskView
+from tq.model.task import ERROR_CHARS_MAX, Cause, TaskView
 
 
 async def test_page_omits_oversized_results_and_reports_their_size(engine: Engine) -> None:

@@ -11,7 +11,7 @@ from tq.broker.engine.queries import pagination
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.messages import GroupDeadLetters, ListTasks, Settle, SettleItem
-from tq.task import COMPLETED, PENDING, Cause
+from tq.model.task import COMPLETED, PENDING, Cause
 
 
 class OneWayStore(MemoryStore):

@@ -9,14 +9,14 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
-from tq.ids import new_id
 from tq.messages import Cancel, Deregister, GetTask, ListTasks, Register, SearchTasks, Settle, SettleItem
 from tq.messages.workflows import AS_ARGUMENT, CHAIN
-from tq.parameters import Parameters
+from tq.model.ids import new_id
+from tq.model.parameters import Parameters
 from tq.protocol.validate import check_request
 from tq.worker.lease_keeper.sessions import KeptSession
 from tq.worker.link.connection import WorkerIdentity
-from tq.workflow import Call, Composite, plan
+from tq.workflows.tree import Call, Composite, plan
 
 OLD, NEW = Parameters(("order_id", "note"), 1), Parameters(("tenant", "order_id"), 1)
 

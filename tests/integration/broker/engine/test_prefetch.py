@@ -8,7 +8,7 @@ from tests.integration.broker.engine.harness import FakePeer, running_engine, sp
 from tests.support.waiting import async_wait_until
 from tq.errors import InvalidStatus
 from tq.messages import Cancel, GetTask, Prefetch, SetCapacity, Settle, SettleItem, UpdateTask
-from tq.task import CANCELLED, CRASH_LIMIT, PENDING
+from tq.model.task import CANCELLED, CRASH_LIMIT, PENDING
 
 
 async def prefetched(engine, count=1, peer=None):

@@ -16,8 +16,8 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.replication.raft import messages
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged
 from tq.messages import Settle, SettleItem, Submit, Submitted
-from tq.retry import CUSTOM, RetryPolicy
-from tq.task import METADATA_BYTES_MAX, TaskSpec
+from tq.model.retry import CUSTOM, RetryPolicy
+from tq.model.task import METADATA_BYTES_MAX, TaskSpec
 
 STARTUP_ENTRIES = 1
 """The entry that raises the cluster version."""

@@ -8,9 +8,9 @@ from tests.integration.broker.engine.workflows import settle
 from tests.support.samples import publish
 from tq.broker.engine.workflows import published
 from tq.errors import BrokerUnavailable
-from tq.limits import GET_WAIT_MS_MAX
 from tq.messages import PublishedValues, ReadPublished, SearchTasks
-from tq.task import COMPLETED
+from tq.model.limits import GET_WAIT_MS_MAX
+from tq.model.task import COMPLETED
 
 
 async def test_each_reader_is_woken_by_its_own_name_or_by_the_end(engine, worker, task):
@@ -52,7 +52,6 @@ async def test_a_search_compares_strings_integers_and_booleans(engine, worker, t
         "list=[1]",
         "real=1.5",
         "x",
-        "=",
         "n=" + "9" * 99,
     ]
 

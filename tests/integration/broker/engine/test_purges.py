@@ -24,7 +24,7 @@ from tq.messages import (
     Settle,
     SettleItem,
 )
-from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, TaskView
+from tq.model.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, TaskView
 
 
 async def completed_meanwhile(

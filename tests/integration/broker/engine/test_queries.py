@@ -22,7 +22,17 @@ from tq.messages import (
     Stats,
     TaskPage,
 )
-from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause, State, TaskView
+from tq.model.task import (
+    BLOCKED,
+    COMPLETED,
+    IN_PROGRESS,
+    PENDING,
+    RETRYING,
+    SCHEDULED,
+    Cause,
+    State,
+    TaskView,
+)
 
 
 async def test_lists_page_newest_first_and_stay_stable_while_tasks_move(engine: Engine) -> None:

@@ -9,10 +9,10 @@ from tq import messages as m
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.workflows.admission import RESERVED_MS
 from tq.errors import BadRequest, QueueFull
-from tq.ids import new_id
 from tq.messages.workflows import CALL, GROUP, WAITING
-from tq.task import Cause
-from tq.workflow import Call, Composite, plan
+from tq.model.ids import new_id
+from tq.model.task import Cause
+from tq.workflows.tree import Call, Composite, plan
 
 
 @pytest.fixture
@@ -106,7 +106,8 @@ async def test_missed_runs_wait_for_space_and_none_is_lost(engine):
 
 @limited(max_queue_depth=2, max_scheduled_tasks=10, queue_depth_threshold=5)
 async def test_tasks_that_become_due_in_a_full_queue_take_no_space_from_others(engine):
-    await engine.submit(*(spec(delay_ms=1_000) for _ in range(10)))
+    for _ in range(2):
+        await engine.submit(*(spec(delay_ms=1_000) for _ in range(5)))
     engine.clock.advance(1_000)
     await engine.backend.catch_up()
 

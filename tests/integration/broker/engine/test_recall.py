@@ -2,7 +2,7 @@
 
 from tests.integration.broker.engine.harness import running_engine, spec
 from tq.messages import Prefetch, Recall, Settle, SettleItem
-from tq.task import Cause, FlowSpec
+from tq.model.task import Cause, FlowSpec
 
 
 async def test_only_the_leases_of_the_paused_key_are_recalled():

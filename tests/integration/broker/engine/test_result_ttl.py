@@ -15,7 +15,7 @@ from tq.broker.engine.admin import retention
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.messages import Cancel, GetStats, GetTask, Purge, Settle, SettleItem, Submit
-from tq.task import CANCELLED, COMPLETED
+from tq.model.task import CANCELLED, COMPLETED
 
 
 async def complete(engine, *specs):

@@ -16,9 +16,9 @@ from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
-from tq.ids import new_id
 from tq.messages import Cancel, GetHealth, Import, Purge, Purged, Retry
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, EndedTask
+from tq.model.ids import new_id
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, EndedTask
 
 
 class CountingStore(MemoryStore):

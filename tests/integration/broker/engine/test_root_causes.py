@@ -6,8 +6,8 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.messages import AwaitStep, GetStats, GetTask, GroupDeadLetters, ListFailures, RetryMany
 from tq.messages.workflows import CALL, CHAIN, GROUP
-from tq.task import DEAD_LETTER, Cause
-from tq.workflow import Composite
+from tq.model.task import DEAD_LETTER, Cause
+from tq.workflows.tree import Composite
 
 
 async def fail_nested_member(engine):

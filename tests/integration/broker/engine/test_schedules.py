@@ -9,7 +9,6 @@ from tests.unit.broker.machine.schedules import workflow_spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.schedules.firing import RETIRED_MS
 from tq.errors import BadRequest, LeaseLost, QueueFull
-from tq.ids import new_id
 from tq.messages import (
     Cancel,
     DeclareSchedules,
@@ -18,6 +17,7 @@ from tq.messages import (
     SetSchedule,
     TriggerSchedule,
 )
+from tq.model.ids import new_id
 
 
 async def listed(engine):

@@ -10,11 +10,11 @@ import pytest
 
 from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import running_engine, spec
-from tq.broker.engine.queries import arguments, search, throttle
+from tq.broker.engine.queries import arguments, scan, throttle
 from tq.errors import BadRequest, BrokerUnavailable
-from tq.ids import new_id
 from tq.messages import CancelMany, ForgetMany, Import, ListTasks, SearchTasks
-from tq.task import COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, EndedTask
+from tq.model.ids import new_id
+from tq.model.task import COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, EndedTask
 
 
 def call(*args, **kwargs):
@@ -34,8 +34,8 @@ async def matches(engine, **filters):
 
 @pytest.fixture
 def short_steps(monkeypatch):
-    monkeypatch.setattr(search, "INDEX_ROWS", 4)
-    monkeypatch.setattr(search, "REQUEST_ROWS_MAX", 8)
+    monkeypatch.setattr(scan, "INDEX_ROWS", 4)
+    monkeypatch.setattr(scan, "THROTTLED_ROWS_MAX", 8)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,8 @@ def short_steps(monkeypatch):
         ({"task_type": "Receipt"}, "receipt"),
         ({"task_type": "rep", "state": IN_PROGRESS}, "running"),
         ({"task_type": "receipt", "state": IN_PROGRESS}, ""),
-        ({"argument": 'currency="eur"'}, "receipt"),
+        ({"argument": 'currency="EUR"'}, "receipt"),
+        ({"argument": "currency=EU"}, ""),
         ({"argument": "acme"}, ""),
         ({"argument": "needle"}, "large"),
         ({"argument": "eur", "text": "tenant"}, "receipt"),
@@ -99,8 +100,8 @@ async def test_requests_are_bounded_and_resume_while_tasks_change(engine):
 
 
 async def test_a_slow_request_replies_with_a_cursor(monkeypatch, engine):
-    monkeypatch.setattr(search, "STEP_NS_MAX", 0)
-    monkeypatch.setattr(search, "REQUEST_MS_MAX", 0)
+    monkeypatch.setattr(scan, "STEP_NS_MAX", 0)
+    monkeypatch.setattr(scan, "REQUEST_MS_MAX", 0)
 
     await engine.submit(spec(), spec(), spec())
 
@@ -139,7 +140,7 @@ async def test_an_empty_time_range_is_rejected():
 
 async def test_excess_searches_are_refused_and_shutdown_ends_the_others(engine):
     await engine.submit(spec())
-    replies = [engine.begin(SearchTasks()) for _ in range(search.SEARCHES_MAX + 1)]
+    replies = [engine.begin(SearchTasks()) for _ in range(scan.SEARCHES_MAX + 1)]
     with pytest.raises(BrokerUnavailable, match="searches are already running"):
         await replies.pop()
     await engine.backend.stop()

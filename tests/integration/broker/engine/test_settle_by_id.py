@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer
-from tq.ids import new_id
 from tq.messages import (
     SETTLED_LEASE_LOST,
     SETTLED_OK,
@@ -17,7 +16,8 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
-from tq.task import TaskSpec, TaskView
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec, TaskView
 
 
 @pytest.mark.parametrize(

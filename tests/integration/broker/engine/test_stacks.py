@@ -5,9 +5,9 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tq.broker.engine.handlers import stacks
 from tq.errors import InvalidStatus, QueueFull, TaskNotFound, Unsupported
-from tq.ids import new_id
 from tq.messages import GetStack, GetTask, Register, ReportStack, Settle, SettleItem, StackWanted
-from tq.task import LOGS_SHOWN_MAX, Cause
+from tq.model.ids import new_id
+from tq.model.task import LOGS_SHOWN_MAX, Cause
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from tq.broker.engine.handlers.staging import KEYED_TASKS_MAX
 from tq.broker.machine.handlers import submit
 from tq.errors import BadRequest, OutcomeUnknown
 from tq.messages import Claim, GetStats, ResumeQueue, Submit
-from tq.task import PENDING, FlowSpec
+from tq.model.task import PENDING, FlowSpec
 
 COUNT = 2 * KEYED_TASKS_MAX + 1
 

@@ -10,10 +10,10 @@ import pytest
 from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.namespace_backend import SWEEP_S
-from tq.ids import new_id
-from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages import GetTask, Heartbeat, Settle, SettleItem
-from tq.task import DEAD_LETTER, IN_PROGRESS, PENDING, lease_ms
+from tq.model.ids import new_id
+from tq.model.limits import HEARTBEAT_MS_MAX
+from tq.model.task import DEAD_LETTER, IN_PROGRESS, PENDING, lease_ms
 
 STOOD_S = 30
 

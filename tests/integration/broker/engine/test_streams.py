@@ -6,9 +6,9 @@ from tests.integration.broker.engine.harness import FakePeer
 from tests.integration.broker.engine.workflows import call, ref, send
 from tq.broker.machine.workflows import rows
 from tq.errors import BrokerUnavailable, NotLeader
-from tq.limits import GET_WAIT_MS_MAX
 from tq.messages import Emit, GetTask, Heartbeat, ListTasks, ReadStream, Settle, SettleItem, StreamPage
-from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, Cause
+from tq.model.limits import GET_WAIT_MS_MAX
+from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, Cause
 
 
 def waiting(task, after=0):

@@ -5,7 +5,7 @@ from tests.integration.broker.engine.schedules import SPEC, advance, open_sessio
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq.messages import DeclareSchedules, Deregister, SetSchedule
-from tq.task import FlowSpec, RateSpec
+from tq.model.task import FlowSpec, RateSpec
 
 
 async def test_replacing_a_run_time_schedule_is_logged_but_repeating_it_is_not(engine):

@@ -8,7 +8,7 @@ from tests.integration.broker.engine.harness import running_engine, spec
 from tq.broker.metrics.samples import LABELS_MAX
 from tq.messages import Deregister, GetSeries, GetTimings, SetCapacity, Settle, SettleItem
 from tq.messages.workflows import SLEEP, AwaitStep, StepRef
-from tq.task import Cause
+from tq.model.task import Cause
 
 
 async def attempt(engine, task_type, ms, *causes):

@@ -17,8 +17,8 @@ from tq.broker.tables import Table
 from tq.clock import ManualClock
 from tq.errors import BadRequest, BrokerUnavailable, Unsupported
 from tq.messages import Cancel, Done, GetHealth, GetTask, Submit, UpdateTask
+from tq.model.task import CANCELLED, PENDING
 from tq.protocol.operations import OPERATIONS
-from tq.task import CANCELLED, PENDING
 from tq.version import FLOOR_VERSION
 
 HELD = EngineSettings(max_cluster_version=FLOOR_VERSION)
@@ -104,6 +104,20 @@ async def test_a_leader_rises_to_the_floor_before_anything_else_and_without_its_
 
     assert list(unpack_entry(engine.log.entries[0])[1]) == [RaiseVersion(FLOOR_VERSION)]
     assert engine.backend.versions.current == FLOOR_VERSION
+
+
+async def test_the_rise_to_the_floor_has_the_present_time_and_not_that_of_the_nodes_start() -> None:
+    clock = ManualClock()
+    right_ms, year_ms = clock.now_ms(), 365 * 86_400_000
+    clock.step_wall(year_ms)
+    engine = Engine(MemoryStore(), MemoryLog(), clock, EngineSettings(), cluster=MEMBER)
+    clock.step_wall(-year_ms)  # its peers have corrected it
+    await engine.backend.start()
+    await async_wait_until(lambda: engine.backend.versions.current == FLOOR_VERSION)
+    await engine.submit(spec())
+    await engine.stop()
+
+    assert {unpack_entry(entry)[0] for entry in engine.log.entries} == {right_ms}
 
 
 async def test_a_request_is_retriable_while_the_version_is_about_to_rise(new_command) -> None:

@@ -9,9 +9,9 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, spec
 from tq.broker.engine.queries.watches import CHUNK_BYTES, CHUNK_TASKS
-from tq.ids import new_id
 from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskEnded, Watch, Watching
-from tq.task import Cause
+from tq.model.ids import new_id
+from tq.model.task import Cause
 
 LONG = b"r" * (CHUNK_BYTES // 2)
 

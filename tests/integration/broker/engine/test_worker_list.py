@@ -1,8 +1,8 @@
 """The sessions of one process count and are listed as one worker."""
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
-from tq.ids import new_id
 from tq.messages import GetStats, Heartbeat, ListWorkers, Register, SetCapacity
+from tq.model.ids import new_id
 
 
 async def register(engine, task_type, capacity, batch_size=0, pid=7):

@@ -13,7 +13,6 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import InvalidStatus, LeaseLost, NotLeader, OutcomeUnknown
-from tq.ids import new_id
 from tq.messages import (
     Abort,
     AwaitStep,
@@ -37,7 +36,8 @@ from tq.messages import (
     Workers,
 )
 from tq.messages.workflows import SIGNAL
-from tq.task import IN_PROGRESS, PENDING, Cause
+from tq.model.ids import new_id
+from tq.model.task import IN_PROGRESS, PENDING, Cause
 
 
 async def test_a_submit_that_meets_a_free_worker_costs_one_entry(engine: Engine) -> None:

@@ -12,7 +12,6 @@ from tq.broker.engine.workflows import reader, stopping
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.errors import BadRequest, LeaseLost, QueueFull, TaskNotFound
-from tq.ids import new_id
 from tq.messages import (
     AwaitStep,
     Cancel,
@@ -38,8 +37,9 @@ from tq.messages.workflows import (
     WAITING,
     Compensation,
 )
-from tq.task import COMPLETED, DEAD_LETTER, Cause
-from tq.workflow import Composite, plan
+from tq.model.ids import new_id
+from tq.model.task import COMPLETED, DEAD_LETTER, Cause
+from tq.workflows.tree import Composite, plan
 
 TRACEBACK = "ValueError: broken\n  File app.py, line 1"
 

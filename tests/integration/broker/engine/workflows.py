@@ -3,10 +3,10 @@
 import msgpack
 
 from tests.integration.broker.engine.harness import spec
-from tq.ids import new_id
 from tq.messages import Settle, SettleItem, StepRef
 from tq.messages.workflows import AS_ARGUMENT
-from tq.workflow import Call, plan
+from tq.model.ids import new_id
+from tq.workflows.tree import Call, plan
 
 
 def call(**fields):

@@ -140,13 +140,13 @@ async def test_followers_sync_small_entries_on_the_loop_and_the_leader_never_doe
         on_loop: list[tuple[str, int]] = []
         for node in cluster.nodes.values():
 
-            def write(node=node, original=node.journal.write):
+            def write(node=node, original=node.journal._try_write):
                 if current_thread() is main_thread():
                     size = sum(len(getattr(change, "record", b"")) for change in node.journal._changes)
                     on_loop.append((node.log.status.role, size))
-                original()
+                return original()
 
-            node.journal.write = write
+            node.journal._try_write = write
 
         for _ in range(100):  # these journals have no clock, so every sync counts as fast
             await cluster.commit(b"small")

@@ -21,6 +21,7 @@ from tq.broker.replication.cluster.member import configured_node_id, initial_con
 from tq.broker.replication.cluster.peer_disks import PeerDisks
 from tq.broker.replication.raft import messages as m
 from tq.broker.replication.raft.membership import Configuration
+from tq.broker.replication.raft.messages import Append, pack_message, pack_parts
 from tq.broker.replication.transport.handshake import (
     NONCE_BYTES,
     PeerHello,
@@ -366,3 +367,11 @@ async def test_close_finishes_if_it_races_with_a_successful_dial() -> None:
     async with asyncio.timeout(60):
         await closing[0]
     await b.close()
+
+
+@pytest.mark.parametrize("sizes", [(), (2**16 - 1,), (2**16,), (0, 2**16), (2**16, 0), (2**16, 2**20)])
+def test_the_pieces_of_an_append_join_to_its_frame_and_a_large_last_entry_is_not_copied(sizes) -> None:
+    append = Append(1, 2, 3, 4, 5, 6, tuple((1, bytes(size)) for size in sizes))
+    pieces = pack_parts(append)
+    assert b"".join(pieces) == pack_message(append)
+    assert any(pieces[-1] is data for _, data in append.entries) == (sizes[-1:] >= (2**16,))

@@ -17,6 +17,7 @@ from random import Random
 import pytest
 from rocksdict import Cache
 
+from tests.support.background_work import copy_open_database
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.files import manifest_number, manifest_path, wal_files
 from tq.broker.rocksdb.integrity import check_integrity
@@ -137,7 +138,7 @@ def test_log_that_lacks_only_the_last_synced_write_is_refused(tmp_path: Path) ->
         batch.put(key(number), b"value", database.handles["rows"])
         database.write(batch)
         database.sync()
-    cut = shutil.copytree(tmp_path / "database", tmp_path / "cut")
+    cut = copy_open_database(tmp_path / "database", tmp_path / "cut")
     database.close()
     _, log = wal_files(str(cut))[-1]
     os.truncate(log, [record.stop for record in records(log)][-2])

@@ -21,7 +21,6 @@ from tq.errors import (
     QueueFull,
     TqError,
 )
-from tq.ids import new_id
 from tq.messages import (
     Cancel,
     Cluster,
@@ -45,9 +44,10 @@ from tq.messages import (
     Watch,
     Watching,
 )
+from tq.model.ids import new_id
+from tq.model.task import COMPLETED, TaskSpec, TaskView
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import HelloReceived, RequestReceived
-from tq.task import COMPLETED, TaskSpec, TaskView
 
 TIMEOUT_S = 2.0
 SUBMIT = Submit((TaskSpec(new_id(), "t"),))

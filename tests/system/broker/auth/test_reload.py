@@ -12,8 +12,8 @@ from tests.integration.broker.auth.broker_files import TOKENS, reload, running, 
 from tests.integration.broker.auth.certificates import Authority
 from tests.support.waiting import DEADLINE_S
 from tq import Client
+from tq.client.sync.connection import ClientConnection
 from tq.client.tls import client_context
-from tq.client.transport.sync_connection import ClientConnection
 from tq.errors import AuthenticationFailed, PermissionDenied, TqError
 from tq.messages import GetStats
 

@@ -16,7 +16,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tq import BrokerUnavailable, Client, Task
 from tq.messages.workflows import GROUP
-from tq.workflow import Call, Composite
+from tq.workflows.tree import Call, Composite
 
 MIB = 1024**2
 WRITERS = "tests.system.broker.disk.writers"

@@ -20,7 +20,7 @@ from tq.broker.machine.commands import (
     Tick,
 )
 from tq.messages import SettleItem
-from tq.task import Cause
+from tq.model.task import Cause
 
 LENGTH = 4
 LENGTH_IN_ONE = 3

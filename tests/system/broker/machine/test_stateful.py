@@ -39,10 +39,10 @@ from tq.broker.machine.parking import can_resume, parking_of
 from tq.broker.machine.records import ALONE, RESERVED
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import InvalidStatus, LeaseLost, TaskNotFound, WorkerNotFound
-from tq.ids import to_text
 from tq.messages import Changed, Done, Drained, Purged, Registered, Settled, SettleItem, Submitted, TaskRef
-from tq.retry import CUSTOM, EXPONENTIAL, FIXED, LINEAR, RetryPolicy
-from tq.task import COMPLETED, ENDED_STATES, EXPIRED, PENDING, SCHEDULED, Cause, EndedTask, TaskSpec
+from tq.model.ids import to_text
+from tq.model.retry import CUSTOM, EXPONENTIAL, FIXED, LINEAR, RetryPolicy
+from tq.model.task import COMPLETED, ENDED_STATES, EXPIRED, PENDING, SCHEDULED, Cause, EndedTask, TaskSpec
 
 IDS = [bytes([number]) * 16 for number in range(1, 17)]
 SESSIONS = [bytes([number]) * 16 for number in range(201, 205)]

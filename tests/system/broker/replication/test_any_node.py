@@ -16,7 +16,7 @@ from lab.cluster import Brokers
 from lab.processes import start_worker, wait_until
 from tests.support.brokers import SHORT_ELECTION_MS, start_cluster
 from tests.support.waiting import DEADLINE_S
-from tq.ids import new_id, to_text
+from tq.model.ids import new_id, to_text
 from tq.proto import stackduck_pb2 as sd
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub

@@ -16,7 +16,7 @@ from lab.cluster import Brokers
 from tests.support.brokers import start_cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
-from tq.client.transport.sync_connection import ClientConnection
+from tq.client.sync.connection import ClientConnection
 from tq.errors import NotLeader
 from tq.messages import Draining, GetStats
 from tq.protocol.connection import Connection, Role

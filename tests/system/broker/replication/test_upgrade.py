@@ -23,8 +23,8 @@ CURRENT = (program("tq-broker"),)
 DIFFERENT_RULE = (
     sys.executable,
     "-c",
-    "import runpy, tq.task, tq.broker.machine.finalize as rules;"
-    "rules.DEAD_LETTER = tq.task.CANCELLED; runpy.run_module('tq.broker', run_name='__main__')",
+    "import runpy, tq.model.task, tq.broker.machine.finalize as rules;"
+    "rules.DEAD_LETTER = tq.model.task.CANCELLED; runpy.run_module('tq.broker', run_name='__main__')",
 )
 """A broker that cancels the dependents of a failed task instead of dead-lettering them."""
 

@@ -31,8 +31,8 @@ from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.grpc.dead_letters import DeadLetters
 from tq.broker.stackduck.grpc.servicer import StackDuck
 from tq.clock import Clock, SystemClock
-from tq.ids import new_id
 from tq.messages import Reply, Request
+from tq.model.ids import new_id
 from tq.proto import stackduck_pb2 as duck
 
 GRACE_MS = 120_000

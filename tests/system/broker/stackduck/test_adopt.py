@@ -18,9 +18,9 @@ from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import Deployment, Servers, admin, deployed
-from tq.client.aio import AsyncClient
-from tq.ids import from_text
+from tq.client.aio.client import AsyncClient
 from tq.messages import ForgetMany
+from tq.model.ids import from_text
 
 
 async def deployment_of_every_kind(deployment: Deployment) -> dict[str, str]:

@@ -13,8 +13,8 @@ from tests.system.broker.stackduck.workers import at_work
 from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.backend.recovery import monitor
 from tq.broker.stackduck.stores import assignments
-from tq.ids import from_text, to_text
 from tq.messages import ForgetMany
+from tq.model.ids import from_text, to_text
 from tq.proto import stackduck_pb2 as duck
 
 

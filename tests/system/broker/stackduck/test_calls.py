@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.support.logged import logged
 from tests.system.broker.stackduck.serving import Deployment, Servers, deployed
-from tq.ids import new_id
 from tq.messages import GetTask, Submit
+from tq.model.ids import new_id
+from tq.model.retry import EXPONENTIAL, RetryPolicy
+from tq.model.task import TaskSpec, TaskView
 from tq.proto import stackduck_pb2 as duck
-from tq.retry import EXPONENTIAL, RetryPolicy
-from tq.task import TaskSpec, TaskView
 
 
 async def test_job_goes_from_enqueue_to_completed(servers: Servers) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from tests.system.broker.stackduck.serving import Servers, deployed
-from tq.ids import from_text
 from tq.messages import GetTask
+from tq.model.ids import from_text
 
 
 async def test_concurrent_requests_do_not_cause_a_redis_outage(servers: Servers) -> None:

@@ -7,7 +7,7 @@ import asyncio
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Servers, deployed
-from tq.task import CRASH_LIMIT
+from tq.model.task import CRASH_LIMIT
 
 
 async def test_restarts_do_not_dead_letter_unread_jobs(servers: Servers) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.messages import Changed, ForgetMany, ListTasks, RetryMany, TaskPage
-from tq.protocol.schemas import REPLIES
+from tq.protocol.schemas import schema_of
 
 ROWS = """
 INSERT INTO jobs (job_type, payload, status, created_at)
@@ -24,7 +24,7 @@ async def test_pages_show_every_row_once_and_in_order(servers: Servers, oldest_f
         ids, cursor = ids if oldest_first else ids[::-1], 0
         for start in range(0, len(ids), 2):
             page = await broker.ask(ListTasks(limit=2, cursor=cursor, oldest_first=oldest_first))
-            assert isinstance(page, TaskPage) and REPLIES[TaskPage].read(page) == page
+            assert isinstance(page, TaskPage) and schema_of(TaskPage).read(page) == page
             assert [view.task_id for view in page.tasks] == ids[start : start + 2]
             cursor = page.next_cursor
             assert cursor < 10**18, "REST rejects longer cursors"

@@ -14,12 +14,12 @@ from tests.system.broker.stackduck.conditions import redis_outage
 from tests.system.broker.stackduck.serving import deployed
 from tq.broker.stackduck.grpc import dead_letters
 from tq.broker.stackduck.model.dead_letters import Redelivery
-from tq.ids import from_text, new_id, to_text
 from tq.messages import GetTask, Submit
+from tq.model.ids import from_text, new_id, to_text
+from tq.model.task import TaskSpec
 from tq.proto import stackduck_dead_letters_pb2 as pb
 from tq.proto import taskqueue_pb2
 from tq.proto.stackduck_dead_letters_pb2_grpc import DeadLetterServiceStub
-from tq.task import TaskSpec
 
 Code = grpc.StatusCode
 

@@ -14,9 +14,9 @@ from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tests.system.broker.stackduck.workers import Worker, at_work
 from tq.errors import BrokerUnavailable, TqError
-from tq.ids import to_text
 from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, Cancel, Deregister, Settle, Settled, SettleItem
-from tq.task import Cause
+from tq.model.ids import to_text
+from tq.model.task import Cause
 
 UNSURE_LATE = EXPIRING._replace(alive_ms=5_000)
 """For half of this time, a broker settles without checking the lease in Redis."""

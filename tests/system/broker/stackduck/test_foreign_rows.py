@@ -9,10 +9,10 @@ import pytest
 
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.serving import Servers, deployed
-from tq.ids import from_text, new_id, to_text
 from tq.messages import GetStats, GetTask, ListTasks, Stats, TaskPage, TaskView
-from tq.protocol.schemas import REPLIES
-from tq.task import PENDING, SCHEDULED
+from tq.model.ids import from_text, new_id, to_text
+from tq.model.task import PENDING, SCHEDULED
+from tq.protocol.schemas import schema_of
 
 INSERT = "INSERT INTO jobs (id, job_type, payload, status) VALUES ($1, $2, $3, 'Queued')"
 
@@ -69,7 +69,7 @@ async def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_req
         [view] = page.tasks
         assert view.state in (PENDING, SCHEDULED)
         assert stats.pending_count + stats.scheduled_count + stats.retrying_count == 1
-        assert REPLIES[TaskPage].read(page) == page, "tq's own clients can read it"
+        assert schema_of(TaskPage).read(page) == page, "tq's own clients can read it"
 
         async def put_back() -> bool:
             return bool(await deployment.queue("odd"))

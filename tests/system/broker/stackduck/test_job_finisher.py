@@ -11,9 +11,9 @@ from tq.broker.service import Caller, NullPeer, Service
 from tq.broker.stackduck.backend.backend import CAPABILITIES
 from tq.broker.stackduck.grpc.completion import JobFinisher
 from tq.broker.stackduck.grpc.leases import LeaseTable
-from tq.ids import new_id
 from tq.messages import SETTLED_LEASE_LOST, GetTask, Reply, Request, Settle, Settled
-from tq.task import IN_PROGRESS, TaskView
+from tq.model.ids import new_id
+from tq.model.task import IN_PROGRESS, TaskView
 
 
 class Lagging:

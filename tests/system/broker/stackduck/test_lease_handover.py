@@ -21,8 +21,8 @@ from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.redis_queue import Lease, RedisQueue, member_of
 from tq.clock import SystemClock
-from tq.ids import new_id, to_text
 from tq.messages import SETTLED_OK, Claim, Claimed, SetCapacity, Settled
+from tq.model.ids import new_id, to_text
 
 SESSION_ID = new_id()
 PATIENT = PACE._replace(sweep_ms=60_000)

@@ -12,8 +12,8 @@ from tests.system.broker.stackduck.serving import Servers, deployed
 from tests.system.broker.stackduck.workers import Worker
 from tq.broker.stackduck.stores.postgres_connection import LOCK_S
 from tq.errors import BrokerUnavailable
-from tq.ids import to_text
 from tq.messages import ListTasks
+from tq.model.ids import to_text
 
 
 async def test_outcome_of_a_locked_row_is_kept_and_is_no_outage_and_blocks_no_other(servers: Servers) -> None:

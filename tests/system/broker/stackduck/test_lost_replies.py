@@ -15,9 +15,9 @@ from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, d
 from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
-from tq.ids import from_text, new_id, to_text
 from tq.messages import GetHealth, Health, Purge, Reply, Retry, Submit, Submitted
-from tq.task import DEAD_LETTER, PENDING, TaskSpec
+from tq.model.ids import from_text, new_id, to_text
+from tq.model.task import DEAD_LETTER, PENDING, TaskSpec
 
 MARK = b"cut me off"
 NO_ORPHANS = PACE._replace(orphan_ms=3_600_000)

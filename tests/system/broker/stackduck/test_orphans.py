@@ -13,9 +13,9 @@ from tests.system.broker.stackduck.conditions import brokers_alive, degraded, he
 from tests.system.broker.stackduck.pace import EXPIRING, NO_ORPHANS
 from tests.system.broker.stackduck.serving import Servers, admin, deployed
 from tests.system.broker.stackduck.workers import at_work
-from tq.client.aio import AsyncClient
-from tq.ids import from_text, to_text
+from tq.client.aio.client import AsyncClient
 from tq.messages import Retry, TaskRef
+from tq.model.ids import from_text, to_text
 
 
 async def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:

@@ -15,9 +15,9 @@ from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, d
 from tests.system.broker.stackduck.workers import at_work
 from tq.broker.stackduck.backend.recovery.monitor import Monitor
 from tq.errors import InvalidStatus
-from tq.ids import from_text
 from tq.messages import SETTLED_OK, Cancel, GetHealth, GetTask, Health, Retry, Settled, TaskRef
-from tq.task import COMPLETED, DEAD_LETTER, TaskView
+from tq.model.ids import from_text
+from tq.model.task import COMPLETED, DEAD_LETTER, TaskView
 
 PENDING_WRITES, PENDING_RESULTS = "tq:stackduck:owed", "tq:stackduck:owed_results"
 UPDATE_STATUS = b"completed"

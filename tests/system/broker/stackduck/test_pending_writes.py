@@ -11,7 +11,7 @@ from tq.broker.stackduck.stores.batching import PAGE_BYTES
 from tq.broker.stackduck.stores.pending_writes import PendingWrite
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
-from tq.ids import new_id, to_text
+from tq.model.ids import new_id, to_text
 
 PENDING_WRITES = "tq:stackduck:owed"
 

@@ -11,9 +11,9 @@ from tests.system.broker.stackduck.pace import EXPIRING
 from tests.system.broker.stackduck.serving import deployed
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.errors import TqError
-from tq.ids import to_text
 from tq.messages import SETTLED_LEASE_LOST, Cancel, GetHealth, GetTask, Purge, Purged, Settle, SettleItem
-from tq.task import COMPLETED, CRASH_LIMIT, Cause
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED, CRASH_LIMIT, Cause
 
 PATIENT = EXPIRING._replace(alive_ms=60_000)
 """For tests in which a busy machine must not make a broker look dead."""

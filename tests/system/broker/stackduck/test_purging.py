@@ -7,7 +7,7 @@ import asyncio
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.messages import ForgetMany, Purge, Purged
-from tq.task import DEAD_LETTER
+from tq.model.task import DEAD_LETTER
 
 LETTERS = "Stackduck:dlq:mail"
 

@@ -16,8 +16,8 @@ from tq.broker.stackduck.backend import dispatcher, rate_limits
 from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.backend.recovery import monitor
 from tq.errors import BadRequest, BrokerUnavailable, Unsupported
-from tq.ids import from_text
 from tq.messages import GetTask, LimitKey, LimitOverride, ListLimits, SetLimit
+from tq.model.ids import from_text
 
 DAY_MS = 86_400_000
 DAILY = SetLimit("type", "mail", 0, 1, DAY_MS)

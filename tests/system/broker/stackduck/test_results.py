@@ -12,7 +12,7 @@ from tests.system.broker.stackduck.serving import Broker, Servers, deployed
 from tests.system.broker.stackduck.workers import at_work
 from tq.errors import BrokerUnavailable
 from tq.messages import GetTask
-from tq.task import TaskView
+from tq.model.task import TaskView
 
 
 async def result_of(broker: Broker, task_id: bytes) -> bytes | None:

@@ -9,11 +9,11 @@ from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.backends import ON_EACH_BACKEND, broker_on, dead_letter
 from tests.system.broker.stackduck.serving import deployed
 from tests.system.broker.stackduck.workers import Worker
-from tq.ids import from_text, new_id, to_text
 from tq.messages import GetTask, Retry, RetryMany, Settle, SettleItem, Submit
+from tq.model.ids import from_text, new_id, to_text
+from tq.model.task import DEAD_LETTER, Cause, TaskSpec
 from tq.proto import stackduck_pb2 as duck
 from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub
-from tq.task import DEAD_LETTER, Cause, TaskSpec
 
 
 @ON_EACH_BACKEND

@@ -13,7 +13,7 @@ from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailabl
 from tq.broker.stackduck.stores.redis_connection import Script, ScriptConnection
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
-from tq.ids import new_id
+from tq.model.ids import new_id
 
 ECHO = Script("return ARGV[1]")
 

@@ -15,11 +15,11 @@ from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 from tq.broker.stackduck.backend import dispatcher
 from tq.errors import Unsupported
-from tq.ids import from_text, new_id
 from tq.messages import (
     AwaitStep,
     Cancel,
     Emit,
+    FindTask,
     GetStack,
     GetTask,
     GetTimeline,
@@ -29,11 +29,13 @@ from tq.messages import (
     ListSteps,
     ListTasks,
     ListWorkers,
+    LoadResults,
     LoadSteps,
     PauseQueue,
     PublishValues,
     ReadAnswer,
     ReadPublished,
+    ReadResults,
     ReadStream,
     ReopenLimit,
     Retry,
@@ -50,7 +52,8 @@ from tq.messages import (
     UpdateTask,
     Workers,
 )
-from tq.task import COMPLETED, BreakerSpec, Cause, FlowSpec, TaskSpec, TaskView
+from tq.model.ids import from_text, new_id
+from tq.model.task import COMPLETED, BreakerSpec, Cause, FlowSpec, TaskSpec, TaskView
 
 
 async def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_once(servers: Servers) -> None:
@@ -316,7 +319,8 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
         with pytest.raises(Unsupported, match="pause"):
             await broker.ask(Settle((SettleItem(spec.task_id, 0, Cause.SNOOZED, pause="*"),)))
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
-        workflows += (Emit, ReadStream, ReadAnswer, GetTimeline, PublishValues, ReadPublished)
+        workflows += (Emit, ReadStream, ReadAnswer, GetTimeline, PublishValues, ReadPublished, FindTask)
+        workflows += (ReadResults, LoadResults)
         for request in (
             SAMPLES[kind].request
             for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, GetStack, *workflows)

@@ -11,9 +11,9 @@ from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.serving import Broker, Servers, deployed
 from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable, TqError
-from tq.ids import new_id
 from tq.messages import GetTask, Reply, Submit, Submitted
-from tq.task import TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 
 TURNS = 20
 """More loop iterations than a stop needs to reach its wait."""

@@ -12,7 +12,7 @@ from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import EXPIRING, NO_ORPHANS
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.stackduck.stores.redis_queue import PUSH
-from tq.ids import from_text
+from tq.model.ids import from_text
 
 
 async def test_job_that_redis_missed_while_it_was_being_looked_at_gets_into_its_queue(

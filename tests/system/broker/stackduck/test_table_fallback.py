@@ -24,8 +24,8 @@ from tests.system.broker.stackduck.serving import SHORT_GRACE_MS, Broker, Deploy
 from tests.system.broker.stackduck.workers import at_work, submit
 from tq.broker.stackduck.stores.postgres_connection import INDEXES_ONLY
 from tq.broker.stackduck.stores.row_leases import CANDIDATES_MAX, SCAN
-from tq.ids import to_text
 from tq.messages import SETTLED_OK, Settled
+from tq.model.ids import to_text
 from tq.proto import stackduck_pb2 as duck
 
 PATIENT = EXPIRING._replace(alive_ms=30_000, orphan_ms=3_600_000)

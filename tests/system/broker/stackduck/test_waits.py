@@ -8,8 +8,8 @@ from tests.support.waiting import DEADLINE_S
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.auth.permissions import Permission, principal
 from tq.broker.service import Caller, NullPeer
-from tq.ids import from_text
 from tq.messages import GetTask, Watch
+from tq.model.ids import from_text
 
 
 async def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Servers) -> None:

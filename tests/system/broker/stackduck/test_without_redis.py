@@ -7,9 +7,9 @@ import pytest
 from tests.system.broker.stackduck.conditions import redis_outage
 from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.errors import BrokerUnavailable
-from tq.ids import from_text
 from tq.messages import Cancel, Purge, Purged
-from tq.task import CANCELLED, PENDING
+from tq.model.ids import from_text
+from tq.model.task import CANCELLED, PENDING
 
 
 async def test_purge_is_refused_until_redis_is_back_and_leaves_nothing_to_run(servers: Servers) -> None:

@@ -9,9 +9,9 @@ from tests.system.broker.stackduck.serving import Broker
 from tq.broker.auth.permissions import Permission, principal
 from tq.broker.service import Caller
 from tq.errors import TqError
-from tq.ids import new_id
 from tq.messages import Abort, Deliver, Delivery, Push, Register, Reply, Request, Settle, SettleItem, Submit
-from tq.task import Cause, TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import Cause, TaskSpec
 
 QUEUE = "stackduck"
 

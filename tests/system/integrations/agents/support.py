@@ -6,8 +6,8 @@ import json
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
-from tq import ids
 from tq.messages.workflows import DONE, STEP, ListSteps
+from tq.model import ids
 from tq.worker.replay_check.command import CheckOptions, check_replay
 
 

@@ -23,7 +23,7 @@ class Engine:
         async def run_agent():
             ctx = tq.current()
             if self._kept:
-                await self._copy_steps(ctx.delivery)
+                await self._copy_steps(ctx._running.delivery)
                 raise tq.Snooze(0)
             try:
                 self._output = (await self._agent.run(self._prompt)).output

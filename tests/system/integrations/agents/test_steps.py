@@ -312,7 +312,7 @@ def test_a_non_retryable_error_dead_letters_the_task_unless_it_is_caught(tq_app)
 
 def overloaded_once(times, seconds):
     async def respond(messages, info):
-        times.append(tq.current().clock.now_ms())
+        times.append(tq.current()._running.clock.now_ms())
         if len(times) == 1:
             raise ModelHTTPError(429, "scripted", retry_after=seconds)
         return await scripted().function(messages, info)
@@ -339,7 +339,7 @@ def test_a_fallback_model_sees_the_error_of_the_provider(tq_app):
 
 @pytest.mark.parametrize(
     ("result", "error"),
-    [("x" * 2 * 1024**2, "PayloadTooLarge"), (object(), "cannot be saved as JSON")],
+    [("x" * 11 * 1024**2, "PayloadTooLarge"), (object(), "cannot be saved as JSON")],
     ids=["large", "odd"],
 )
 def test_a_result_that_cannot_be_saved_dead_letters_the_task(tq_app, result, error):

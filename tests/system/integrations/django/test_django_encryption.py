@@ -8,7 +8,7 @@ from django_tasks import task_backends
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.brokers import start_broker
 from tq import App, Client, DecryptionFailed, Encryption
-from tq.payloads import encryption_key_id
+from tq.model.payloads import encryption_key_id
 
 encrypted_app = App(encryption=Encryption({"k1": bytes(32)}))
 

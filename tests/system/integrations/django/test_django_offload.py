@@ -3,7 +3,7 @@
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.brokers import start_broker
 from tq import Client
-from tq.payloads import OFFLOADED_PREFIX
+from tq.model.payloads import OFFLOADED_PREFIX
 
 SCRIPT = """
 from django.core.management import call_command

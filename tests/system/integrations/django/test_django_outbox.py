@@ -20,9 +20,10 @@ from lab.processes import TCP_ONLY, broker_address
 from tests.support.bound_keys import broker_with_bound_keys
 from tests.support.brokers import start_broker
 from tests.support.waiting import wait_until
-from tq import App, BadRequest, Retry, Task, TaskNotFound, ids
+from tq import App, BadRequest, Retry, Task, TaskNotFound
 from tq.integrations.outbox import namespaces
 from tq.integrations.outbox import relay as shared_relay
+from tq.model import ids
 
 other_app = None
 """Set by the `relay_to` fixture, for TQ_APP to name."""

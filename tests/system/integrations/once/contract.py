@@ -165,7 +165,7 @@ class Contract(Forms):
             for misuse, text in misuses:
                 with pytest.raises(BadRequest, match=text):
                     await step("record", lambda db, misuse=misuse: write(db) and misuse(db))
-            await step("record", lambda db: write(db) and bytes(2**20))
+            await step("record", lambda db: write(db) and bytes(10 * 2**20))
 
         assert_refused(tq_app, url, send(body), "PayloadTooLarge")
 

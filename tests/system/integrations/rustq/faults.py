@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from tests.support.waiting import async_wait_until
 from tests.system.integrations.rustq.places import Place
-from tq.client.aio import AsyncClient
+from tq.client.aio.client import AsyncClient
 from tq.errors import TqError
 from tq.integrations.rustq import (
     AsyncQueue,
@@ -29,7 +29,7 @@ from tq.integrations.rustq import (
     WorkerOptions,
 )
 from tq.integrations.rustq.redis_storage import RedisStorage
-from tq.task import Cause
+from tq.model.task import Cause
 
 WORK_SECONDS_MAX = 0.6
 """The longest a server is left alone between two rounds."""

@@ -15,7 +15,7 @@ from tq.integrations.rustq.backoff import DELAY_MS_CAP
 from tq.integrations.rustq.job import Additions, Job, JobStatus, from_json, to_json
 from tq.integrations.rustq.migration import remaining_backoff, task_of
 from tq.integrations.rustq.names import delay_queue, names_of, rounded_up
-from tq.retry import delay_ms
+from tq.model.retry import delay_ms
 
 DURATIONS = st.integers(0, 40 * 24 * 3600 * 1000).map(lambda ms: ms / 1000)
 BACKOFFS = st.one_of(

@@ -9,8 +9,8 @@ from tq.admin.output.humanize import escape_line, escape_lines
 from tq.app.values.encrypted_text import ERROR_BYTES_MAX, encrypt_error
 from tq.app.values.encryption import decrypt_text
 from tq.broker.machine.handlers.settle import error_summary
-from tq.payloads import without_ciphertext
-from tq.task import ERROR_CHARS_MAX, Cause
+from tq.model.payloads import without_ciphertext
+from tq.model.task import ERROR_CHARS_MAX, Cause
 
 KEYS = Encryption({"k1": b"1" * 32})
 

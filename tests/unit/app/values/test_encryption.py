@@ -10,10 +10,10 @@ from tq import App, BadRequest, DecryptionFailed, Encryption, PayloadTooLarge
 from tq.app.values.encrypted_text import encrypt_key
 from tq.app.values.encryption import MissingKey, decrypt, decrypt_text, digest, encrypt
 from tq.broker.engine.queries.arguments import PageArguments
-from tq.limits import PAYLOAD_BYTES_MAX
 from tq.messages.workflows import AS_ARGUMENT
-from tq.payloads import readable_payload, readable_result
-from tq.workflow_values import array_header, as_value, failure_value, with_input
+from tq.model.limits import PAYLOAD_BYTES_MAX
+from tq.model.payloads import readable_payload, readable_result
+from tq.workflows.values import array_header, as_value, failure_value, with_input
 
 OLD, NEW = b"old-key-" * 4, b"new-key-" * 4
 KEYS = Encryption({"k1": OLD})

@@ -14,7 +14,7 @@ from tq.app.values.serialization import (
     unpack_result,
 )
 from tq.errors import BadRequest, PayloadTooLarge
-from tq.task import PAYLOAD_BYTES_MAX
+from tq.model.task import PAYLOAD_BYTES_MAX
 
 SCALARS = (
     st.none()

@@ -19,8 +19,8 @@ from tests.unit.app import shop
 from tq import App, BadRequest
 from tq.app.values.serialization import pack_result, unpack_result
 from tq.errors import TaskFailed
-from tq.payloads import Tag, readable_payload
-from tq.workflow_values import failure_value
+from tq.model.payloads import Tag, readable_payload
+from tq.workflows.values import failure_value
 
 ECHO = shop.ECHO["thread"]
 
@@ -100,7 +100,7 @@ def test_unnamed_string_enum_is_sent_as_a_string_with_a_warning(caplog: pytest.L
     assert "Plan is sent as a plain str" in caplog.text
 
 
-@pytest.mark.parametrize("name", ["this:Zen", "tq.app.options:Retry"])
+@pytest.mark.parametrize("name", ["this:Zen", "tq.app.tasks.options:Retry"])
 def test_payload_cannot_select_another_class(name: str) -> None:
     with pytest.raises(BadRequest, match="unknown class"):
         tagged(name, {})

@@ -9,8 +9,8 @@ from tq.admin.output.history_tables import run_time
 from tq.broker.engine.reporting.history.activity import ROW_BYTES_MAX, Activity, Tally
 from tq.broker.engine.reporting.history.deploys import RESTART_MS, DeployLog
 from tq.broker.engine.reporting.history.durations import UNKNOWN, Durations
-from tq.limits import DEPLOYS_MAX, RELEASE_CHARS_MAX, RELEASES_MAX
-from tq.parsing import duration_ms
+from tq.model.limits import DEPLOYS_MAX, RELEASE_CHARS_MAX, RELEASES_MAX
+from tq.model.parsing import duration_ms
 
 MONTH_MS = 30 * 86_400_000
 SHAPES = {

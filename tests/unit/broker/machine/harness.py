@@ -15,7 +15,7 @@ from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.tables import KV_TABLE, Table
 from tq.errors import TqError
-from tq.task import COMPLETED, LEGAL_TRANSITIONS
+from tq.model.task import COMPLETED, LEGAL_TRANSITIONS
 
 START_MS = 1_700_000_000_000
 
@@ -45,6 +45,9 @@ class Rows:
 
     def member_result(self, seq: int) -> bytes:
         return self.tables[Table.RESULT][keys.seq_key(seq)]
+
+    def result(self, seq: int) -> bytes | None:
+        return self.tables[Table.RESULT].get(keys.seq_key(seq))
 
     def copy(self) -> Rows:
         return Rows({table: dict(rows) for table, rows in self.tables.items()})
@@ -153,9 +156,11 @@ def check_rows(node: Node) -> None:
         assert live.task_id not in tables[Table.ENDED], "a live task is not among the ended ones"
     counts = {number: [0] * 5 for number in state.queue_types_by_number}
     seqs = {live.seq for live in state.live_tasks.values()}
+    members = [live.extras and live.extras.member for live in state.live_tasks.values()]
     for task_id in tables[Table.ENDED]:
         record = node.rows.get(task_id)
         assert record is not None
+        members.append(record.member)
         index[keys.index_key(INDEX_CLASS[record.state], record.queue_type, record.seq)] = task_id
         if expiry_key := record.expiry_key():
             index[keys.index_key(*expiry_key)] = task_id
@@ -171,8 +176,9 @@ def check_rows(node: Node) -> None:
         stored = [0] * 4 if row is None else unpack_row(Table.COUNT, keys.queue_type_key(number), row)[1]
         assert [*stored, 0][:5] == counts[number]
     assert {keys.seq_of(key) for key in tables[Table.PAYLOAD]} == seqs
-    for table in (Table.EXTRA, Table.RESULT, Table.ATTEMPT):
-        assert {keys.seq_of(key) for key in tables[table] if key[0] != 0xFF} <= seqs
+    inputs = {member.input_seq for member in members if member and not member.parent_seq}
+    for table, known in ((Table.EXTRA, seqs), (Table.RESULT, seqs | inputs), (Table.ATTEMPT, seqs)):
+        assert {keys.seq_of(key) for key in tables[table] if key[0] != 0xFF} <= known
     small: list[tuple[Table, object, RowValue]] = []
     small += [(Table.SESSION, session_id, session.record()) for session_id, session in state.sessions.items()]
     small += [(Table.UNIQUE, name, tuple(held)) for name, held in state.unique.items()]

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from tq.broker.machine.isolation import RESERVED_MS
 from tq.broker.machine.records import ALONE, BESIDE, ISOLATED, RESERVED, STARTED
-from tq.retry import DEFAULT_RETRY, delay_ms
-from tq.task import (
+from tq.model.retry import DEFAULT_RETRY, delay_ms
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,

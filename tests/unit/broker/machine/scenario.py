@@ -20,7 +20,7 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.messages import Reply, Settled, SettleItem
-from tq.task import DEAD_LETTER, Cause, EndedTask, TaskSpec
+from tq.model.task import DEAD_LETTER, Cause, EndedTask, TaskSpec
 
 
 def task_id(number: int) -> bytes:

@@ -2,10 +2,10 @@
 
 from tq.messages import ScheduleSpec
 from tq.messages.workflows import CHAIN, GROUP
+from tq.model.task import TaskSpec
 from tq.schedules.rules import check_schedule
 from tq.schedules.templates import template_of
-from tq.task import TaskSpec
-from tq.workflow import Call, Composite
+from tq.workflows.tree import Call, Composite
 
 SPEC = ScheduleSpec("s", TaskSpec(bytes(16), "t", b"x", metadata={"a": "b"}), every_ms=1_000, missed="all")
 

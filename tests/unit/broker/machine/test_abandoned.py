@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, open_command, spec, task_id
+from tq.broker.engine.queries.activity import ended_activity
 from tq.broker.machine import abandoned
 from tq.broker.machine.commands import (
     CancelTask,
@@ -17,7 +18,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import DeliverTasks
 from tq.messages import SettleItem
-from tq.task import ABANDONED_MS_MAX, DEAD_LETTER, Cause, FlowSpec
+from tq.model.task import ABANDONED_MS_MAX, DEAD_LETTER, Cause, FlowSpec
 
 ONE_AT_A_TIME = FlowSpec(concurrency=1)
 LIMITS = {
@@ -194,3 +195,23 @@ def test_a_revoked_lease_can_end_after_its_cap_was_cleared():
 
     assert leased(end(it, lease)) == [3]
     assert not it.machine.state.flow.keys
+
+
+@pytest.mark.parametrize(("version", "activity"), [(7, ""), (8, "stopping")])
+def test_a_cancelled_task_is_stopping_until_its_handler_ends(version, activity):
+    it = Scenario()
+    it.apply(RaiseVersion(version))
+    it.submit(spec(1))
+    it.open()
+    lease = task_id(1), it.token(1)
+
+    def shown():
+        return ended_activity(it.machine.state.sessions, task_id(1), it.record(1))
+
+    it.apply(CancelTask(task_id(1), True))
+    assert shown() == "stopping"
+    abandon(it, lease, Cause.CANCELLED)
+    it.node = it.node.restart()
+    assert shown() == activity
+    end(it, lease)
+    assert shown() == ""

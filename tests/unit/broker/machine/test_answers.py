@@ -20,7 +20,7 @@ from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge
 from tq.messages import TaskRef
 from tq.messages.answers import NO_REPLY, REJECTED, REPLIED, UNANSWERED, Answer, NewAnswer
 from tq.messages.workflows import DONE, SIGNAL, TIMED_OUT, WAITING
-from tq.task import Cause
+from tq.model.task import Cause
 
 IDLE_MS = 1_000
 
@@ -65,7 +65,7 @@ def session():
 
 def test_the_first_answer_is_final_and_a_resend_is_no_second_answer(session):
     session.ask(7)
-    assert (session.receive()[-3:], session.answer(7)) == ((task_id(7), True, None), Answer(UNANSWERED))
+    assert (session.receive()[-6:-3], session.answer(7)) == ((task_id(7), True, None), Answer(UNANSWERED))
 
     assert session.apply(session.answering(7, b"first")).effects == [AnswerDecided(task_id(1), task_id(7))]
     assert not session.reply(session.answering(7, b"first")).error

@@ -14,8 +14,8 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import RevokeLease
 from tq.broker.tables import Table
 from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, SettleItem
-from tq.retry import CUSTOM, FIXED, LINEAR, RetryPolicy
-from tq.task import (
+from tq.model.retry import CUSTOM, FIXED, LINEAR, RetryPolicy
+from tq.model.task import (
     ATTEMPTS_SHOWN_MAX,
     CANCELLED,
     COMPLETED,

@@ -7,7 +7,7 @@ from tq.broker.machine import groups, scheduler
 from tq.broker.machine.commands import ClaimTasks, LimitLeases, RaiseVersion, ReleaseLeases, UpdatePrefetch
 from tq.broker.machine.handlers import sessions
 from tq.messages import Done
-from tq.task import IN_PROGRESS, PENDING, Cause, FlowSpec
+from tq.model.task import IN_PROGRESS, PENDING, Cause, FlowSpec
 
 
 def broker_with(version, tasks, **fields):

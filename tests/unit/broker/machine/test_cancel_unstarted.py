@@ -4,7 +4,7 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group
 from tq.broker.machine.commands import CancelTask
 from tq.messages.workflows import SLEEP
-from tq.task import CANCELLED, IN_PROGRESS, Cause
+from tq.model.task import CANCELLED, IN_PROGRESS, Cause
 
 
 def empty(it):

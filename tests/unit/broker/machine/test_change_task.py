@@ -10,7 +10,7 @@ from tq.broker.machine.commands import ChangeTask, CloseSession
 from tq.broker.machine.ready_queue import STALE_MIN
 from tq.errors import InvalidStatus, TaskNotFound
 from tq.messages import TaskRef
-from tq.task import BLOCKED, EXPIRED, PENDING, RETRYING, SCHEDULED, Cause
+from tq.model.task import BLOCKED, EXPIRED, PENDING, RETRYING, SCHEDULED, Cause
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -8,7 +8,7 @@ from tq.broker.machine.commands import SaveCompensation, WaitForStep
 from tq.broker.machine.workflows import steps
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.messages.workflows import CALL, COMPENSATION, DONE, SIGNAL, SLEEP, TIMED_OUT, WAITING, Compensation
-from tq.task import BLOCKED, IN_PROGRESS, SCHEDULED, Cause
+from tq.model.task import BLOCKED, IN_PROGRESS, SCHEDULED, Cause
 
 
 class Broker(Workflows):

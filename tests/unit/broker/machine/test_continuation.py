@@ -8,10 +8,10 @@ from tq.broker.engine.workflows.continuing import any_continues
 from tq.broker.machine.commands import AppendValues, RaiseVersion, RecordStep, SettleTasks
 from tq.broker.machine.workflows import members, passes, rows, signals, steps
 from tq.errors import BadRequest, InvalidStatus
-from tq.limits import TIMELINE_RECORDS_MAX
 from tq.messages import SettleItem, TaskRef
 from tq.messages.workflows import DONE, SIGNAL, WAITING
-from tq.task import BLOCKED, CANCELLED, IN_PROGRESS, NO_COUNTERS, PENDING, Cause, FlowSpec
+from tq.model.limits import TIMELINE_RECORDS_MAX
+from tq.model.task import BLOCKED, CANCELLED, IN_PROGRESS, NO_COUNTERS, PENDING, Cause, FlowSpec
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from tq.broker.storage.keys import attempt_key, seq_key
 from tq.broker.tables import Table
 from tq.errors import BadRequest, InvalidStatus, TaskNotFound
 from tq.messages import Changed, Done, Purged, TaskRef
-from tq.retry import FIXED, RetryPolicy
-from tq.task import (
+from tq.model.retry import FIXED, RetryPolicy
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,

@@ -8,8 +8,8 @@ from tq.broker.machine import declared_options
 from tq.broker.machine.commands import DeclareOptions
 from tq.broker.machine.workflows import rows
 from tq.messages.declared import DeclaredOptions
-from tq.retry import CUSTOM, RetryPolicy
-from tq.task import OMITS_ALL, OMITS_MAX_RETRIES, OMITS_OTHERS, FlowSpec, TaskSpec
+from tq.model.retry import CUSTOM, RetryPolicy
+from tq.model.task import OMITS_ALL, OMITS_MAX_RETRIES, OMITS_OTHERS, FlowSpec, TaskSpec
 
 LISTED = RetryPolicy(CUSTOM, delays_ms=(1,) * 5)
 OPTIONS = DeclaredOptions("send", timeout_ms=9_000, max_retries=0, retry=LISTED, flow=FlowSpec(1, "{user}"))

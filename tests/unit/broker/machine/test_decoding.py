@@ -9,7 +9,7 @@ from tq.broker.machine.commands import COMMANDS
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.messages import WorkflowNode
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 
 SCALARS = {bool: True, int: 1, str: "text", bytes: b"\xff", dict[str, str]: {"key": "value"}}
 

@@ -20,7 +20,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.tables import Table
 from tq.messages import SettleItem
-from tq.task import BLOCKED, DEAD_LETTER
+from tq.model.task import BLOCKED, DEAD_LETTER
 
 LIMIT = 2
 LEAVES = range(2, 20)

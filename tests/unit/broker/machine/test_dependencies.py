@@ -8,7 +8,7 @@ from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
 from tq.broker.machine.commands import DeleteTasks, RaiseVersion
 from tq.broker.machine.records import EndedRecord
 from tq.messages import Submitted
-from tq.task import (
+from tq.model.task import (
     BLOCKED,
     DEAD_LETTER,
     IN_PROGRESS,

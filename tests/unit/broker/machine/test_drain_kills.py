@@ -6,7 +6,7 @@ from tests.unit.broker.machine.scenario import Scenario, open_command, spec
 from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.machine.commands import ChangeCapacity, DrainSessions, RaiseVersion, UpdatePrefetch
 from tq.broker.machine.effects import NotifyDrain
-from tq.task import CRASH_LIMIT, DEAD_LETTER, DRAIN_KILLS_MAX, PENDING, Cause
+from tq.model.task import CRASH_LIMIT, DEAD_LETTER, DRAIN_KILLS_MAX, PENDING, Cause
 
 DRAINS = {
     "capacity": ChangeCapacity(b"w1", 0, is_draining=True),

@@ -5,8 +5,8 @@ import pytest
 from tests.unit.broker.machine.harness import START_MS
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group
-from tq.ids import to_text
-from tq.task import EXPIRED, IN_PROGRESS
+from tq.model.ids import to_text
+from tq.model.task import EXPIRED, IN_PROGRESS
 
 RELEASE, ALERT = 50, 51
 

@@ -6,7 +6,7 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group
 from tq.broker.machine.workflows import finishing, members
 from tq.broker.machine.workflows.finishing import FINISH_MS
-from tq.task import CANCELLED, IN_PROGRESS
+from tq.model.task import CANCELLED, IN_PROGRESS
 
 
 def booking(*children, version=5, capacity=100):

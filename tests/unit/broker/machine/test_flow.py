@@ -17,8 +17,8 @@ from tq.broker.machine.handlers import flow as flow_handlers
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import BadRequest, LeaseLost
-from tq.messages import SettleItem
-from tq.task import (
+from tq.messages import SetLimit, SettleItem
+from tq.model.task import (
     BLOCKED,
     EXPIRED,
     IN_PROGRESS,
@@ -375,6 +375,11 @@ def random_command(rng, broker, has_overrides):
         return commands.SettleTasks(name.encode(), (item,))
     if roll < 0.6 and has_overrides:
         target = rng.choice((("queue", "x"), ("type", "s"), ("limit", "shared"), ("limit", "tokens")))
+        if state.version >= 8:
+            key = "" if target[0] == "type" else rng.choice(("", "a", "b"))
+            names = ("concurrency", "rate", "burst", *(["weight"] if key and target[0] == "queue" else []))
+            values = {name: rng.choice((0, 1, 4)) for name in rng.sample(names, rng.randrange(3))}
+            return SetOverride(*SetLimit(*target, key=key).with_values(values))
         return SetOverride(*target, rng.choice((0, 0, 1, 4)), rng.choice((0, 0, 1, 50)))
     some = tuple(lease for lease in leases if rng.random() < 0.5)
     live = rng.choice([task_id(number), *state.live_tasks])
@@ -400,7 +405,7 @@ def random_command(rng, broker, has_overrides):
 
 
 @pytest.mark.bulk
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 5, 7])
 def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
     """The invariants, checked after every entry, show that no eligible task waits beside a free slot."""
     rng, has_overrides = random.Random(seed), seed % 2
@@ -410,7 +415,7 @@ def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
         if seed >= 3 and step == 60:
             monkeypatch.setattr(control, "TICK_TASKS_MAX", 1)
             monkeypatch.setattr("tq.broker.machine.scheduler.ENTRY_LEASES_MAX", 1 + seed % 3)
-            broker.apply(commands.RaiseVersion(3))
+            broker.apply(commands.RaiseVersion(3 if seed == 3 else 8))
             restored = [broker.node.restart()]
         broker.now_ms += rng.choice((0, 0, 3, 100, 400, 3_000))
         entry = [random_command(rng, broker, has_overrides) for _ in range(rng.choice((1, 3)))]

@@ -17,7 +17,7 @@ from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.tables import Table
 from tq.messages import SETTLED_UNKNOWN_LIMIT, Reopened, SettleItem, StepRef
 from tq.messages.workflows import DONE, FAILED, SIGNAL, WAITING
-from tq.task import (
+from tq.model.task import (
     DEAD_LETTER,
     PENDING,
     RETRYING,

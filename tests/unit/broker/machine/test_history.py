@@ -5,7 +5,7 @@ import pytest
 from tests.unit.broker.machine.scenario import Scenario, open_command, spec
 from tq.broker.machine.commands import RaiseVersion, SaveHistory
 from tq.broker.tables import Table
-from tq.task import Cause
+from tq.model.task import Cause
 
 
 def test_saved_rows_replace_earlier_ones_and_are_restored():

@@ -10,7 +10,7 @@ from tq.broker.machine.commands import RaiseVersion, RecordStep, WaitForStep
 from tq.broker.machine.workflows import inboxes, members, passes, steps
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.messages.workflows import DONE, FAILED, SIGNAL, SLEEP, TIMED_OUT, WAITING
-from tq.task import BLOCKED, IN_PROGRESS, Cause
+from tq.model.task import BLOCKED, IN_PROGRESS, Cause
 
 
 class Broker(Workflows):

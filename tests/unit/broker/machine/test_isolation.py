@@ -16,7 +16,7 @@ from tq.broker.machine.commands import (
     UpdatePrefetch,
 )
 from tq.broker.machine.isolation import RESERVED_MS, TURN_MS_MAX
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, SCHEDULED, Cause, FlowSpec
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, SCHEDULED, Cause, FlowSpec
 
 KINDS = pytest.mark.parametrize(
     "fields",

@@ -5,7 +5,7 @@ import pytest
 from tests.unit.broker.machine.harness import START_MS
 from tests.unit.broker.machine.scenario import spec
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group
-from tq.task import IN_PROGRESS, SCHEDULED
+from tq.model.task import IN_PROGRESS, SCHEDULED
 
 DAY_MS = 86_400_000
 LATER = {"schedule_at_ms": START_MS + DAY_MS}

@@ -7,7 +7,7 @@ from tq.broker.engine.commit.codec import unpack_attempt
 from tq.broker.machine.commands import AmendAttempt, RaiseVersion, SettleTasks
 from tq.broker.tables import Table
 from tq.messages import SettleItem
-from tq.task import Cause
+from tq.model.task import Cause
 
 
 def running(version=3):

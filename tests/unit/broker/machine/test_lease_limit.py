@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec
 from tq.broker.machine.commands import NO_LEASE_LIMIT, LimitLeases, RaiseVersion
-from tq.task import FlowSpec
+from tq.model.task import FlowSpec
 
 
 @pytest.mark.parametrize("flow", [None, FlowSpec(concurrency=10)], ids=["plain", "keyed"])

@@ -28,9 +28,9 @@ from tq.broker.machine.effects import NotifyDrain, RevokeLease
 from tq.broker.machine.machine import Machine
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
-from tq.ids import to_text
 from tq.messages import SETTLED_LEASE_LOST, Done, Drained, Registered, Settled, SettleItem
-from tq.task import (
+from tq.model.ids import to_text
+from tq.model.task import (
     CANCELLED,
     COMPLETED,
     IN_PROGRESS,

@@ -10,8 +10,8 @@ from tq.broker.machine.workflows import members, passes, submit
 from tq.errors import PayloadTooLarge
 from tq.messages import SettleItem
 from tq.messages.workflows import CALL, SIGNAL
-from tq.task import CANCELLED, Cause
-from tq.workflow import plan_compensation
+from tq.model.task import CANCELLED, Cause
+from tq.workflows.tree import plan_compensation
 
 
 class Broker(Workflows):
@@ -81,7 +81,7 @@ def test_a_child_that_completes_just_after_its_caller_is_not_compensated(broker)
 
 
 def test_a_large_compensation_is_refused_with_its_call(broker, monkeypatch):
-    monkeypatch.setattr(submit, "STEP_BYTES_MAX", 10)
+    monkeypatch.setattr(submit, "COMPENSATION_BYTES_MAX", 10)
 
     refusal = broker.call("book", call(2), call(3))
 

@@ -6,7 +6,7 @@ from tests.unit.broker.machine.scenario import spec
 from tests.unit.broker.machine.workflows import Workflows, call
 from tq.broker.machine.workflows import waits
 from tq.messages.workflows import SIGNAL, SLEEP
-from tq.task import BLOCKED, IN_PROGRESS, SCHEDULED
+from tq.model.task import BLOCKED, IN_PROGRESS, SCHEDULED
 
 
 @pytest.fixture(autouse=True)

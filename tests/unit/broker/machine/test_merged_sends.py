@@ -7,7 +7,7 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.machine.commands import UpdatePrefetch
 from tq.messages.workflows import SIGNAL
-from tq.task import EXPIRED, PENDING
+from tq.model.task import EXPIRED, PENDING
 
 HOUR_MS = 3_600_000
 

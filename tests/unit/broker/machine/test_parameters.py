@@ -4,8 +4,8 @@ from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.machine import parameters
 from tq.broker.machine.commands import DeclareParameters, TypeParameters
 from tq.broker.machine.parameters import BUCKET_TYPES_MAX, in_force, read_periods
-from tq.limits import PARAMETER_PERIODS_MAX
-from tq.parameters import UNKNOWN, Parameters
+from tq.model.limits import PARAMETER_PERIODS_MAX
+from tq.model.parameters import UNKNOWN, Parameters
 
 OLD, NEW = Parameters(("a", "b")), Parameters(("b", "a"))
 

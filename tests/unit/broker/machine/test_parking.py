@@ -22,7 +22,7 @@ from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus, TaskNotFound
 from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, WAITING
-from tq.task import (
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,

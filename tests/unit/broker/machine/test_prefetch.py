@@ -15,7 +15,7 @@ from tq.broker.machine.commands import ChangeCapacity, RaiseVersion, UpdatePrefe
 from tq.broker.machine.handlers.sessions import LAST_ATTEMPT_SUSPECTS_MAX
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED
 from tq.errors import LeaseLost
-from tq.task import CRASH_LIMIT, DEAD_LETTER, EXPIRED, NO_COUNTERS, PENDING, Cause, lease_ms
+from tq.model.task import CRASH_LIMIT, DEAD_LETTER, EXPIRED, NO_COUNTERS, PENDING, Cause, lease_ms
 
 
 class Prefetching(Scenario):

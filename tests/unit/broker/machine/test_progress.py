@@ -9,8 +9,8 @@ from tq.broker.machine.progress import read_progress
 from tq.broker.tables import KV_TABLE
 from tq.messages import SettleItem
 from tq.messages.workflows import SIGNAL, SLEEP
-from tq.retry import FIXED, RetryPolicy
-from tq.task import CANCELLED, DEAD_LETTER, PAUSE_ALL, RETRYING, Cause
+from tq.model.retry import FIXED, RetryPolicy
+from tq.model.task import CANCELLED, DEAD_LETTER, PAUSE_ALL, RETRYING, Cause
 
 HALF, LATE = (500, "half"), (900, "late")
 

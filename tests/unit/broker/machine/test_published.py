@@ -9,9 +9,9 @@ from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.engine.workflows.published import read_published
 from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask, SetPublished, SubmitTasks
 from tq.errors import LeaseLost
-from tq.limits import PUBLISHED_BYTES_MAX, PUBLISHED_NAMES_MAX
 from tq.messages import NewValue, PublishedEntry, ReadPublished, ValuesStored
-from tq.task import Cause
+from tq.model.limits import PUBLISHED_BYTES_MAX, PUBLISHED_NAMES_MAX
+from tq.model.task import Cause
 
 
 def entry(name, value):

@@ -6,7 +6,7 @@ from tests.unit.broker.machine.scenario import Scenario, leased, open_command, s
 from tq.broker.machine.commands import RaiseVersion, SetPause, SetQueueWeights, SubmitTasks
 from tq.broker.machine.flow.selection import Selector
 from tq.messages import QueueOrder
-from tq.task import FlowSpec
+from tq.model.task import FlowSpec
 
 OLDEST_FIRST, IN_TURN, AS_LISTED = map(int, QueueOrder)
 BACKLOG = [

@@ -6,10 +6,10 @@ from tests.unit.broker.machine.scenario import leased, spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain
 from tq.broker.machine.commands import ChangeTask
 from tq.errors import BadRequest, InvalidStatus, TaskNotFound
-from tq.limits import TIME_MS_MAX
 from tq.messages import TaskRef
 from tq.messages.workflows import SLEEP
-from tq.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Cause, FlowSpec
+from tq.model.limits import TIME_MS_MAX
+from tq.model.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Cause, FlowSpec
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.broker.machine.scenario import Scenario, leased, leased_to, open_command, spec, task_id
 from tq.broker.machine import candidates, ready_queue, scheduler, timers
 from tq.broker.machine.commands import CancelTask, ClaimTasks, CloseSession, SubmitTasks
-from tq.task import EXPIRED, IN_PROGRESS, PENDING, Cause
+from tq.model.task import EXPIRED, IN_PROGRESS, PENDING, Cause
 
 
 @pytest.fixture

@@ -21,9 +21,9 @@ from tq.broker.machine.commands import (
 )
 from tq.errors import BadRequest, ScheduleNotFound
 from tq.messages import Changed
+from tq.model.metadata import SCHEDULED_AT
+from tq.model.task import BLOCKED, EXPIRED, PENDING
 from tq.schedules.rules import declared_run_id
-from tq.task import BLOCKED, EXPIRED, PENDING
-from tq.task_metadata import SCHEDULED_AT
 
 
 def scheduled(spec=SPEC, *, is_declared=False, now_ms=START_MS):

@@ -4,7 +4,7 @@ from tests.unit.broker.machine.scenario import Scenario, spec, task_id
 from tq.broker.machine.commands import AddStagedTasks, RaiseVersion, StagedPart, StageTasks
 from tq.errors import BadRequest
 from tq.messages import Done
-from tq.task import BLOCKED, FlowSpec
+from tq.model.task import BLOCKED, FlowSpec
 
 
 def test_a_part_survives_a_restart_and_is_added_once():

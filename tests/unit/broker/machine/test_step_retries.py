@@ -17,7 +17,7 @@ from tq.broker.machine.workflows import members, passes
 from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus
 from tq.messages import Retry, TaskRef
 from tq.messages.workflows import CALL, DONE, FAILED, SIGNAL, TIMED_OUT
-from tq.task import BLOCKED, IN_PROGRESS, NO_COUNTERS, PENDING, Cause, FlowSpec
+from tq.model.task import BLOCKED, IN_PROGRESS, NO_COUNTERS, PENDING, Cause, FlowSpec
 
 
 class Broker(Workflows):

@@ -9,7 +9,7 @@ from tq.broker.machine.effects import StreamExtended
 from tq.broker.machine.workflows import members, rows, streams
 from tq.errors import BadRequest, LeaseLost, PayloadTooLarge
 from tq.messages import Emitted
-from tq.task import BLOCKED, IN_PROGRESS
+from tq.model.task import BLOCKED, IN_PROGRESS
 
 
 class Streams(Workflows):

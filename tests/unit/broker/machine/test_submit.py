@@ -8,9 +8,9 @@ from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
 from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask, SubmitTasks
 from tq.broker.machine.handlers import submit
 from tq.errors import BadRequest, InvalidStatus
-from tq.ids import to_text
 from tq.messages import Existing, Submitted
-from tq.task import (
+from tq.model.ids import to_text
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,

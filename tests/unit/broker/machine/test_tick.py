@@ -10,7 +10,7 @@ from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.handlers import tick
 from tq.broker.machine.state import METER_MINUTES
 from tq.broker.tables import Table
-from tq.task import COMPLETED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause
+from tq.model.task import COMPLETED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, Cause
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from tq.broker.machine.timeline import DISCARDED_STEP, RESTART, RETRY, SUSPENDED
 from tq.broker.machine.workflows.rows import StepRecord, unpack
 from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.tables import KV_TABLE, Table
-from tq.limits import RESTART_STEPS_KEPT_MAX, TIMELINE_RECORDS_MAX
 from tq.messages.workflows import CALL, COMPENSATION, DONE, SLEEP, TIMED_OUT
-from tq.task import Cause
+from tq.model.limits import RESTART_STEPS_KEPT_MAX, TIMELINE_RECORDS_MAX
+from tq.model.task import Cause
 
 
 def journal(run):

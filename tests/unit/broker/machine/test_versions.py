@@ -22,8 +22,8 @@ from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import Table
 from tq.errors import Unsupported
 from tq.messages import ErrorHandler, SettleItem, WorkflowNode
-from tq.retry import FIXED, RetryPolicy
-from tq.task import COMPLETED, Attempt, Counters, EndedTask, TaskSpec
+from tq.model.retry import FIXED, RetryPolicy
+from tq.model.task import COMPLETED, Attempt, Counters, EndedTask, TaskSpec
 
 WRITTEN_BY_RELEASE = {
     1: "d5913a82a789f36fec9311786597e773acf2c2fdf89c22924002d20d1800385d",

@@ -8,7 +8,7 @@ from tq.broker.machine.commands import AddSignal, CancelTask, ResumeRun, WaitFor
 from tq.broker.machine.effects import WaitDecided
 from tq.errors import InvalidStatus, LeaseLost
 from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, WAITING
-from tq.task import BLOCKED, CANCELLED
+from tq.model.task import BLOCKED, CANCELLED
 
 
 @pytest.fixture

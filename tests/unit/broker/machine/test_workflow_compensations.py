@@ -14,10 +14,10 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.workflows import members, passes, submit
 from tq.errors import BrokerUnavailable, InvalidStatus, LeaseLost, PayloadTooLarge
-from tq.ids import to_text
 from tq.messages import Purged, TaskRef
 from tq.messages.workflows import CALL, DONE, FAILED, SIGNAL, WAITING
-from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause
+from tq.model.ids import to_text
+from tq.model.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def test_the_expiry_of_a_compensation_counts_from_when_it_is_sent(broker):
 
 
 def test_a_large_compensation_is_refused(broker, monkeypatch):
-    monkeypatch.setattr(submit, "STEP_BYTES_MAX", 10)
+    monkeypatch.setattr(submit, "COMPENSATION_BYTES_MAX", 10)
     assert isinstance(broker.compensate(1, "release", call(2)), PayloadTooLarge)
 
 

@@ -8,11 +8,11 @@ from tests.unit.broker.machine.workflows import Workflows, call, chain, group, p
 from tq.broker.machine.commands import AddSignal, RecordStep, WaitForStep
 from tq.broker.machine.workflows import members, ordered_keys, passes
 from tq.errors import BrokerUnavailable, InvalidStatus
-from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import CALL, DONE, FAILED, GROUP, SIGNAL, SLEEP, TIMED_OUT, WAITING
-from tq.retry import FIXED, RetryPolicy
-from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, Cause, FlowSpec
+from tq.model.ids import to_text
+from tq.model.retry import FIXED, RetryPolicy
+from tq.model.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, Cause, FlowSpec
 
 ORDERED = FlowSpec(1, "account", "accounts", is_ordered=True)
 

@@ -7,17 +7,19 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
-from tq import limits
 from tq.broker.machine import state as machine_state
-from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask
+from tq.broker.machine.commands import CancelTask, DeleteTasks, RaiseVersion, RetryTask
 from tq.broker.machine.handlers import settle
 from tq.broker.machine.handlers import submit as task_submit
 from tq.broker.machine.workflows import members, passes, submit
+from tq.broker.machine.workflows.failure_counts import failed_positions
 from tq.errors import BadRequest, InvalidStatus
-from tq.ids import to_text
 from tq.messages import Purged, TaskRef
 from tq.messages.workflows import AS_PAYLOAD, NO_INPUT
-from tq.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS, SCHEDULED
+from tq.model import limits
+from tq.model.ids import to_text
+from tq.model.task import BLOCKED, CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS, SCHEDULED
+from tq.workflows.results import Reference, reference_in
 
 
 @pytest.fixture
@@ -188,7 +190,8 @@ def test_a_refused_error_handler_is_named_in_the_reason(broker, monkeypatch):
     assert "its error handler was refused" in broker.record(9).reason
 
 
-def test_results_too_large_to_pass_on_fail_with_the_limit(broker, monkeypatch, small_slices):
+def test_results_too_large_to_pass_on_fail_in_version_7_and_a_retry_rescues_them(monkeypatch, small_slices):
+    broker = Workflows(version=7)
     monkeypatch.setattr(settle, "PASSED_RESULT_BYTES_MAX", 100)
     monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 100)
     broker.send(chain(9, call(1), call(2)))
@@ -200,8 +203,62 @@ def test_results_too_large_to_pass_on_fail_with_the_limit(broker, monkeypatch, s
     broker.drain_agenda()
     assert "too large to pass on: the limit is 100 bytes" in broker.record(8).reason
 
+    broker.apply(RaiseVersion(8))
+    broker.retry(8)
+    broker.retry(9)
+    broker.drain_agenda()
+    broker.finish(1, "x" * 100)
+    broker.drain_agenda()
+    assert stored_reference(broker, 8) == Reference(task_id(8), 1 + 3 * 42)
+    assert broker.arguments(2) == ["x" * 100]
 
-def test_results_that_nothing_reads_have_no_such_limit(broker, monkeypatch):
+
+def stored_reference(broker, number):
+    return reference_in(broker.node.rows.member_result(broker.record(number).seq))
+
+
+@pytest.mark.parametrize("sizes", [(10, 10, 10, 10, 60), (120, 10, 10, 10, 10)])
+def test_a_large_group_and_those_around_it_have_references(broker, monkeypatch, small_slices, sizes):
+    monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 100)
+    broker.send(group(9, group(8, *map(call, range(1, 6))), call(6)))
+    broker.drain_agenda()
+    for number, size in enumerate((*sizes, 0), 1):
+        broker.settle(number, result=msgpack.packb(bytes(size)))
+    broker.drain_agenda()
+
+    assert stored_reference(broker, 8) == Reference(task_id(8), inner := 1 + sum(sizes) + 5 * 2)
+    assert stored_reference(broker, 9) == Reference(task_id(9), 1 + inner + 2)
+    broker.apply(DeleteTasks((task_id(9),)))
+    broker.drain_agenda()
+    assert broker.is_empty()
+
+
+def test_a_group_beyond_the_limit_of_a_reader_fails(broker, monkeypatch):
+    monkeypatch.setattr(passes, "GROUP_RESULTS_BYTES_MAX", 100)
+    broker.send(group(8, call(1)))
+    broker.finish(1, "x" * 100)
+    assert "too large to pass on: the limit is 100 bytes" in broker.record(8).reason
+
+
+def test_failures_are_counted_until_a_retry(broker):
+    broker.send(chain(9, group(8, *map(call, range(10, 20)), group(7, call(1), call(2))), call(3)))
+
+    def failures():
+        return [(broker.owner(n).failed, failed_positions(broker.owner(n))) for n in (7, 8, 9)]
+
+    for number in (1, 2, 19):
+        broker.fail(number)
+    assert failures() == [(2, [0, 1]), (3, [9, 10]), (3, [0])]
+    broker.retry(19)
+    assert failures() == [(2, [0, 1]), (2, [10]), (2, [0])]
+    broker.cancel(9)
+    assert failures() == [(2, [0, 1]), (12, list(range(11))), (13, [0, 1])]
+    broker.retry(9)
+    assert failures() == [(0, [])] * 3
+
+
+def test_results_that_nothing_reads_have_no_such_limit(monkeypatch):
+    broker = Workflows(version=7)
     monkeypatch.setattr(settle, "PASSED_RESULT_BYTES_MAX", 100)
     broker.send(chain(9, group(8, call(1)), call(2, input_mode=NO_INPUT)))
     broker.finish(1, "x" * 200)

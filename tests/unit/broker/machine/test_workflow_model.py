@@ -12,13 +12,13 @@ import pytest
 
 from tests.unit.broker.machine.scenario import open_command, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
-from tq import limits
 from tq.broker.machine.commands import AddSignal, CancelTask, DeleteTasks, RetryTask, SettleTasks, Tick
 from tq.broker.machine.workflows import members, passes
 from tq.messages import SettleItem
 from tq.messages.workflows import CALL, CHAIN, DONE, SIGNAL, SLEEP, TASK, WAITING
-from tq.task import COMPLETED, Cause
-from tq.workflow import Call
+from tq.model import limits
+from tq.model.task import COMPLETED, Cause
+from tq.workflows.tree import Call
 
 SEEDS = range(15)
 FAULTY_ENTRIES = 60

@@ -40,8 +40,8 @@ from tq.messages.workflows import (
     WAITING,
     Compensation,
 )
-from tq.retry import RetryPolicy
-from tq.task import Cause, FlowSpec
+from tq.model.retry import RetryPolicy
+from tq.model.task import Cause, FlowSpec
 
 IDS = 16
 ENTRIES = 150

@@ -7,14 +7,14 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
-from tq import limits
 from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, WaitForStep
-from tq.broker.machine.workflows import members, resume, signals, steps, table, waits
-from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge, TaskNotFound
-from tq.ids import to_text
-from tq.messages import Purged, TaskRef
+from tq.broker.machine.workflows import large_replies, members, resume, signals, steps, table, waits
+from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, LeaseLost, PayloadTooLarge, TaskNotFound
+from tq.messages import Purged, Step, TaskRef
 from tq.messages.workflows import CALL, DONE, FAILED, SIGNAL, SLEEP, TIMED_OUT, WAITING
-from tq.task import (
+from tq.model import limits
+from tq.model.ids import to_text
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,
@@ -360,3 +360,29 @@ def test_the_search_for_a_caller_that_moved_on_is_bounded(broker, monkeypatch):
     broker.send(chain(9, call(2)), broker.ref(1, "ship"))
     broker.finish(1)
     assert isinstance(broker.retry(2).replies[0], TaskRef)
+
+
+@pytest.mark.parametrize(
+    ("version", "reason"), [(7, "sleeping in 'pause' until"), (8, "not an int; waiting")]
+)
+def test_a_sleep_says_which_signal_it_will_try_again(version, reason):
+    broker = Workflows(version=version)
+    broker.submit(spec(1))
+    broker.reply(WaitForStep(broker.ref(1, "pause"), SLEEP, 1_000, "not an int"))
+    broker.suspend(1)
+    assert broker.wait_reason(1).startswith(reason)
+
+
+def test_one_entry_replies_with_a_bounded_size_of_large_values(monkeypatch):
+    monkeypatch.setattr(large_replies, "USUAL_STEP_BYTES", 10)
+    monkeypatch.setattr(large_replies, "REPLIED_BYTES_MAX", 100)
+    broker = Workflows()
+    broker.submit(spec(1))
+    broker.signal(1, "large", bytes(60))
+    broker.save(1, "large", bytes(60))
+    wait, save = WaitForStep(broker.ref(1, "large"), SIGNAL), RecordStep(broker.ref(1, "large"), b"")
+
+    replies = broker.apply(wait, save, wait, RecordStep(broker.ref(1, "small"), bytes(10))).replies
+
+    assert [type(reply) for reply in replies] == [Step, BrokerUnavailable, BrokerUnavailable, Step]
+    assert broker.reply(save).value == broker.reply(wait).value == bytes(60)

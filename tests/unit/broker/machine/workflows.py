@@ -21,15 +21,16 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.machine.workflows import rows as layout
+from tq.broker.machine.workflows.failure_counts import failed_positions
 from tq.broker.machine.workflows.past_signals import answer_bytes
 from tq.broker.machine.workflows.rows import COLLECTING, RUNNING, Composite, Durable, Inbox
 from tq.broker.storage import keys
 from tq.broker.tables import KV_TABLE, Table
 from tq.messages import SettleItem, StepRef
-from tq.messages.workflows import AS_ARGUMENT, CHAIN, GROUP, SIGNAL, TASK, WAITING, Compensation
-from tq.task import COMPLETED, IN_PROGRESS, Cause
-from tq.workflow import Call, plan
-from tq.workflow import Composite as Tree
+from tq.messages.workflows import AS_ARGUMENT, CHAIN, GROUP, SIGNAL, TASK, WAITING
+from tq.model.task import COMPLETED, IN_PROGRESS, Cause
+from tq.workflows.tree import Call, plan, plan_compensation
+from tq.workflows.tree import Composite as Tree
 
 NO_ARGUMENTS = msgpack.packb([[], {}])
 
@@ -120,7 +121,7 @@ class Workflows(Scenario):
 
     def call_with_undo(self, number, name, root, undo):
         (part,) = parts(root, self.ref(number, name))
-        return self.reply(part._replace(compensation=Compensation(parts(undo)[0].nodes)))
+        return self.reply(part._replace(compensation=plan_compensation(undo, bytes, root)))
 
     def listed(self, number):
         """The steps that a reader sees."""
@@ -149,7 +150,7 @@ class Workflows(Scenario):
         task, rows = self.task(number), self.node.rows
         stored = rows.tables[Table.PAYLOAD][keys.seq_key(task.seq)]
         member = task.extras and task.extras.member
-        return delivered_payload(member, stored, rows.member_result) if member else stored
+        return delivered_payload(task.task_id, member, stored, rows.member_result) if member else stored
 
     def arguments(self, number):
         return msgpack.unpackb(self.payload(number))[0]
@@ -184,11 +185,15 @@ def check_workflows(node):
             continue
         children = [stored.child(owner.seq, position) for position in range(owner.members)]
         assert (owner.done, owner.total) == _progress(node, owner)
+        if owner.counts_failures:
+            failed = [_failed(node, child) for child in children]
+            assert owner.failed == sum(failed)
+            assert failed_positions(owner) == [position for position, count in enumerate(failed) if count]
         if owner.phase == RUNNING:
             assert owner.active == sum(
                 child.task_id in state.live_tasks for child in children[: owner.cursor]
             )
-        is_waiting = owner.active or not task.extras.member.is_started
+        is_waiting = owner.active or not task.extras.member.is_started or task.extras.missing > 1
         if owner.phase == COLLECTING and owner.cursor < owner.members:
             is_waiting = stored.is_winding_down(node.rows.get(children[owner.cursor].task_id))
         assert is_waiting or owner.seq in state.workflows.agenda, "it waits for something or has work to do"
@@ -232,6 +237,16 @@ def _check_inbox(stored, owner, steps, name):
     ages = [(steps[number].ended_ms, steps[number].arrival) for number in unread]
     assert ages == sorted(ages)
     assert not (owner.has_inboxes and inbox.waiting and unread)
+
+
+def _failed(node, child):
+    state, record = node.machine.state, node.rows.get(child.task_id)
+    live = state.live_tasks.get(child.task_id)
+    if (live.extras.member if live else record.member).role == TASK:
+        return live is None and record.state != COMPLETED
+    stored = state.workflows.stored
+    members = range(stored.owner(child.seq).members)
+    return sum(_failed(node, stored.child(child.seq, position)) for position in members)
 
 
 def _progress(node, owner):

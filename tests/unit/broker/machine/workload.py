@@ -30,7 +30,7 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.messages import SettleItem
 from tq.messages.declared import DeclaredOptions
-from tq.task import ENDED_STATES, OMITS_ALL, Cause
+from tq.model.task import ENDED_STATES, OMITS_ALL, Cause
 
 
 def random_workload(seed: int, entries: int = 150, version: int = SUPPORTED_VERSION) -> Scenario:

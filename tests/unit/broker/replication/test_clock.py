@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq.broker.replication.cluster.clock import FRESH_MS, TOLERANCE_MS, ClusterClock
+from tq.broker.replication.cluster.clock import SILENT_ROUNDS_MAX, TOLERANCE_MS, ClusterClock
 from tq.clock import ManualClock
 
 YEAR_MS = 365 * 24 * 3600 * 1000
@@ -61,10 +61,35 @@ def test_small_skew_and_stale_reports_are_ignored() -> None:
     for peer in ("n2", "n3"):
         clock.on_peer_time(peer, own.now_ms() - TOLERANCE_MS)
     assert clock.now_ms() == own.now_ms()
-    own.advance(FRESH_MS)
+    for _ in range(SILENT_ROUNDS_MAX + 1):
+        clock.on_round()
     own.step_wall(-YEAR_MS)
 
     assert clock.now_ms() == own.now_ms()
+
+
+def test_peers_that_keep_reporting_keep_counting() -> None:
+    own = ManualClock()
+    clock, right_ms = ClusterClock(own), own.now_ms()
+    own.step_wall(YEAR_MS)
+    for _ in range(2 * SILENT_ROUNDS_MAX):
+        for peer in ("n2", "n3"):
+            clock.on_peer_time(peer, right_ms)
+        clock.on_round()
+
+    assert clock.now_ms() == right_ms
+
+
+def test_a_wrong_clock_does_not_count_after_a_pause_of_its_node() -> None:
+    own = ManualClock()
+    clock, right_ms = ClusterClock(own), own.now_ms()
+    own.step_wall(YEAR_MS)
+    for peer in ("n2", "n3"):
+        clock.on_peer_time(peer, right_ms)
+    own.advance(60_000)
+    clock.on_round()
+
+    assert clock.now_ms() == right_ms + 60_000
 
 
 @pytest.mark.parametrize("stopped_ms", [4_000, 8_000, 60_000])

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tq.broker.metrics.samples import WriteProgress
 from tq.broker.replication.cluster.reports import DiskReports
 from tq.broker.replication.disk_watch import (
     SLOW_BYTES_PER_S,
@@ -90,3 +91,32 @@ def test_a_node_resyncs_only_if_the_others_can_write_and_have_sound_data(conditi
     assert reports.can_spare_this_node(configuration) is is_spared
     reports.note_silent("c")
     assert not reports.can_spare_this_node(configuration)
+
+
+def follow(watch, time, seconds, progress):
+    """Report `progress(now)` every second, and return the conditions."""
+    conditions = []
+    for _ in range(seconds):
+        time.now += 1
+        watch.record_progress(progress(time.now))
+        conditions.append(watch.condition)
+    return conditions
+
+
+def test_a_disk_is_slow_while_large_writes_wait_and_little_is_stored(watch, time):
+    assert follow(watch, time, 10, lambda now: WriteProgress(behind_s=now)) == [GOOD] * 5 + [SLOW] * 5
+    assert follow(watch, time, 10, lambda _: WriteProgress(behind_s=10)) == [SLOW] * 9 + [GOOD]
+
+
+def test_a_fast_disk_that_is_sent_more_than_it_can_take_is_not_slow(watch, time):
+    def progress(now):
+        return WriteProgress(behind_s=now, stored_bytes=now * SLOW_BYTES_PER_S)
+
+    assert set(follow(watch, time, 30, progress)) == {GOOD}
+
+
+def test_a_disk_is_stalled_only_while_one_job_of_the_store_lasts(watch, time):
+    assert set(follow(watch, time, 30, lambda now: WriteProgress(store_job=now))) == {GOOD}
+    assert set(follow(watch, time, 30, lambda _: WriteProgress())) == {GOOD}
+    assert follow(watch, time, 11, lambda _: WriteProgress(store_job=0)) == [GOOD] * 10 + [STALLED]
+    assert follow(watch, time, 1, lambda _: WriteProgress(store_job=1)) == [GOOD]

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Thread
 from types import FrameType
@@ -13,6 +12,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from tests.support.background_work import copy_open_database
 from tq.broker.replication.journal import cache
 from tq.broker.replication.journal import rocks as journal_module
 from tq.broker.replication.journal.records import LOG_START, Entry, EntryId, entry_key, pack_entry
@@ -207,7 +207,7 @@ def test_trimming_is_durable_as_a_whole_whenever_the_disk_thread_comes_by(tmp_pa
                 disk = Thread(target=journal.sync)
                 disk.start()
                 disk.join()
-                shutil.copytree(tmp_path / "j", tmp_path / f"killed {copies}")
+                copy_open_database(tmp_path / "j", tmp_path / f"killed {copies}")
                 copies += 1
             return at_each_line
 
@@ -380,3 +380,15 @@ def test_disk_use_stays_bounded_while_entries_come_and_go(
         assert journal.last_index - journal.first_index < 200
     size = sum(file.stat().st_size for file in (tmp_path / "j").iterdir())
     assert size < 120 * 1024**2, "800 entries of 256 KiB went through"
+
+
+def test_the_newest_large_entries_are_cached_until_the_store_has_them(tmp_path: Path) -> None:
+    with closing(Journal.open(str(tmp_path), create=True)) as journal:
+        for _ in range(4):
+            journal.append(1, bytes(cache.TAIL_BYTES_MAX))
+            journal.sync()
+        assert [journal.is_cached(index) for index in (1, 2, 3, 4)] == [False, True, True, True]
+        journal.append(1, b"not synced")
+        journal.append(1, bytes(cache.TAIL_BYTES_MAX))
+        journal.trim(6)
+        assert [journal.is_cached(index) for index in (4, 5, 6)] == [False, True, True]

@@ -11,11 +11,13 @@ from types import SimpleNamespace
 import pytest
 
 from tests.integration.broker.engine.harness import spec
+from tests.support.background_work import stop_flushes, stopped
+from tests.support.waiting import async_wait_until
 from tq.broker.engine.commit.group_commit import GroupCommit
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.machine.commands import SubmitTasks
 from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.broker.replication.journal.rocks import Journal
+from tq.broker.replication.journal.rocks import ENTRIES, Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.replication.sync_budget import SYNC_NS_MAX, TOLERANCE_NS, SyncBudget
 from tq.broker.replication.syncer import SMALL_ENTRY_BYTES_MAX
@@ -34,10 +36,10 @@ class RecordingJournal(Journal):
         self._now_ns += self.sync_ns
         return self._now_ns
 
-    def sync(self):
+    def _sync_written(self, began_ns):
         if self.error:
             raise self.error
-        super().sync()
+        super()._sync_written(began_ns)
         self.events.append("loop" if threading.current_thread() is threading.main_thread() else "thread")
 
 
@@ -164,6 +166,29 @@ async def test_a_sync_never_overtakes_a_job_on_the_disk_thread(tmp_path):
         node.on_proposed = proposed.set
         assert await node.events_of_submit() == ["thread", "reply"]
         assert await node.events_of_submit() == ["loop", "reply"]
+
+
+async def test_the_loop_does_not_sync_beside_a_job_of_the_store(tmp_path):
+    async with warm_node(tmp_path) as node:
+        node.disk._beside = store_thread = DiskThread(asyncio.get_running_loop(), node.errors.append)
+        store_thread.run(lambda: None)
+        assert await node.events_of_submit() == ["thread", "reply"]
+        store_thread.start()
+        await store_thread.stop()
+        assert await node.events_of_submit() == ["loop", "reply"]
+
+
+async def test_a_write_stall_is_waited_out_on_the_disk_thread(tmp_path):
+    async with warm_node(tmp_path) as node:
+        entries = node.journal._database.families[ENTRIES]
+        entries.set_options({"max_write_buffer_number": "2", "write_buffer_size": "65536"})
+        with stopped(stop_flushes):
+            while not node.journal.stalled_s:
+                reply = node.submit(payload=bytes(SMALL_ENTRY_BYTES_MAX // 2))
+                await async_wait_until(lambda reply=reply: reply.done() or node.journal.stalled_s)
+            assert not reply.done()
+        await reply
+        assert node.journal.events[-4:] == ["loop", "reply", "thread", "reply"]
 
 
 async def test_a_failed_sync_on_the_loop_is_fatal_and_not_acknowledged(tmp_path):

@@ -1,7 +1,8 @@
 """Notices that a branch has just failed, while its error is still on its way to the task's function.
 
 A branch that fails releases its locks first. The next holder would start a step with what the failed branch
-has left half done, and in an order that the retry does not repeat.
+has left half done, and in an order that the retry does not repeat. A lock does not record its holder, so no
+other branch starts a step meanwhile.
 
 An error is on its way until one of the asyncio tasks above the branch has resumed and survived it.
 """
@@ -12,7 +13,7 @@ import asyncio
 import sys
 from typing import Any
 
-from tq.app.asyncio_internals import (
+from tq.app.interpreter.asyncio_internals import (
     awaited_future,
     has_unread_exception,
     is_exception_returned,
@@ -70,16 +71,15 @@ class BranchErrors:
             self._recent.append((error, route))
             self._forget_oldest(branch.get_loop(), self._iterations)
 
-    def find_for_caller(self) -> list[Exception]:
-        """Return those on their way, unless the caller is cleaning up after one or after a cancellation."""
+    def holds_back_caller(self) -> bool:
+        """Whether one is on its way, unless the caller is cleaning up after it or after a cancellation."""
         ended = [peek_exception(each) for each in self._between_operations if has_unread_exception(each)]
         recent = [error for error, route in self._recent if not route.has_absorbed_error()]
-        errors = {id(each): each for each in (*recent, *ended) if isinstance(each, Exception)}
-        is_cleaning_up = bool(errors) and any(
+        errors = {id(each) for each in (*recent, *ended) if isinstance(each, Exception)}
+        return bool(errors) and not any(
             id(each) in errors or isinstance(each, asyncio.CancelledError)
             for each in contexts(sys.exception())
         )
-        return [] if is_cleaning_up else list(errors.values())
 
     def _forget_oldest(self, loop: asyncio.AbstractEventLoop, after_iterations: int) -> None:
         if after_iterations:

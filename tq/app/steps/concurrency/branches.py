@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Any
 
-from tq.app.asyncio_internals import Awaiting, find_family
+from tq.app.interpreter.asyncio_internals import Awaiting, find_family
 
 CHECKS_MAX = 2_000
 """How often the end of a run is put off for branches that are still running. One may never stop."""

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 
-from tq.app.asyncio_internals import exceptions_above, has_unread_exception, was_raised_by_code
+from tq.app.interpreter.asyncio_internals import exceptions_above, has_unread_exception, was_raised_by_code
 from tq.app.steps.keys import Key
 
 BranchRunner: TypeAlias = "asyncio.Task[Any] | threading.Thread"

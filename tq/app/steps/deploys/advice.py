@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tq.app.steps.deploys.verdicts import Code, Difference, Kind
-from tq.limits import PARK_REASON_CHARS_MAX
+from tq.model.limits import PARK_REASON_CHARS_MAX
 
 
 class _Warning(NamedTuple):

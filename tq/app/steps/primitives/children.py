@@ -1,16 +1,18 @@
-"""The children of `ctx.call`."""
+"""The children of `ctx.call`, and waits for the results of other tasks."""
 
 from __future__ import annotations
 
+import asyncio
+from itertools import count
 from operator import methodcaller
 from typing import Any
 from uuid import UUID
 
-from tq import ids
 from tq.app.control import mark_final, mark_intended
 from tq.app.hints import warn_once
 from tq.app.outcomes import is_intended
 from tq.app.running import RunningTask
+from tq.app.sending.handle import Handle
 from tq.app.steps import deadlines
 from tq.app.steps.concurrency.failure_tracker import BranchRunner, FailureTracker, Raised
 from tq.app.steps.deadlines import Deadline
@@ -24,14 +26,17 @@ from tq.app.steps.run.replay import Replay
 from tq.app.steps.run.stream_events import StreamEvents
 from tq.app.steps.saved import digests
 from tq.app.steps.saved.fingerprints import StepFingerprint
+from tq.app.steps.saved.values import may_be_offloaded
+from tq.app.tasks.workflows import Composition, Workflow, converting
 from tq.app.values.classes import ValueTypes
-from tq.app.workflows import Composition, Workflow, converting
+from tq.app.values.failures import typed
 from tq.errors import BadRequest, TaskFailed
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
-from tq.payloads import OFFLOADED_PREFIX
-from tq.task import IN_PROGRESS
-from tq.workflow import Call, Composite, Node
+from tq.model import ids
+from tq.model.task import IN_PROGRESS, NAME_CHARS_MAX
+from tq.workflows.tree import Call, Composite, Node, awaiting
 
+_AWAITING = "wait_for_result"
 GRACE_POLLS, GRACE_POLL_SECONDS = 100, 0.1
 """A task that has failed waits this long for its children that are running, before they are cancelled."""
 
@@ -55,7 +60,7 @@ class Children:
         """
         self.failed: dict[Key, Raised] = {}
         """The calls that have failed or timed out in this run."""
-        self._open: dict[Key, str] = {}
+        self.open: dict[Key, str] = {}
         """The child of each call that has not ended, as far as this run knows."""
         self._polls = GRACE_POLLS
         self._parks = parks
@@ -76,11 +81,9 @@ class Children:
         undo: Workflow[Any] | None,
         is_streamed: bool,
     ) -> Any:
+        op.can_undo = undo is not None
+        step = await self._last_outcome(op, workflow, timeout, undo, is_streamed)
         key = op.key
-        saved = await self._waits.reach(op)
-        self._replay.skip_inside(key)
-        step = saved or await self._open_call(op, workflow, timeout, undo, is_streamed)
-        step = await self._outcome(op, step, is_saved=saved is not None, is_streamed=is_streamed)
         if (
             step.state != DONE
             and undo is not None
@@ -92,8 +95,62 @@ class Children:
                 f"{key} did not complete, so its compensation is not registered, even if some of its tasks"
                 " did; to undo those, call each with its own compensate=",
             )
-        step = await self._completed(op, step, timeout)
+        step = await self._completed(op, step, timeout, workflow.result_types())
         return self.result(key, step, workflow)
+
+    async def _last_outcome(
+        self,
+        op: Operation,
+        workflow: Workflow[Any],
+        timeout: Deadline,
+        undo: Workflow[Any] | None,
+        is_streamed: bool,
+    ) -> Step:
+        """A call that was cancelled and undone is made again inside itself, so its child has a new id."""
+        replay, first, undo_id = self._replay, op.key, None
+        for number in count(1):
+            saved = await self._waits.reach(op)
+            is_stopped = saved is not None and saved.is_stopped
+            if not is_stopped:
+                replay.skip_inside(op.key)
+            if not (is_stopped and _repeat_key(replay.stored(first), number) in replay.saved):
+                step = saved or await self._open_call(op, workflow, timeout, undo, is_streamed, undo_id)
+                step = await self._outcome(op, step, is_saved=saved is not None, is_streamed=is_streamed)
+                if not step.is_undone:
+                    break
+                undo_id = step.undo_id
+            op.key = _repeat_key(replay.stored(first), number)
+            op.cancellation, op.is_settled = None, False
+        return step
+
+    async def await_result(self, op: Operation, task: Handle[Any], timeout: Deadline) -> Any:
+        """Wait for a task that is no child. The child of this call only copies that task's result."""
+        key, replay = op.key, self._replay
+        arguments = digests.of_arguments((task.id,), {}, replay.values.encryption)
+        if (saved := replay.saved.get(replay.stored(key))) is not None:
+            self._checker.check_saved(op, saved, (_AWAITING,), arguments)
+        step = await self._waits.reach(op)
+        if step is None:
+            timeout_ms = deadlines.timeout_ms(key, timeout, self._context.clock)
+            await self._waits.begin_new(op, StepFingerprint(arguments=arguments, function=_AWAITING))
+            ref = await self._waits.new_ref(op)
+            child_id = ids.new_id()
+            opening = awaiting(child_id, ids.from_text(task.id), ref, timeout_ms)
+            reply = await op.run(ask(opening), must_finish=True)
+            replay.on_saved(ref)
+            op.cancellation = AwaitStep(replay.ref(key), CALL)
+            step = Step(*key, WAITING, child_id=reply.task_id)
+        step = await self._outcome(op, step, is_saved=saved is not None, is_streamed=False)
+        step = await self._completed(op, step, timeout, task._types, task.id)
+        if task._is_raw:
+            return replay.values.read(key, step, task._types, lambda data, _: data) or b""
+        return replay.values.read(key, step, task._types, task._unpack)
+
+    def is_cancelling_before(self, step: Operation) -> bool:
+        """Whether the code has just cancelled a call, whose child must not run on during this new step."""
+        runners = map(self._in_progress.runners.get, list(self.open))
+        is_cancelling = any(isinstance(each, asyncio.Task) and each.cancelling() for each in runners)
+        return is_cancelling and self._replay.is_unsaved(step.key)
 
     async def resume(self, op: Operation, types: ValueTypes) -> Any:
         """Return the result of a saved call, for code in which it is a step."""
@@ -101,7 +158,7 @@ class Children:
         assert saved is not None, "the step was found under a call's key"
         self._replay.skip_inside(op.key)
         step = await self._completed(
-            op, await self._outcome(op, saved, is_saved=True, is_streamed=False), None
+            op, await self._outcome(op, saved, is_saved=True, is_streamed=False), None, types
         )
         return self._replay.values.read(op.key, step, types)
 
@@ -123,11 +180,14 @@ class Children:
 
     async def _outcome(self, op: Operation, step: Step, *, is_saved: bool, is_streamed: bool) -> Step:
         key, is_new = op.key, not is_saved or step.state == WAITING
-        self._open[key] = ids.to_text(step.child_id or b"")
+        self.open[key] = ids.to_text(step.child_id or b"")
         if is_streamed:
             await op.run(self._stream.on_child_streaming(op, step.child_id or b""), must_finish=True)
         if step.is_cancelled:
-            await op.await_cancel(step)
+            await op.await_cancel(step, is_timed=step.is_stopped and self._checker.has_unreplayed_steps)
+        if step.is_stopped:  # asking resumes the child
+            await op.await_start()
+            await self._checker.check_new(op)
         if is_saved and (step.is_cancelled or step.state not in (DONE, TIMED_OUT)):
             step = await self._ask(op)
         if not (is_saved or is_streamed):  # the broker copies a child's values only to a suspended caller
@@ -138,27 +198,35 @@ class Children:
         if step.state == WAITING and self._in_progress.is_final and not self._context.cancelled:
             await self._await_child(op, key)  # another branch has failed the task
             step = await self._ask(op)
+        if step.is_undone:
+            del self.open[key]
+            self._stream.on_failed(op)
+            return step
         if step.state == DONE and not op.is_alone:  # saving its position tells the broker not to name it
             self._in_progress.mark_saving(key)
             if not step.position:
                 op.note_new_work()
         await self._waits.receive(op, step, is_new=is_new)
-        del self._open[key]
+        del self.open[key]
         if step.state != DONE:
             self._stream.on_failed(op)
         elif is_streamed:
             await op.run(self._stream.on_child_completed(op), must_finish=True)
         return step
 
-    async def _completed(self, op: Operation, step: Step, timeout: Deadline) -> Step:
+    async def _completed(
+        self, op: Operation, step: Step, timeout: Deadline, types: ValueTypes, awaited_id: str = ""
+    ) -> Step:
         """Return the call with its whole value, or raise its failure."""
         key = op.key
         if step.state == TIMED_OUT:
             raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
         if step.state == FAILED:
+            exception = self._replay.values.read(key, step, types, lambda data, _: data) or b""
+            failing = _failure(step, awaited_id or ids.to_text(step.child_id or b""), exception, types)
             # A variable for the exception would form a cycle with this frame.
-            raise self._failing(key, await op.run(_failure(step), must_finish=True))
-        return await op.download(step) if step.value and OFFLOADED_PREFIX in step.value else step
+            raise self._failing(key, await op.run(failing, must_finish=True))
+        return await op.download(step) if may_be_offloaded(step) else step
 
     async def _open_call(
         self,
@@ -167,10 +235,13 @@ class Children:
         timeout: Deadline,
         undo: Workflow[Any] | None,
         is_streamed: bool,
+        undo_id: bytes | None,
     ) -> Step:
-        """Submit the child, which also opens the wait for it."""
+        """Submit the child, which also opens the wait for it. It starts after the task `undo_id`, if any."""
         key = op.key
         options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
+        if undo_id is not None:
+            options["awaited_id"] = undo_id
         arguments = digests.of_workflow(workflow, self._replay.values.encryption)
         fingerprint = StepFingerprint(arguments=arguments, function=types_of(workflow)[0])
         if undo is not None:
@@ -209,7 +280,7 @@ class Children:
                     f"the task has failed before its code got the result of {key}, so that work may not be"
                     " compensated; pass compensate= to ctx.call",
                 )
-        for key in list(self._open):
+        for key in list(self.open):
             if not await self._await_child(op, key):
                 self._replay.warn(
                     "call_not_finished",
@@ -219,7 +290,7 @@ class Children:
 
     async def _await_child(self, op: Operation, key: Key) -> bool:
         """Wait while a task of a call is running. Return False if the time is up first."""
-        read = BestEffort(methodcaller("get_workflow", self._open[key], call_timeout=REQUEST_SECONDS))
+        read = BestEffort(methodcaller("get_workflow", self.open[key], call_timeout=REQUEST_SECONDS))
         while (tree := await op.run(once(read))) and any(node.state == IN_PROGRESS for node in tree.nodes):
             self._polls -= 1
             if self._polls <= 0 or self._context.remaining <= 2 * UNWIND_SECONDS:
@@ -272,13 +343,17 @@ def _warn_of_names(parent: str, child: Node) -> None:
         )
 
 
-def _failure(step: Step) -> Exchange[TaskFailed]:
-    """The step holds only a summary. The child has the status and traceback, if the API key may read it."""
-    child_id = ids.to_text(step.child_id or b"")
-    child = yield BestEffort(methodcaller("get_task", child_id, call_timeout=REQUEST_SECONDS))
+def _repeat_key(call: Key, number: int) -> Key:
+    return Key(CALL, f"{call.scope}again"[-NAME_CHARS_MAX:], number)
+
+
+def _failure(step: Step, task_id: str, exception: bytes, types: ValueTypes) -> Exchange[TaskFailed]:
+    """The step holds only a summary. The task has the status and traceback, if the API key may read it."""
+    task = yield BestEffort(methodcaller("get_task", task_id, call_timeout=REQUEST_SECONDS))
     failure: TaskFailed
-    if child is not None and child.has_ended and not child.succeeded:
-        failure = child.failure()
+    if task is not None and task.has_ended and not task.succeeded:
+        failure = task.failure()
     else:
-        failure = TaskFailed(f"task {child_id} failed: {step.error}", task_id=child_id, error=step.error)
-    return mark_intended(failure) if step.is_intended else failure
+        failure = TaskFailed(f"task {task_id} failed: {step.error}", task_id=task_id, error=step.error)
+    failure._exception = exception  # the step has the one that every run gets
+    return typed(mark_intended(failure) if step.is_intended else failure, types)

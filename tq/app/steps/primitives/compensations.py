@@ -12,7 +12,6 @@ from functools import cached_property
 from itertools import count, pairwise
 from typing import Any
 
-from tq import ids
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.steps.deploys.checker import ReplayChecker
 from tq.app.steps.deploys.fingerprinting import Fingerprinter
@@ -23,9 +22,10 @@ from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved import digests
 from tq.app.steps.saved.fingerprints import StepFingerprint
-from tq.app.workflows import Workflow, converting
+from tq.app.tasks.workflows import Workflow, converting
 from tq.messages.workflows import CALL, COMPENSATION, NO_PROGRESS, Step, StepRef
-from tq.workflow import Node, plan
+from tq.model import ids
+from tq.workflows.tree import Node, plan
 
 
 @dataclass(eq=False, slots=True)

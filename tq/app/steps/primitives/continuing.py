@@ -18,11 +18,11 @@ from tq.app.steps.saved.transfers import transfer
 from tq.app.values.serialization import checked_result, pack_arguments
 from tq.app.values.stored import is_large, size_limit, to_stored
 from tq.errors import BadRequest, TqError
-from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import SaveStep
+from tq.model.limits import STEP_BYTES_MAX
 
 if TYPE_CHECKING:
-    from tq.app.definition import Definition
+    from tq.app.tasks.definition import Definition
 
 
 async def continue_as_new(

@@ -15,15 +15,15 @@ from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved import digests
 from tq.app.steps.saved.transfers import transfer
-from tq.app.workflows import NeedsUpload, Workflow, calls_of, check_workflow
+from tq.app.tasks.workflows import NeedsUpload, Workflow, calls_of, check_workflow
 from tq.errors import BadRequest, TqError
-from tq.ids import to_text
-from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import COMPENSATION
-from tq.task import FlowSpec
-from tq.task_metadata import application_entries, with_entries
+from tq.model.ids import to_text
+from tq.model.limits import COMPENSATION_BYTES_MAX
+from tq.model.metadata import application_entries, with_entries
+from tq.model.task import FlowSpec
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
-from tq.workflow import Call, Node, map_calls, with_ids
+from tq.workflows.tree import Call, Node, map_calls, with_ids
 
 INHERITED_BYTES_MAX = 32 * 1024 * 1024
 """Metadata that one call copies to its tasks, in total. A compensation copies a quarter of its size limit."""
@@ -63,7 +63,7 @@ class Flows:
             plain = task._replace(unique_key="", unique_ttl_ms=0, flow=None if flow == FlowSpec() else flow)
             return call._replace(task=plain)
 
-        root = await self._node(op, workflow, STEP_BYTES_MAX // 4, has_input=has_input)
+        root = await self._node(op, workflow, COMPENSATION_BYTES_MAX // 4, has_input=has_input)
         role = OWN_COMPENSATION if key.kind == COMPENSATION else CHILD_COMPENSATION
         return self._with_ids(role, key, map_calls(root, without_merging))
 

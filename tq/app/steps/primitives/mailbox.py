@@ -12,7 +12,6 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from tq import ids
 from tq.app.control import mark_final
 from tq.app.message import Message
 from tq.app.steps.deadlines import Deadline
@@ -23,13 +22,14 @@ from tq.app.steps.keys import Key, answer_name, new_key, refusal
 from tq.app.steps.primitives.waits import Accepted, Received, Waits, signal_names
 from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
-from tq.app.steps.saved.exceptions import safe_text, summary
 from tq.app.steps.saved.fingerprints import RECEIVES
 from tq.app.values.classes import ValueTypes
+from tq.app.values.exceptions import safe_text, summary
 from tq.app.values.typed import check_hint, with_class_of
 from tq.errors import BadRequest, TqError
 from tq.messages.answers import REJECTED, REPLIED, NewAnswer
 from tq.messages.workflows import DONE, STEP
+from tq.model import ids
 
 
 class Runner(Protocol):

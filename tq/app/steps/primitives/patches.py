@@ -20,8 +20,8 @@ from tq.app.steps.saved.fingerprints import OPTIONAL, PATCH_ANSWER, StepFingerpr
 from tq.app.steps.source_lines import calling_lines
 from tq.app.values.serialization import pack_result
 from tq.errors import BadRequest
-from tq.limits import STEPS_MAX
 from tq.messages.workflows import NO_PROGRESS, SaveStep
+from tq.model.limits import STEPS_MAX
 
 _TRUE = pack_result(True)
 _PREFIX = "patched: "

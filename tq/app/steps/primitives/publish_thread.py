@@ -6,8 +6,8 @@ import threading
 from contextlib import suppress
 from typing import Protocol
 
-from tq.app.handle import ClientProvider
-from tq.app.shared_locks import new_shared_lock
+from tq.app.interpreter.shared_locks import new_shared_lock
+from tq.app.sending.handle import ClientProvider
 from tq.app.steps.exchanges import REQUEST_SECONDS
 from tq.clock import sleep_interruptibly
 from tq.errors import TqError

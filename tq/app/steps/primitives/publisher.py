@@ -19,10 +19,10 @@ from tq.app.values.classes import ValueTypes
 from tq.app.values.serialization import pack_step_value
 from tq.app.values.typed import with_class_of
 from tq.errors import LeaseLost, Outcome, TqError, Unsupported
-from tq.limits import PUBLISHED_BYTES_MAX, PUBLISHED_NAMES_MAX
 from tq.messages import LoadSteps, PublishValues, Reply, Request, StepPage, ValuesStored
 from tq.messages.published import check_name
 from tq.messages.workflows import WAITING
+from tq.model.limits import PUBLISHED_BYTES_MAX, PUBLISHED_NAMES_MAX
 
 REACTION_ROUNDS = 2
 """After a replay, the code gets this many background rounds to publish what follows from the last outcome."""
@@ -61,7 +61,7 @@ class Publisher:
         try:
             name = check_name(name)
             plain = pack_step_value(
-                value, with_class_of(value, self._types), "the value", PUBLISHED_BYTES_MAX
+                value, with_class_of(value, self._types), "the value", PUBLISHED_BYTES_MAX, can_offload=False
             )
             steps = [self._replay.stored(key) for key in enclosing]
             self._values.assign(name, plain, steps, needs_save=self._context.cancelled)

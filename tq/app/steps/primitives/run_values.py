@@ -14,9 +14,9 @@ from typing import NamedTuple
 from tq.app.steps.keys import Key
 from tq.app.values.encryption import Encryption, encrypt
 from tq.errors import PayloadTooLarge
-from tq.limits import PUBLISHED_BYTES_MAX, PUBLISHED_DIGEST_BYTES, PUBLISHED_NAMES_MAX
 from tq.messages import Delivery, NewValue, PublishedEntry, PublishValues
 from tq.messages.workflows import STEP
+from tq.model.limits import PUBLISHED_BYTES_MAX, PUBLISHED_DIGEST_BYTES, PUBLISHED_NAMES_MAX
 
 
 class _Private(NamedTuple):

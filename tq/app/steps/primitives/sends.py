@@ -12,11 +12,10 @@ from functools import partial
 from operator import call, methodcaller
 from typing import Any, Protocol, TypeAlias, TypeVar
 
-from tq import ids
-from tq.app.asking import SignalValue
-from tq.app.handle import Handle, blocking_handle_class, check_handle
 from tq.app.idempotency import derive_id
 from tq.app.running import RunningTask
+from tq.app.sending.asking import SignalValue
+from tq.app.sending.handle import Handle, blocking_handle_class, check_handle
 from tq.app.steps.exchanges import REQUEST_SECONDS, StepApp, once
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.primitives.flows import Flows, check_flow, types_of
@@ -24,12 +23,13 @@ from tq.app.steps.run.operations import AsyncOperation, Operation, complete
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved import digests
 from tq.app.steps.saved.transfers import transfer
+from tq.app.tasks.workflows import Signature, Workflow, calls_of, receiver_of
 from tq.app.unique_keys import check_holder
-from tq.app.workflows import Signature, Workflow, calls_of, receiver_of
 from tq.errors import BadRequest, TqError
 from tq.messages import Delivery, Existing
 from tq.messages.workflows import STEP
-from tq.workflow import Call, Node, with_ids
+from tq.model import ids
+from tq.workflows.tree import Call, Node, with_ids
 
 R = TypeVar("R")
 Work: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
@@ -79,9 +79,9 @@ class Sends:
         cls = Handle if isinstance(op, AsyncOperation) else blocking_handle_class()
         return flow._handle(self._app, task_id, cls)
 
-    async def signal(self, op: Operation, to: object, signal: str, value: object) -> None:
+    async def signal(self, op: Operation, to: object, signal: str, value: object, start: bool) -> None:
         with _refusing(op.key):
-            receiver = receiver_of(to, self._app, self._app.value_types)
+            receiver = receiver_of(to, self._app, self._app.value_types, start=start)
             check_handle(self._app, receiver, "the receiver")
             _check_signal_name(signal)
         keys = self._steps.replay.values.encryption
@@ -91,10 +91,17 @@ class Sends:
         else:
             address = digests.without_samples(digests.of_workflow(receiver, keys))
         arguments = digests.of_arguments((address, signal, value), {}, keys)
-        await self._step(op, partial(self._deliver, op, receiver, signal, value), ("send_signal",), arguments)
+        deliver = partial(self._deliver, op, receiver, signal, value, may_start=start)
+        await self._step(op, deliver, ("send_signal",), arguments)
 
     async def _deliver(
-        self, op: Operation, receiver: Handle[Any] | Signature[Any], signal: str, value: object
+        self,
+        op: Operation,
+        receiver: Handle[Any] | Signature[Any],
+        signal: str,
+        value: object,
+        *,
+        may_start: bool,
     ) -> None:
         key = self._context.idempotency_key
         stored = await self._stored(op, receiver, value)
@@ -107,14 +114,16 @@ class Sends:
             return
         with _refusing(op.key):
             delivery = receiver._start_or_signal(signal, key, CLOSED_RECEIVER_TIMEOUT)
-        start = self._starter(op, receiver, await self._flows.of_send(op, receiver), key)
+        start = self._starter(
+            op, receiver, await self._flows.of_send(op, receiver) if may_start else None, key
+        )
         if isinstance(op, AsyncOperation):
             await delivery.arun(self._app, start, send_to)
         else:
             delivery.run(self._app, partial(_call_blocking, start), partial(_call_blocking, send_to))
 
-    def _starter(self, op: Operation, receiver: Signature[Any], root: Node, key: str) -> Work:
-        """Return a function that starts or finds the next holder of a unique key.
+    def _starter(self, op: Operation, receiver: Signature[Any], root: Node | None, key: str) -> Work:
+        """Return a function that finds the next holder of a unique key or, given a tree, starts it.
 
         Only the task that has accepted a signal knows its key, and that task may end before this step is
         repeated. So a repeat must first come to the same tasks. It finds those that it started by their ids,
@@ -126,6 +135,11 @@ class Sends:
         last_id = ""
 
         async def submit() -> str:
+            if root is None:
+                with _refusing(op.key):
+                    return receiver._required(
+                        receiver._found(await _request(op, "call", receiver._finding()))
+                    ).id
             return await _submit(op, receiver, with_ids(root, lambda _: derive_id(key, started)), None)
 
         async def start() -> Handle[Any]:

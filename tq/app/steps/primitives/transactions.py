@@ -16,8 +16,8 @@ from tq.app.values.classes import ValueTypes
 from tq.app.values.encryption import encrypt
 from tq.app.values.serialization import pack_step_value, unpack_result
 from tq.errors import BadRequest, TqError
-from tq.limits import STEP_BYTES_MAX, STEPS_MAX
 from tq.messages.workflows import LoadSteps
+from tq.model.limits import STEP_BYTES_MAX, STEPS_MAX
 
 _MARK = "_tq_is_transaction"
 
@@ -93,7 +93,7 @@ class TransactionStep:
     def pack(self, value: object) -> tuple[bytes, Any]:
         """Return a result as it is stored, and as a replay will see it. Raises if either is impossible."""
         try:
-            plain = pack_step_value(value, self._types, "the result", STEP_BYTES_MAX)
+            plain = pack_step_value(value, self._types, "the result", can_offload=False)
             stored = encrypt(plain, self._values.encryption, "the result", bytes_max=STEP_BYTES_MAX)
             return stored, unpack_result(plain, self._types)
         except TqError as error:

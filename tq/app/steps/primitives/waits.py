@@ -8,10 +8,9 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from tq import ids
 from tq.app.control import mark_final
-from tq.app.handle import Handle, check_handle
 from tq.app.running import RunningTask
+from tq.app.sending.handle import Handle, check_handle
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.deploys.checker import ReplayChecker
@@ -25,14 +24,13 @@ from tq.app.steps.run.in_progress import StepsInProgress
 from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.run.stream_events import StreamEvents
-from tq.app.steps.saved.exceptions import summary
 from tq.app.steps.saved.fingerprints import IN_HANDLER, OPTIONAL, RECEIVES, StepFingerprint
 from tq.app.steps.saved.values import may_be_offloaded, unreadable
 from tq.app.values.encryption import MissingKey
+from tq.app.values.exceptions import summary
 from tq.app.values.serialization import is_msgpack, unpack_result
 from tq.app.values.typed import Unpack, unpacker_for
 from tq.errors import BadRequest
-from tq.limits import SELECT_SIGNALS_MAX
 from tq.messages.workflows import (
     CALL,
     DONE,
@@ -47,7 +45,9 @@ from tq.messages.workflows import (
     Step,
     StepRef,
 )
-from tq.task import NAME_CHARS_MAX
+from tq.model import ids
+from tq.model.limits import SELECT_SIGNALS_MAX
+from tq.model.task import NAME_CHARS_MAX
 
 DECODE_DELAYS_MS = (1_000, 2_000, 4_000, 8_000, *(15_000,) * 19)
 """A signal that does not fit this worker's classes is tried again after each, in case of a deploy."""
@@ -144,7 +144,7 @@ class Waits:
 
     async def stay_warm(self, op: Operation, step: Step) -> Step:
         """Return the outcome of a wait that this run has just opened, if it comes within `keep_warm`."""
-        warmth = self._context._warmth
+        warmth = self._context.warmth
         if warmth is None or step.state != WAITING or self.checker.has_unreplayed_steps:
             return step
         return await wait_warm(op, step, warmth, self._replay, self._in_progress)
@@ -278,6 +278,7 @@ class Waits:
         *,
         flags: int = 0,
         closes: bool = False,
+        rejection: str = "",
     ) -> Step:
         """A wait that has a deadline keeps it. flags: those of a new wait's fingerprint."""
         key, saved = op.key, await self.reach(op)
@@ -295,7 +296,8 @@ class Waits:
         if saved is None:
             await self.begin_new(op, StepFingerprint(flags))
         ref = await self.new_ref(op) if saved is None else self._replay.ref(key)
-        op.cancellation = opening = AwaitStep(ref, key.kind, timeout_ms, signals=signals, closes=closes)
+        opening = AwaitStep(ref, key.kind, timeout_ms, rejection, signals=signals, closes=closes)
+        op.cancellation = opening
         # Code that is about to be parked must not change the wait.
         is_updated &= not (self.checker.is_strict and self.checker.has_unreplayed_steps and op.is_alone)
         if key.kind == SIGNAL:
@@ -346,6 +348,7 @@ class Waits:
     async def _wait_for_newer_worker(self, op: Operation, step: Step, error: BadRequest) -> None:
         """Sleep between tries. Unlike failed attempts, sleeps cannot use up the task's retries."""
         key, cancellation = op.key, op.cancellation
+        problem = summary(f"the signal {step.signal or step.name!r} cannot be read: {error.text}")
         try:
             for tries, delay_ms in enumerate(DECODE_DELAYS_MS):
                 op.key = Key(SLEEP, _pause_name(key), tries + 1)
@@ -355,7 +358,7 @@ class Waits:
                         return
                     if not tries:
                         self._replay.warn("signal_not_decoded", f"{key} will be tried again: {error.text}")
-                await self._outcome(op, delay_ms / 1000, flags=OPTIONAL)
+                await self._outcome(op, delay_ms / 1000, flags=OPTIONAL, rejection=problem)
         finally:
             op.key, op.cancellation, op.is_settled = key, cancellation, False
 

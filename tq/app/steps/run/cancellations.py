@@ -1,6 +1,7 @@
 """Saves which steps and waits the task's own code has cancelled, as it does with the losers of a race.
 
-A replay then gives them no outcome, and the broker passes a cancelled wait's signal on to the next wait.
+A replay then gives them no outcome. The broker passes a cancelled wait's signal on to the next wait, and
+stops a cancelled call's child.
 """
 
 from __future__ import annotations
@@ -40,17 +41,14 @@ class Cancellations:
 
         opening: the request that opens the wait, which may not have reached the broker.
         """
-        if key.kind == CALL:
-            self._replay.warn(
-                "call_not_cancelled",
-                f"the wait for {key} was cancelled (by cancel(), a timeout, or a TaskGroup in which another"
-                " branch failed), but the child runs on, and its work is kept if this task completes; if it"
-                " must stop, give it an id with .options(task_id=...) and cancel that in a step",
-            )
-        self.unsaved[key] = opening._replace(position=self._replay.new_position(), is_cancelled=True)
+        position = self._replay.new_position()
+        self.unsaved[key] = opening._replace(
+            position=position, is_cancelled=True, stops_child=key.kind == CALL
+        )
 
-    def save(self, *, only_signals: bool = False) -> Exchange[None]:
-        for key in [key for key in list(self.unsaved) if key.kind == SIGNAL or not only_signals]:
+    def save(self, *, only_urgent: bool = False) -> Exchange[None]:
+        """only_urgent: save only those that matter outside a replay, to a signal or a child."""
+        for key in [key for key in list(self.unsaved) if key.kind in (SIGNAL, CALL) or not only_urgent]:
             if (message := self.unsaved.get(key)) is None:  # another branch has saved it meanwhile
                 continue
             # An attempt that has been stopped cannot save this, but must still save its steps.

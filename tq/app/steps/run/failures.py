@@ -22,13 +22,14 @@ from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.keys import Key, listed
 from tq.app.steps.run.replay import Replay
-from tq.app.steps.saved.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.values.classes import ValueTypes
 from tq.app.values.encryption import encrypt
+from tq.app.values.exceptions import pack_exception, safe_text, summary, unpack_exception
+from tq.app.values.failure_classes import untyped
 from tq.errors import TqError
-from tq.limits import STEP_BYTES_MAX
-from tq.masked_urls import mask_urls
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
+from tq.model.limits import STEP_EXCEPTION_BYTES_MAX
+from tq.model.masked_urls import mask_urls
 
 _UNSAVED_RESULT = "_tq_is_unsaved_result"
 
@@ -96,7 +97,7 @@ class Failures:
         try:
             # Serialized now, because the handler may change the exception.
             packed, failure.lost_attributes = pack_exception(replay_as, types)
-            failure.value = encrypt(packed, encryption, "it", bytes_max=STEP_BYTES_MAX)
+            failure.value = encrypt(packed, encryption, "it", bytes_max=STEP_EXCEPTION_BYTES_MAX)
         except Exception as problem:  # noqa: BLE001  it must not replace the step's exception
             failure.problem = f"its {type(replay_as).__name__} cannot be saved ({safe_text(problem)})"
         self._forget_inside(key)
@@ -136,7 +137,7 @@ class Failures:
                 " on as if it had failed; return a value that can be saved",
             )
         for failure in list(self._last_raised.values()):
-            if isinstance(outcome := failure.raised.error, Snooze | RetryLater | Fatal):
+            if isinstance(outcome := untyped(failure.raised.error), Snooze | RetryLater | Fatal):
                 name = type(outcome).__name__
                 self._replay.warn(
                     "outcome_caught",

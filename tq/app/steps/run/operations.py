@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeVar
 
-from tq.app.asyncio_internals import check_soon, is_under_timeout, is_under_wait, may_hold_lock
 from tq.app.control import mark_final
+from tq.app.interpreter.asyncio_internals import check_soon, is_under_timeout, is_under_wait
 from tq.app.running import RunningTask
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.steps.concurrency.sequencer import (
@@ -34,7 +34,7 @@ from tq.app.steps.run.replay import Replay
 from tq.app.steps.run.stuck_function import StuckFunctionWatch
 from tq.errors import BadRequest
 from tq.messages.answers import NewAnswer
-from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, STEP, AwaitStep, Step
+from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, AwaitStep, Step
 
 T = TypeVar("T")
 
@@ -82,18 +82,20 @@ class Operation:
     saved_position: that of the outcome that an earlier run saved for it, if any.
     cancellation: what to tell the broker if the code cancels it. For a saved wait, its key is enough.
     is_settled: its outcome or cancellation is known already, so a cancellation now is not to be saved.
+    can_undo: it is a call with `compensate=`, so a cancellation need not wait for its result.
     was_called: this run has called its function.
+    has_uncommitted_writes: that function has left some, so its result must not be saved.
     is_wrapper: it is a new step around saved ones, so in a replay it keeps the position of the last of them.
     answer: for a step that answers a message, gives what is saved with it.
-    branch_errors: those that had just ended other branches when it began; see `BranchErrors`.
+    is_beside_error: when it began, the error of another branch was on its way; see `BranchErrors`.
     is_progress: saving it may reset the task's count of failures.
     saved_error: the broker's note on the step that this run has saved.
     """
 
     emitted_count = saved_position = 0
     cancellation: AwaitStep | Key | None = None
-    is_settled = was_called = is_wrapper = False
-    branch_errors: Sequence[Exception] = ()
+    is_settled = was_called = is_wrapper = can_undo = has_uncommitted_writes = False
+    is_beside_error = False
     answer: Callable[[], Exchange[NewAnswer]] | None = None
     is_progress = True
     saved_error = ""
@@ -222,8 +224,11 @@ class Operation:
     async def await_start(self) -> None:
         """Wait until the outcomes that the run has are handed over, since one may cancel this step."""
 
-    async def await_cancel(self, step: Step) -> None:
-        """Replay a cancellation. Return if the code does not cancel the operation this time."""
+    async def await_cancel(self, step: Step, *, is_timed: bool = False) -> None:
+        """Replay a cancellation. Return if the code does not cancel the operation this time.
+
+        is_timed: a timer may cancel it, so the replay waits for as long as the operation had lasted.
+        """
 
     async def await_quiet(self) -> None:
         """Wait until no other branch can get any further."""
@@ -247,10 +252,6 @@ class Operation:
 
     async def await_reactions(self) -> None:
         """Let other branches begin, or notice a cancellation or an error. No outcome comes meanwhile."""
-
-    async def may_hold_lock(self) -> bool:
-        """Whether its branch may hold an async lock or semaphore. It may let the loop run once."""
-        return False
 
     def raise_cancel(self) -> None:
         """Raise a cancellation that was deferred, if any."""
@@ -324,7 +325,7 @@ class AsyncOperation(Operation):
             self._number = next(sequencer.numbers)
             sequencer.order.enter(self.key, self.runner)
             if self.key.kind != COMPENSATION and self._shared.replay.is_unsaved(self.key):
-                self.branch_errors = sequencer.errors.find_for_caller()
+                self.is_beside_error = sequencer.errors.holds_back_caller()
 
     def leave(self) -> None:
         if self._turn is not None:
@@ -457,7 +458,8 @@ class AsyncOperation(Operation):
             return
         else:
             self._enqueue((ARRIVED, step.ended_ms, step.arrival, self._number))
-        await (self.await_place() if is_work else self._await_turn())
+        must_receive = is_work and (step.position or not self.can_undo)
+        await (self.await_place() if must_receive else self._await_turn())
         replay.pass_position(position := step.position or replay.new_position())
         if not step.position:
             receipt = request(AwaitStep(replay.ref(self.key), step.kind, position=position))
@@ -478,12 +480,12 @@ class AsyncOperation(Operation):
         elif self._cancels:
             self.raise_cancel()
 
-    async def await_cancel(self, step: Step) -> None:
+    async def await_cancel(self, step: Step, *, is_timed: bool = False) -> None:
         self.is_settled = True
         self._enqueue((PLACED, step.position))
         await self._await_turn()
         # No outcome has led to the cancellation, so a timer has, unless this run takes another course.
-        if step.kind == STEP and not (self._shared.has_called_step or self._sequencer.has_step_to_start):
+        if is_timed and not (self._shared.has_called_step or self._sequencer.has_step_to_start):
             seconds = (step.ended_ms - step.created_ms) / 1000 + TIMER_SLACK_SECONDS
             await asyncio.sleep(min(seconds, self._shared.context.remaining / 2))
         self._end_turn()
@@ -549,17 +551,6 @@ class AsyncOperation(Operation):
 
     async def await_reactions(self) -> None:
         await self._let_loop_run(REACTION_ITERATIONS)
-
-    async def may_hold_lock(self) -> bool:
-        found: list[bool] = []
-        handler_id, errors = self._sequencer.handler_id, self.branch_errors
-        if not may_hold_lock(self.runner, handler_id, errors):
-            return False
-        self.runner.get_loop().call_soon(lambda: found.append(may_hold_lock(self.runner, handler_id, errors)))
-        await self._let_loop_run(1)
-        if self._cancels and not any(found):  # it would have started by now
-            self._cancel_at_next_await()
-        return any(found)
 
     def _cancel_at_next_await(self) -> None:
         self._cancels.clear()

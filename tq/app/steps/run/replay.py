@@ -15,8 +15,8 @@ from tq.app.steps.saved.history import SavedHistory, is_withdrawn
 from tq.app.steps.saved.names import Names, scopes_of
 from tq.app.steps.saved.values import SavedValues
 from tq.app.values.stored import ValueOwner
-from tq.limits import FAILED_STEPS_MAX, STEPS_MAX
-from tq.messages.workflows import COMPENSATION, NO_PROGRESS, Step, StepRef
+from tq.messages.workflows import CALL, COMPENSATION, NO_PROGRESS, Step, StepRef
+from tq.model.limits import FAILED_STEPS_MAX, STEPS_MAX
 
 CONFIRMED_PATCHES_MAX = 64
 """Answers of `ctx.patched` that one step makes final. The next steps take any others."""
@@ -86,7 +86,8 @@ class Replay:
         return self.fingerprints.get(stored, NO_FINGERPRINT)
 
     def ref(self, key: Key) -> StepRef:
-        return StepRef(self._task_id, self._token, *self.stored(key)[1:])
+        kind, name, occurrence = self.stored(key)
+        return StepRef(self._task_id, self._token, name, occurrence, takes_exception=kind == CALL)
 
     def fingerprinted_ref(self, key: Key) -> StepRef:
         return self.ref(key)._replace(signature=self.fingerprint(self.stored(key)).pack())
@@ -115,7 +116,14 @@ class Replay:
             )
         packed = b"" if fingerprint is None else fingerprint.pack()
         return StepRef(
-            self._task_id, self._token, stored.name, stored.occurrence, depth, emitted_before, packed
+            self._task_id,
+            self._token,
+            stored.name,
+            stored.occurrence,
+            depth,
+            emitted_before,
+            packed,
+            stored.kind == CALL,
         )
 
     def on_saved(self, ref: StepRef) -> None:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from tq.app.asyncio_internals import has_unread_exception, peek_exception
+from tq.app.interpreter.asyncio_internals import has_unread_exception, peek_exception
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.steps.keys import Key
 from tq.app.steps.run.in_progress import StepsInProgress

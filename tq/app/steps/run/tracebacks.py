@@ -14,8 +14,8 @@ import weakref
 from collections.abc import Iterable
 from contextlib import suppress
 
-from tq.app.asyncio_internals import has_unread_exception, peek_exception
 from tq.app.control import Suspended
+from tq.app.interpreter.asyncio_internals import has_unread_exception, peek_exception
 from tq.app.steps.concurrency.failure_tracker import BranchRunner, members
 
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import msgpack
 
+from tq.app.tasks.workflows import Workflow, calls_of
 from tq.app.values.encryption import Encryption, digest
-from tq.app.workflows import Workflow, calls_of
-from tq.payloads import SCALARS, TAGS
+from tq.model.payloads import SCALARS, TAGS
 
 DIGEST_BYTES, KEY_CHECK_BYTES = 6, 2
 VALUES_MAX = 100

@@ -9,7 +9,7 @@ from operator import attrgetter
 import msgpack
 
 from tq.app.values.serialization import pack_small
-from tq.limits import STEP_SIGNATURE_BYTES_MAX
+from tq.model.limits import STEP_SIGNATURE_BYTES_MAX
 
 IN_BRANCH = 1
 """It began in another asyncio task or thread than the task's own function."""

@@ -11,11 +11,11 @@ from tq.app.control import mark_final
 from tq.app.steps.keys import OTHER_KIND, Key, new_key, refusal
 from tq.app.steps.saved.fingerprints import DECLARED, StepFingerprint
 from tq.errors import BadRequest
-from tq.ids import ID_BYTES
-from tq.limits import STEPS_MAX
 from tq.messages.workflows import CALL, SIGNAL, STEP, WAITING, SaveStep, Step, StepRef
+from tq.model.ids import ID_BYTES
+from tq.model.limits import STEPS_MAX
+from tq.model.task import NAME_CHARS_MAX
 from tq.protocol.validate import check_request
-from tq.task import NAME_CHARS_MAX
 
 SHORTENED_CHARS = 120
 """A name that is too long is cut to this, which leaves room for those of the steps inside it."""

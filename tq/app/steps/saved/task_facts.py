@@ -11,7 +11,7 @@ from zlib import crc32
 from tq.app.steps.saved.value_facts import SCALAR_TYPES, describe_change, facts_of
 
 if TYPE_CHECKING:
-    from tq.app.definition import Definition
+    from tq.app.tasks.definition import Definition
 
 DECLARATIONS_MAX = 256
 PARAMETERS_MAX = 32

@@ -16,31 +16,33 @@ from tq.app.values.encryption import decrypt
 from tq.app.values.serialization import pack_step_value, unpack_result
 from tq.app.values.stored import ValueOwner, from_stored, is_large, size_limit, to_stored
 from tq.errors import BadRequest
-from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import Step
-from tq.payloads import OFFLOADED_PREFIX
+from tq.model.limits import STEP_BYTES_MAX
+from tq.model.payloads import OFFLOADED_PREFIX, REFERENCE_PREFIX
 
 
 class SavedValues:
     """Serializes, encrypts and offloads the values of one run, and reads them back.
 
-    encryption, offload: the App's keys and object store. bytes_max: the limit of one value.
+    encryption, offload: the App's keys and object store.
     """
 
     def __init__(self, context: RunningTask, app: ValueOwner, warn: Callable[[str, str], None]) -> None:
         self.encryption = app.encryption
         self.offload = app.offload
-        self.bytes_max = size_limit(app, STEP_BYTES_MAX)
+        self._results = app._results
         self._offloader = app._offloader
         self._context = context
         self._warn = warn
 
-    def pack(self, value: object, types: ValueTypes, what: str) -> tuple[bytes, bytes]:
+    def pack(
+        self, value: object, types: ValueTypes, what: str, bytes_max: int = STEP_BYTES_MAX
+    ) -> tuple[bytes, bytes]:
         """Return a value as serialized and as stored. The second is empty if it needs `upload`."""
-        plain = pack_step_value(value, types, what, self.bytes_max)
+        plain = pack_step_value(value, types, what, size_limit(self, bytes_max))
         if self.offload is None and self.encryption is None:
             return plain, plain
-        return plain, b"" if is_large(plain, self) else to_stored(plain, self, what, bytes_max=STEP_BYTES_MAX)
+        return plain, b"" if is_large(plain, self) else to_stored(plain, self, what, bytes_max=bytes_max)
 
     def upload(self, key: Key, value: bytes) -> Exchange[bytes]:
         """Offload a large value, and return its reference."""
@@ -86,7 +88,9 @@ class SavedValues:
 
 def may_be_offloaded(step: Step) -> bool:
     """Whether the step's value needs `download`. On bytes, `find` is twice as fast as `in`."""
-    return step.value is not None and step.value.find(OFFLOADED_PREFIX) >= 0
+    return step.value is not None and (
+        step.value.find(OFFLOADED_PREFIX) >= 0 or step.value.startswith(REFERENCE_PREFIX)
+    )
 
 
 def unreadable(key: Key, error: BadRequest) -> EndRun:

@@ -8,21 +8,9 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from tq import ids
-from tq.bounds import OptionKind
 from tq.broker.api.errors import renamed
 from tq.broker.api.omitted_options import BLANK_FIELDS, completed_spec
 from tq.errors import BadRequest, TqError
-from tq.limits import (
-    BATCH_ITEMS_MAX,
-    FACTOR_PERMILLE_MAX,
-    GET_WAIT_MS_MAX,
-    HEARTBEAT_MS_ADVISED,
-    HEARTBEAT_MS_MAX,
-    HEARTBEAT_MS_MIN,
-    METADATA_ITEMS_MAX,
-    TIME_MS_MAX,
-)
 from tq.messages import (
     LEADER,
     LINEARIZABLE,
@@ -37,11 +25,22 @@ from tq.messages import (
     SettleItem,
     Submit,
 )
-from tq.parsing import cost_permille, parse_rate
-from tq.proto import taskqueue_pb2 as pb
-from tq.protocol.validate import ERRORS_SHOWN_MAX, check_request, check_tasks
-from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
-from tq.task import (
+from tq.model import ids
+from tq.model.bounds import OptionKind
+from tq.model.limits import (
+    BATCH_ITEMS_MAX,
+    FACTOR_PERMILLE_MAX,
+    GET_WAIT_MS_MAX,
+    HEARTBEAT_MS_ADVISED,
+    HEARTBEAT_MS_MAX,
+    HEARTBEAT_MS_MIN,
+    METADATA_ITEMS_MAX,
+    TIME_MS_MAX,
+)
+from tq.model.options import OPTIONS, RULES, TaskOption
+from tq.model.parsing import cost_permille, parse_rate
+from tq.model.retry import CUSTOM, CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
+from tq.model.task import (
     COST_MAX,
     DEFAULT_QUEUE,
     LIMITS_MAX,
@@ -55,7 +54,8 @@ from tq.task import (
     TaskSpec,
     limits_problem,
 )
-from tq.task_options import OPTIONS, RULES, TaskOption
+from tq.proto import taskqueue_pb2 as pb
+from tq.protocol.validate import ERRORS_SHOWN_MAX, check_request, check_tasks
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
 

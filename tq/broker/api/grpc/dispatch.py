@@ -47,9 +47,9 @@ from tq.errors import (
     PayloadTooLarge,
     TqError,
 )
-from tq.limits import FRAME_BYTES_MAX
 from tq.messages import Push, Reply, Request
-from tq.namespaces import DEFAULT_NAMESPACE, name_error
+from tq.model.limits import FRAME_BYTES_MAX
+from tq.model.namespaces import DEFAULT_NAMESPACE, name_error
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("grpc")

@@ -8,16 +8,16 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from tq.bounds import OptionKind
-from tq.ids import to_text
 from tq.json_views import cause_name
-from tq.json_views.tasks import readable_task_result
+from tq.json_views.tasks import inline_result, readable_task_result, result_error
 from tq.messages import QueueStats, Stats, Submit, Submitted, TaskPage
-from tq.payloads import readable_payload
+from tq.model.bounds import OptionKind
+from tq.model.ids import to_text
+from tq.model.options import REPORTED_OPTIONS
+from tq.model.payloads import readable_payload
+from tq.model.retry import RetryPolicy
+from tq.model.task import Attempt, TaskView
 from tq.proto import taskqueue_pb2 as pb
-from tq.retry import RetryPolicy
-from tq.task import Attempt, TaskView
-from tq.task_options import REPORTED_OPTIONS
 
 
 def submitted(request: Submit, reply: Submitted) -> list[pb.SubmitTaskResponse]:
@@ -47,7 +47,8 @@ def task(view: TaskView) -> pb.Task:
         ended_at=optional_stamp(view.ended_ms),
         retry_count=view.retry_count,
         worker_id=view.worker_id,
-        result=view.result,
+        result=inline_result(view),
+        result_error=result_error(view),
         error=view.error,
         attempts=[_attempt(each) for each in view.attempts],
         payload=view.payload,

@@ -8,9 +8,11 @@ from google.protobuf.json_format import ParseDict
 
 from tq.broker.api.grpc.dispatch import GrpcDispatcher, unary_handler
 from tq.broker.api.grpc.runtime.call import Handler
+from tq.errors import BadRequest
 from tq.json_views.limits import LIMITS
-from tq.messages import Done, Limits, ListLimits, Reopened, ReopenLimit, SetLimit
-from tq.parsing import parse_rate
+from tq.messages import Limits, LimitSet, ListLimits, Reopened, ReopenLimit, SetLimit
+from tq.messages.flow import OVERRIDE_VALUES
+from tq.model.parsing import parse_rate
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import check_request
 
@@ -33,11 +35,14 @@ def _listed(_request: ListLimits, reply: Limits) -> pb.ListLimitsResponse:
 
 def _set_of(message: pb.LimitOverride, _headers: Mapping[str, str]) -> SetLimit:
     count, period_ms = parse_rate(message.rate) if message.rate else (0, 1_000)
-    request = SetLimit(message.scope, message.name, message.concurrency, count, period_ms, message.burst or 1)
-    return check_request(request)
+    if message.HasField("key") and not message.key:
+        raise BadRequest("key: is empty; leave it unset to override every key")
+    given = zip(OVERRIDE_VALUES, (message.concurrency, count, message.burst, message.weight), strict=True)
+    target = SetLimit(message.scope, message.name, key=message.key)
+    return check_request(target.with_values({name: value for name, value in given if value}, period_ms))
 
 
-def _was_set(_request: SetLimit, _reply: Done) -> pb.SetLimitResponse:
+def _was_set(_request: SetLimit, _reply: LimitSet) -> pb.SetLimitResponse:
     return pb.SetLimitResponse()
 
 

@@ -11,11 +11,11 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from tq import limits
 from tq.errors import BadRequest
 from tq.messages.workflows import CHAIN, GROUP
+from tq.model import limits
 from tq.proto.workflows_pb2 import SubmitWorkflowRequest, WorkflowMembers, WorkflowSpec
-from tq.workflow import too_deep_error, too_large_error, too_wide_error
+from tq.workflows.tree import too_deep_error, too_large_error, too_wide_error
 
 CHECKED_BYTES_MIN = 128 * 1024
 """A shorter request takes little memory, whatever it holds."""

@@ -15,9 +15,9 @@ from tq.broker.api.grpc.waiting_peer import WaitingPeer
 from tq.broker.service import Caller
 from tq.errors import TqError
 from tq.json_views.published import shown_values
-from tq.limits import GET_WAIT_MS_MAX
 from tq.messages import PublishedValues, ReadPublished, Reply
 from tq.messages.published import check_name
+from tq.model.limits import GET_WAIT_MS_MAX
 from tq.proto import workflows_pb2 as pb
 from tq.proto.taskqueue_pb2 import TaskStatus
 

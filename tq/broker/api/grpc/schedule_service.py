@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from tq import ids
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.dispatch import GrpcDispatcher, unary_handler
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.grpc.workflow_service import read_scheduled_workflow
 from tq.broker.api.workflows import scheduled_template
 from tq.errors import BadRequest
-from tq.limits import PAGE_SCHEDULES_MAX
 from tq.messages import (
     DeleteSchedule,
     ListSchedules,
@@ -25,11 +23,13 @@ from tq.messages import (
     TaskRef,
     TriggerSchedule,
 )
+from tq.model import ids
+from tq.model.limits import PAGE_SCHEDULES_MAX
+from tq.model.retry import DELAY_MS_MAX
 from tq.proto import schedules_pb2 as pb
 from tq.proto.taskqueue_pb2 import TaskStatus
 from tq.protocol.validate import check_request
-from tq.retry import DELAY_MS_MAX
-from tq.workflow import Call, Node
+from tq.workflows.tree import Call, Node
 
 
 class Schedules:

@@ -30,9 +30,9 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import Clock, SystemClock
 from tq.errors import BrokerUnavailable
-from tq.ids import new_id
-from tq.limits import PEER_FRAME_BYTES_MAX
 from tq.messages import Push
+from tq.model.ids import new_id
+from tq.model.limits import PEER_FRAME_BYTES_MAX
 from tq.proto import taskqueue_pb2
 
 SERVICE = taskqueue_pb2.DESCRIPTOR.services_by_name["TaskQueue"].full_name

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from tq import ids
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.decode import FieldErrors, read_id
 from tq.broker.api.grpc.dispatch import (
@@ -43,10 +42,11 @@ from tq.messages import (
     Watch,
     Watching,
 )
+from tq.model import ids
+from tq.model.retry import DELAY_MS_MAX
+from tq.model.task import TaskView
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import check_request
-from tq.retry import DELAY_MS_MAX
-from tq.task import TaskView
 
 DEADLINE_MARGIN_S = 0.1
 """A long poll ends this long before the caller's deadline, so that the response arrives in time."""

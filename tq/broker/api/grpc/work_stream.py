@@ -23,7 +23,6 @@ from tq.broker.api.grpc.encode import stamp
 from tq.broker.api.grpc.runtime.call import EOF, Handler
 from tq.broker.service import Caller
 from tq.errors import BrokerUnavailable, TqError
-from tq.ids import to_text
 from tq.messages import (
     SETTLED_LEASE_LOST,
     Abort,
@@ -41,6 +40,7 @@ from tq.messages import (
     Settle,
     Settled,
 )
+from tq.model.ids import to_text
 from tq.proto import taskqueue_pb2 as pb
 
 

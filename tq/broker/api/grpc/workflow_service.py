@@ -7,7 +7,6 @@ import json
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from tq import ids
 from tq.broker.api.asking import TIMEOUT_S, Ask
 from tq.broker.api.errors import renamed
 from tq.broker.api.grpc import decode, encode
@@ -22,13 +21,14 @@ from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_i
 from tq.broker.awaiting import awaited
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.json_views.workflows import ANSWER_STATUSES, STEP_KINDS, STEP_STATUSES, decodable_steps, with_parents
-from tq.limits import GET_WAIT_MS_MAX, SCHEDULE_NODES_MAX
 from tq.messages import (
     Answer,
     GetWorkflow,
     ListSteps,
+    ReadResults,
     Reply,
     Request,
+    ResultPage,
     Signal,
     Step,
     StepPage,
@@ -38,12 +38,14 @@ from tq.messages import (
 )
 from tq.messages.answers import REPLIED
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
-from tq.payloads import pack_value, parse_json, readable_result
+from tq.model import ids
+from tq.model.limits import GET_WAIT_MS_MAX, SCHEDULE_NODES_MAX
+from tq.model.payloads import pack_value, parse_json, readable_result
+from tq.model.retry import DELAY_MS_MAX
 from tq.proto import workflows_pb2 as pb
 from tq.proto.taskqueue_pb2 import TaskStatus
-from tq.retry import DELAY_MS_MAX
 from tq.schedules.templates import too_many_nodes_error
-from tq.workflow import NAME_OF_ROLE, Call, Composite, Node
+from tq.workflows.tree import NAME_OF_ROLE, Call, Composite, Node
 
 SIGNAL_JSON_CHARS_MAX = 64 * 1024
 """Larger JSON could hold up the event loop."""
@@ -68,6 +70,7 @@ class Workflows:
         return {
             "SubmitWorkflow": calls.unary(self._submit),
             "GetWorkflow": unary_handler(calls, pb.GetWorkflowRequest, _get_of, _tree, needs=GetWorkflow),
+            "ReadResults": unary_handler(calls, pb.ReadResultsRequest, _read_of, _results, needs=ReadResults),
             "ListSteps": unary_handler(calls, pb.ListStepsRequest, _list_of, _steps, needs=ListSteps),
             "SendSignal": unary_handler(calls, pb.SendSignalRequest, self._signal_of, _sent, needs=Signal),
             "Ask": calls.unary(self._ask),
@@ -221,10 +224,20 @@ def _get_of(message: pb.GetWorkflowRequest, _headers: Mapping[str, str]) -> GetW
     request = request._replace(
         members_max=message.members if message.HasField("members") else request.members_max,
         nodes_max=message.limit or request.nodes_max,
+        counts_calls=True,
+        failed_only=message.failed_only,
         consistency=decode.level_of(message.consistency),
     )
     names = {"members_max": "members", "nodes_max": "limit"}
     return decode.FieldErrors().check(request, lambda path: names.get(path, path))
+
+
+def _read_of(message: pb.ReadResultsRequest, _headers: Mapping[str, str]) -> ReadResults:
+    return decode.FieldErrors().check(ReadResults(decode.read_id(message.task_id, "task_id"), message.cursor))
+
+
+def _results(_request: ReadResults, page: ResultPage) -> pb.ReadResultsResponse:
+    return pb.ReadResultsResponse(data=page.data, next_cursor=page.next_cursor)
 
 
 def _list_of(message: pb.ListStepsRequest, _headers: Mapping[str, str]) -> ListSteps:
@@ -249,6 +262,8 @@ def _tree(_request: GetWorkflow, tree: WorkflowTree) -> pb.GetWorkflowResponse:
                 members=node.members,
                 done=node.done,
                 total=node.total,
+                failed=node.failed,
+                failed_members=node.failed_members,
                 failed_task_id=_id(node.failed_id),
                 steps=node.steps,
                 step_name=node.step_name,

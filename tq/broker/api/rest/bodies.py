@@ -13,7 +13,7 @@ from tq.broker.api.rest.dispatch import service_of
 from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, unsupported_media, validation_error
 from tq.broker.shares import Shares
 from tq.errors import BrokerUnavailable, PayloadTooLarge
-from tq.limits import FRAME_BYTES_MAX
+from tq.model.limits import FRAME_BYTES_MAX
 
 SUBMIT_BODY_BYTES_MAX = FRAME_BYTES_MAX
 """16 MiB, like a TCP frame: enough for the largest payload in base64."""

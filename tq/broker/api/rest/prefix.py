@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from starlette.types import Scope
 
 from tq.errors import BadRequest
-from tq.namespaces import name_error
+from tq.model.namespaces import name_error
 
 HEADER = b"x-forwarded-prefix"
 VARY = {"Vary": "X-Forwarded-Prefix"}

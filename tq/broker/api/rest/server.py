@@ -26,7 +26,7 @@ from tq.broker.auth.tls import TlsContext
 from tq.broker.shares import Shares
 from tq.errors import TqError
 from tq.messages import Push
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.model.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("rest")

@@ -5,10 +5,13 @@ submission order, so iteration ends even if tasks change state or are skipped.
 
 A task can be retried only after its dependencies, which have lower seqs, so a retry goes oldest first. It
 ends at the newest task that existed when it began, or it would chase tasks that keep failing.
+
+A step with `where` delays its reply while tasks are being sent, so that a loop of steps leaves room for them.
 """
 
 from __future__ import annotations
 
+from asyncio import AbstractEventLoop
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -22,7 +25,8 @@ from tq.broker.engine.limits.revivals import revivals
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.pagination import IndexPage, PageSearch
-from tq.broker.engine.queries.parked import page_of_parked
+from tq.broker.engine.queries.scan import Found, Query, Scanner
+from tq.broker.engine.queries.throttle import PAUSE_SECONDS_MAX
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, ReplayTask, RetryTask
 from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.parking import PARKED_WEIGHT
@@ -40,24 +44,26 @@ from tq.messages import (
     ReplayMany,
     Reply,
     RetryMany,
+    TaskFilter,
 )
+from tq.messages.filters import filter_of
 from tq.messages.workflows import TASK
-from tq.task import (
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     DEAD_LETTER,
     ENDED_STATES,
     IN_PROGRESS,
-    PENDING,
-    RETRYING,
+    LIVE_STATES,
     SCHEDULED,
 )
 
 BulkRequest: TypeAlias = CancelMany | ReplayMany | RetryMany | ForgetMany
 Refusals: TypeAlias = dict[bytes, str]
 """task id -> why its command changed nothing"""
+Change: TypeAlias = Callable[[Found, ReplyCallback], None]
+"""Changes the selected tasks, and replies."""
 
-LIVE_STATES = (SCHEDULED, BLOCKED, PENDING, IN_PROGRESS, RETRYING)
 RETRIABLE_STATES = (DEAD_LETTER, CANCELLED)
 RETRY_ENDS_MAX = 1_000
 """Retries in progress whose end is remembered. One that is not, as after a failover, gets a new end."""
@@ -72,7 +78,11 @@ class BulkOperations:
         proposer: Proposer,
         dead_letters: DeadLetterReader,
         limits: DepthLimits,
+        scanner: Scanner,
+        loop: AbstractEventLoop,
     ) -> None:
+        self._scanner = scanner
+        self._loop = loop
         self._store = store
         self._reads = reads
         self._state = state
@@ -83,25 +93,34 @@ class BulkOperations:
         """A retry's next request, without its limit -> the last seq to retry."""
 
     def cancel(self, peer: Peer, request: CancelMany, on_reply: ReplyCallback) -> None:
-        def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
+        # A task that was selected as waiting may start before its command applies.
+        states = {request.state, request.where.state if request.where else 0}
+        force = request.force and states <= {0, IN_PROGRESS}
+
+        def change(found: Found, on_reply: ReplyCallback) -> None:
             def count(refusals: Refusals) -> None:
-                on_reply(Changed(len(task_ids) - len(refusals), len(refusals), next_cursor))
+                done = len(found.rows) - len(refusals)
+                self._scanner.throttle.count_changes(-done)  # they are no reason to slow their own scan
+                on_reply(Changed(done, len(refusals), found.next_cursor))
 
             commands = {
-                task_id: CancelTask(task_id, request.force, request.unstarted, request.compensate)
-                for task_id in task_ids
+                task_id: CancelTask(task_id, force, request.unstarted, request.compensate)
+                for _, task_id in found.rows
             }
             self._propose(commands, count, on_reply)
 
         self._select(peer, request, LIVE_STATES, change, on_reply)
 
     def replay(self, peer: Peer, request: ReplayMany, on_reply: ReplyCallback) -> None:
-        def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
-            chosen = task_ids if request.task_ids else filter(self._may_be_replayed, task_ids)
-            commands = {task_id: ReplayTask(task_id) for task_id in chosen}
+        def change(found: Found, on_reply: ReplyCallback) -> None:
+            commands = {
+                task_id: ReplayTask(task_id)
+                for _, task_id in found.rows
+                if request.task_ids or self._may_be_replayed(task_id)
+            }
 
             def count(refusals: Refusals) -> None:
-                on_reply(_changed(len(commands), list(refusals.values()), next_cursor))
+                on_reply(_changed(len(commands), list(refusals.values()), found.next_cursor))
 
             self._propose(commands, count, on_reply)
 
@@ -116,7 +135,7 @@ class BulkOperations:
         return extras.parking is not None or (extras.is_owner and not is_composite)
 
     def retry(self, peer: Peer, request: RetryMany, on_reply: ReplyCallback) -> None:
-        def change(tasks: list[Selected], next_cursor: int) -> None:
+        def change(tasks: list[Selected], next_cursor: int, on_reply: ReplyCallback) -> None:
             tasks.sort()
             if not request.task_ids:
                 if (count := max(1, self._count_fitting(tasks))) < len(tasks):
@@ -124,26 +143,18 @@ class BulkOperations:
                 tasks, next_cursor = self._up_to_end(request, tasks, next_cursor)
             self._retry_selected(request, tasks, next_cursor, on_reply)
 
-        if request.parked:
-            self._retry_parked(request, on_reply)
+        if request.parked or (request.where and request.where.parked):
+            self._select(peer, request, (BLOCKED,), partial(self._retry_parked, request), on_reply)
         else:
             self._select_ended(peer, request, RETRIABLE_STATES, change, on_reply)
 
-    def _retry_parked(self, request: RetryMany, on_reply: ReplyCallback) -> None:
+    def _retry_parked(self, request: RetryMany, found: Found, on_reply: ReplyCallback) -> None:
         """These tasks already count as waiting, so they need no room in their queues."""
-        task_ids, next_cursor = list(request.task_ids), 0
-        if not task_ids:
-            wanted = ListTasks(request.state, request.task_type, request.queue, request.limit)
-            wanted = wanted._replace(
-                cursor=request.cursor, fingerprint=request.fingerprint, oldest_first=True
-            )
-            page = page_of_parked(self._state, wanted, (self._state.exhausted,))
-            if isinstance(page, TqError):
-                on_reply(page)
-                return
-            found = [Selected(seq, task_id, BLOCKED, task_id, BLOCKED) for seq, task_id in page[0]]
-            tasks, next_cursor = self._up_to_end(request, found, page[1])
-            task_ids = [task.task_id for task in tasks]
+        tasks = [Selected(seq, task_id, BLOCKED, task_id, BLOCKED) for seq, task_id in found.rows]
+        tasks, next_cursor = (
+            (tasks, 0) if request.task_ids else self._up_to_end(request, tasks, found.next_cursor)
+        )
+        task_ids = [task.task_id for task in tasks]
 
         def count(refusals: Refusals) -> None:
             on_reply(_changed(len(task_ids), list(refusals.values()), next_cursor))
@@ -185,11 +196,13 @@ class BulkOperations:
         self._propose(commands, count, finish)
 
     def delete(self, peer: Peer, request: ForgetMany, on_reply: ReplyCallback) -> None:
-        finish = self._updating_groups(request, on_reply)
         # A task selected by its state may have been retried and completed since.
-        wanted = 0 if request.task_ids else DEAD_LETTER if request.fingerprint else request.state
+        wanted = (
+            DEAD_LETTER if _fingerprint(request) else request.state or (request.where or TaskFilter()).state
+        )
 
-        def change(tasks: list[Selected], next_cursor: int) -> None:
+        def change(tasks: list[Selected], next_cursor: int, on_reply: ReplyCallback) -> None:
+            finish = self._updating_groups(request, on_reply)
             commands: dict[bytes, Command] = {}
             for task in tasks:
                 is_deletable = task.run_id == task.task_id or (request.root_causes and task.has_failed_run)
@@ -203,8 +216,8 @@ class BulkOperations:
 
             self._propose(commands, count, finish)
 
-        if request.task_ids and not request.root_causes:
-            self._delete_named(peer, request.task_ids, finish)
+        if request.task_ids and request == ForgetMany(request.task_ids, limit=request.limit):
+            self._delete_named(peer, request.task_ids, on_reply)
         else:
             self._select_ended(peer, request, ENDED_STATES, change, on_reply)
 
@@ -236,21 +249,23 @@ class BulkOperations:
         peer: Peer,
         request: RetryMany | ForgetMany,
         states: tuple[int, ...],
-        change: Callable[[list[Selected], int], None],
+        change: Callable[[list[Selected], int, ReplyCallback], None],
         on_reply: ReplyCallback,
     ) -> None:
         """Like `_select`, with each task's state and run."""
 
-        def describe(task_ids: Sequence[bytes], next_cursor: int) -> None:
+        def describe(found: Found, on_reply: ReplyCallback) -> None:
+            task_ids, next_cursor = [task_id for _, task_id in found.rows], found.next_cursor
+
             def described(tasks: list[Selected] | Exception) -> None:
                 if isinstance(tasks, Exception):
                     on_reply(as_error(tasks))
                 elif request.task_ids:
-                    change(tasks, next_cursor)
+                    change(tasks, next_cursor, on_reply)
                 else:
                     causes_only = request.root_causes or bool(request.fingerprint)
                     matching = [one for one in tasks if one.state and not (causes_only and one.is_propagated)]
-                    change(matching, next_cursor)
+                    change(matching, next_cursor, on_reply)
 
             self._reads.call(lambda: read_selected(self._store, task_ids), described, peer)
 
@@ -261,48 +276,73 @@ class BulkOperations:
         peer: Peer,
         request: BulkRequest,
         states: tuple[int, ...],
-        change: Callable[[Sequence[bytes], int], None],
+        change: Change,
         on_reply: ReplyCallback,
     ) -> None:
-        """Select this request's tasks and pass them to `change` with the next cursor."""
-        if request.task_ids:
-            change(request.task_ids, 0)
+        """Select this request's tasks and pass them to `change`."""
+        try:
+            wanted = filter_of(request)
+        except BadRequest as error:
+            on_reply(error)
             return
-        if request.state and request.state not in states:
-            on_reply(BadRequest("status: this operation does not apply to tasks with that status"))
-            return
+        is_retry = isinstance(request, RetryMany)
 
         def found(result: GroupPage | IndexPage | Exception) -> None:
             if isinstance(result, Exception):
                 on_reply(result if isinstance(result, TqError) else TqError(f"reading failed: {result}"))
-                return
-            rows, next_cursor = result[:2]
-            change([task_id for _, task_id in rows], next_cursor)
+            else:
+                change(Found(*result[:2]), on_reply)
 
-        if isinstance(request, RetryMany | ForgetMany) and request.fingerprint:
+        is_simple = request.where is None and not request.task_ids
+        if wanted.state and wanted.state not in states:
+            on_reply(BadRequest("status: this operation does not apply to tasks with that status"))
+        elif wanted.fingerprint and DEAD_LETTER not in states:
+            on_reply(BadRequest("fingerprint: this operation does not apply to dead letters"))
+        elif request.task_ids and wanted == TaskFilter(parked=wanted.parked and request.where is None):
+            change(Found([(0, task_id) for task_id in request.task_ids], 0), on_reply)
+        elif is_simple and wanted.has_only("root_causes"):
+            listing = ListTasks(*wanted[:3], request.limit, cursor=request.cursor, oldest_first=is_retry)
+            PageSearch(self._store, self._reads, self._state, listing, states).run(found, peer)
+        elif is_simple and wanted.has_only("root_causes", "fingerprint") and wanted.state in (0, DEAD_LETTER):
             self._select_from_group(peer, request, found)
+        else:
+            query = Query(wanted, states, request.cursor, is_retry, request.task_ids)
+            on_found = partial(self._change_scanned, request, change, on_reply)
+            self._scanner.select(query, len(request.task_ids) or request.limit, on_found)
+
+    def _change_scanned(
+        self, request: BulkRequest, change: Change, on_reply: ReplyCallback, found: Found | TqError
+    ) -> None:
+        if isinstance(found, TqError):
+            on_reply(found)
             return
-        wanted = ListTasks(
-            request.state,
-            request.task_type,
-            request.queue,
-            request.limit,
-            cursor=request.cursor,
-            oldest_first=isinstance(request, RetryMany),
-        )
-        PageSearch(self._store, self._reads, self._state, wanted, states).run(found, peer)
+        began_s = self._loop.time()
+
+        def on_changed(reply: Reply | TqError) -> None:
+            if not isinstance(reply, Changed):
+                on_reply(reply)
+                return
+            unmatched = len(request.task_ids) and len(request.task_ids) - len(found.rows)
+            reply = reply._replace(skipped=reply.skipped + unmatched, unreadable=found.unreadable)
+            pause_s = (self._loop.time() - began_s) * self._scanner.throttle.least_factor
+            if reply.next_cursor and pause_s:
+                self._loop.call_later(min(pause_s, PAUSE_SECONDS_MAX), on_reply, reply)
+            else:
+                on_reply(reply)
+
+        change(found._replace(next_cursor=0) if request.task_ids else found, on_changed)
 
     def _select_from_group(
         self,
         peer: Peer,
-        request: RetryMany | ForgetMany,
+        request: BulkRequest,
         found: Callable[[GroupPage | Exception], None],
     ) -> None:
         chosen = GroupDeadLetters(request.task_type, request.queue)
         self._dead_letters.page(
             peer,
             chosen,
-            request.fingerprint,
+            _fingerprint(request),
             limit=request.limit,
             cursor=request.cursor,
             done=found,
@@ -334,12 +374,12 @@ class BulkOperations:
 
     def _updating_groups(self, request: RetryMany | ForgetMany, on_reply: ReplyCallback) -> ReplyCallback:
         """Wrap the callback so that the cached dead-letter groups are updated before the reply."""
-        if not request.fingerprint:
+        if not _fingerprint(request):
             return on_reply
 
         def finish(reply: Reply | TqError) -> None:
             if isinstance(reply, Changed):
-                self._dead_letters.on_removed(request.fingerprint, reply.done)
+                self._dead_letters.on_removed(_fingerprint(request), reply.done)
             on_reply(reply)
 
         return finish
@@ -383,6 +423,10 @@ class BulkOperations:
         if task is None or exhaustion_of(task) is None:
             return 1
         return RESTART_CHILDREN_MAX if command.restart else PARKED_WEIGHT
+
+
+def _fingerprint(request: BulkRequest) -> str:
+    return getattr(request, "fingerprint", "") or (request.where or TaskFilter()).fingerprint
 
 
 def _changed(selected: int, reasons: Sequence[str], next_cursor: int) -> Changed:

@@ -12,7 +12,7 @@ from tq.broker.engine.component import Component
 from tq.broker.engine.limits.depth_limits import DepthLimits
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
-from tq.broker.engine.queries.throttle import ReadThrottle
+from tq.broker.engine.queries.scan import Scanner
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.failures import RecentFailures
 from tq.broker.engine.reporting.history.activity import Outcomes
@@ -25,6 +25,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.storage.store import Store
 from tq.clock import Clock
+from tq.errors import BadRequest
 from tq.messages import (
     CancelMany,
     ForgetMany,
@@ -40,6 +41,7 @@ from tq.messages import (
     RetryMany,
     Stats,
 )
+from tq.workflows.tree import WORKFLOW_QUEUE
 
 
 class AdminHandlers(Component):
@@ -55,6 +57,7 @@ class AdminHandlers(Component):
         *,
         counters: TaskCounters,
         limits: DepthLimits,
+        scanner: Scanner,
         now_ms: Callable[[], int],
         durability: str,
         failures: RecentFailures,
@@ -69,9 +72,9 @@ class AdminHandlers(Component):
         self._now_ms = now_ms
         self._durability = durability
         self.dead_letters = DeadLetterReader(store, reads, state, clock.monotonic_ms, loop.call_later)
-        self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters, limits)
+        self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters, limits, scanner, loop)
         self._rates = QueueRates(state, counters)
-        self.throttle = ReadThrottle(reads, clock.monotonic_ns)
+        self._throttle = scanner.throttle
         self._counted_seq = 0
         self._failures = failures
         self._counters = counters
@@ -105,12 +108,12 @@ class AdminHandlers(Component):
     def on_applied(self, outcome: ApplyResult) -> None:
         # Each submitted task takes a seq. An entry that changes no task still costs a commit.
         seqs, self._counted_seq = self._state.sequence - self._counted_seq, self._state.sequence
-        self.throttle.count_changes(1 + seqs + len(outcome.leased) + len(outcome.ended))
+        self._throttle.count_changes(1 + seqs + len(outcome.leased) + len(outcome.ended), seqs)
 
     def sample(self) -> None:
         """Call about once a second."""
         self._rates.sample(self._now_ms())
-        self.throttle.sample()
+        self._throttle.sample()
         self._counters.refresh(self._now_ms())
 
     def poll_stats(self, done: Callable[[Stats], None]) -> None:
@@ -144,6 +147,10 @@ class AdminHandlers(Component):
         self._proposer.add(ImportTasks(tasks), on_reply, tasks=len(tasks), size=size)
 
     def _pause(self, peer: Peer, request: PauseQueue, on_reply: ReplyCallback) -> None:
+        if request.queue == WORKFLOW_QUEUE:
+            text = f"queue {WORKFLOW_QUEUE!r} only holds chains and groups, which no worker runs"
+            on_reply(BadRequest(f"{text}; pause the queues of their tasks instead"))
+            return
         self._proposer.add(SetPause(request.queue, True, request.reason), on_reply)
 
     def _resume(self, peer: Peer, request: ResumeQueue, on_reply: ReplyCallback) -> None:

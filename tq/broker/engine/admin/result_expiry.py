@@ -15,7 +15,7 @@ class ExpiredResults:
     """Used only on the disk thread."""
 
     def __init__(self, store: Store, needed: Container[bytes]) -> None:
-        """needed: the ids of the tasks on which a live task depends."""
+        """needed: the ids of the tasks that another task depends on or refers to."""
         self._store = store
         self._needed = needed
         # Apart from `_kept`, no row is or will be below this key. Starting here skips tombstones.

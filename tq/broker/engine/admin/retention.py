@@ -42,6 +42,7 @@ from tq.broker.engine.queries.pagination import (
     PageSearch,
     bucket_rows,
 )
+from tq.broker.engine.queries.scan import Found, Query, Scanner
 from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeQueueTypes
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.ready_queue import ReadyQueue
@@ -51,7 +52,8 @@ from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import BadRequest, TqError
 from tq.messages import ListTasks, Purge, Purged, Reply
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS
+from tq.messages.filters import filter_of
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS
 from tq.telemetry.logs import Logger
 
 STEP_ROWS = 200
@@ -122,7 +124,7 @@ class _Span(NamedTuple):
 
 class OldTaskScanner:
     def __init__(self, store: Store, state: MachineState, *, is_retention: bool) -> None:
-        """is_retention: skip the tasks that have a result TTL, a unique key or a live dependent."""
+        """is_retention: skip the tasks that have a result TTL, a unique key or a task that needs them."""
         self._store = store
         self._is_retention = is_retention
         self._dependency_counts = state.dependency_counts
@@ -250,10 +252,12 @@ class Purger(Component):
         completed_max: int,
         history: HistoryLimit,
         logger: Logger,
+        scanner: Scanner,
     ) -> None:
         """A maximum of 0 means no limit."""
         self._history = history
         self._logger = logger
+        self._scanner = scanner
         self._store = store
         self._completed_max = completed_max
         self._purge_scanner = OldTaskScanner(store, state, is_retention=False)
@@ -268,6 +272,8 @@ class Purger(Component):
         self._is_enforcing = self._is_leader = False
         # By request: when the search was interrupted, and the search.
         self._interrupted: dict[Purge, tuple[int, AgeSearch]] = {}
+        # The same for a request with `where`, and its cursor.
+        self._cursors: dict[Purge, tuple[int, int]] = {}
 
     def set_retention(self, retention_ms: int, dead_letter_retention_ms: int) -> None:
         """A retention of 0 is for ever."""
@@ -280,8 +286,37 @@ class Purger(Component):
     def purge(self, request: Purge, on_reply: ReplyCallback) -> None:
         if request.state not in STATES or request.state == IN_PROGRESS:
             on_reply(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
+        elif request.where is None:
+            self._run(self._purge_scanner, request, on_reply, pause_s=0)
+        else:
+            self._purge_matches(request, on_reply)
+
+    def _purge_matches(self, request: Purge, on_reply: ReplyCallback) -> None:
+        """A client repeats the same request, so the leader remembers how far the scan has come."""
+        try:
+            wanted = filter_of(request)
+        except BadRequest as error:
+            on_reply(error)
             return
-        self._run(self._purge_scanner, request, on_reply, pause_s=0)
+        since_ms = self._now_ms() - CONTINUE_MS
+        self._cursors = {key: one for key, one in self._cursors.items() if one[0] > since_ms}
+        _, cursor = self._cursors.pop(request, (0, 0))
+
+        def on_deleted(found: Found, reply: Reply | TqError) -> None:
+            if isinstance(reply, Purged):
+                if found.next_cursor and not reply.more:
+                    self._cursors[request] = self._now_ms(), found.next_cursor
+                reply = Purged(reply.purged, reply.more or bool(found.next_cursor), found.unreadable)
+            on_reply(reply)
+
+        def on_found(found: Found | TqError) -> None:
+            if isinstance(found, TqError):
+                on_reply(found)
+            else:
+                self._delete(request.state, [row[1] for row in found.rows], False, partial(on_deleted, found))
+
+        wanted = wanted._replace(top_level=wanted.top_level or request.state >= COMPLETED)
+        self._scanner.select(Query(wanted, cursor=cursor, oldest_first=True), request.limit, on_found)
 
     def enforce_retention(self) -> None:
         """Delete tasks past their retention, in chunks, then free unused queue types. Call every minute."""

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tq.broker.engine.commit.codec import unpack_ended
-from tq.broker.engine.queries.runs import find_run, workflow_rows
+from tq.broker.engine.queries.runs import workflow_rows
 from tq.broker.machine.workflows.rows import Durable, is_being_deleted
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
-from tq.ids import to_text
-from tq.task import COMPLETED
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED
 
 
 class Selected(NamedTuple):
@@ -44,7 +44,7 @@ def read_selected(store: Store, task_ids: Sequence[bytes]) -> list[Selected]:
             continue
         record = unpack_ended(value)
         task = Selected(record.seq, task_id, record.state, task_id, record.state, bool(record.cause_id))
-        if (run := find_run(rows, record.member)) is not None:
+        if (run := rows.run_of(record.member)) is not None:
             ended = store.get(Table.ENDED, run.task_id)
             run_state = 0 if ended is None else unpack_ended(ended).state
             is_discarded = is_being_deleted(run) or (isinstance(run, Durable) and run.is_restarting)

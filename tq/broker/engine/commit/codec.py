@@ -26,7 +26,7 @@ from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
-from tq.task import Attempt, Counters
+from tq.model.task import Attempt, Counters
 
 ENTRY_FORMAT, NAMESPACES_ENTRY_FORMAT = 1, 2
 _HEADER_BYTES_MAX = 16

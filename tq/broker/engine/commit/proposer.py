@@ -10,7 +10,7 @@ from tq.broker.machine.commands import COMMANDS, Command, RaiseVersion
 from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.errors import BrokerUnavailable, TqError, Unsupported
+from tq.errors import UPGRADE_RETRY_MS, BrokerUnavailable, TqError, Unsupported
 from tq.messages import Reply
 from tq.version import FLOOR_VERSION
 
@@ -100,7 +100,7 @@ class Proposer:
             return None
         text = f"{feature} needs cluster version {required}, but the current version is {self._version()}"
         if obstacles := self._version_obstacles(required):
-            return Unsupported(f"{text}: {'; '.join(obstacles)}")
+            return Unsupported(f"{text}: {'; '.join(obstacles)}", retry_after_ms=UPGRADE_RETRY_MS)
         return BrokerUnavailable(f"{text}: it is about to rise, so try again")
 
 

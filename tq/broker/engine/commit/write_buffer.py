@@ -121,13 +121,17 @@ class WriteBuffer:
 
     def member_result(self, seq: int) -> bytes:
         """Implements `Archive.member_result`."""
-        for batch in self._batches:
-            if seq in batch.member_results:
-                return batch.member_results[seq]
-        result = self._store.get(Table.RESULT, keys.seq_key(seq))
+        result = self.result(seq)
         if result is None:
             raise StoreDamaged(f"the result of task number {seq} is missing; run `tq-admin verify`")
         return result
+
+    def result(self, seq: int) -> bytes | None:
+        """Implements `Archive.result`."""
+        for batch in self._batches:
+            if seq in batch.member_results:
+                return batch.member_results[seq]
+        return self._store.get(Table.RESULT, keys.seq_key(seq))
 
     def payloads(self, seqs: list[int]) -> dict[int, bytes]:
         """seq -> payload of live tasks."""

@@ -15,15 +15,25 @@ from tq.broker.engine.reporting.breaker_errors import BreakerErrors
 from tq.broker.engine.reporting.slices import Job, SliceRunner, visit_groups
 from tq.broker.machine.commands import TICK_TASKS_MAX, ReopenKeys, SetOverride
 from tq.broker.machine.effects import ApplyResult, RecallTasks
-from tq.broker.machine.flow.keys import NO_CLOSURE, QUEUE, Key
+from tq.broker.machine.flow.keys import (
+    FAIRNESS,
+    LIMIT,
+    NO_CLOSURE,
+    QUEUE,
+    RESIZABLE_ROLES,
+    UNLIMITED,
+    Key,
+    OverrideId,
+)
+from tq.broker.machine.handlers.flow import target_of
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.metrics.samples import FlowSamples
-from tq.errors import BadRequest
-from tq.messages import LimitKey, LimitOverride, Limits, ListLimits, ReopenLimit, SetLimit
-from tq.messages.flow import BROKEN, PAUSED, SCOPES
-from tq.task import PENDING
+from tq.errors import TqError
+from tq.messages import LimitKey, LimitOverride, Limits, LimitSet, ListLimits, ReopenLimit, Reply, SetLimit
+from tq.messages.flow import BROKEN, PAUSED
+from tq.model.task import PENDING
 
 
 class FlowHandlers(Component):
@@ -62,10 +72,16 @@ class FlowHandlers(Component):
         )
 
     def _set(self, peer: Peer, request: SetLimit, on_reply: ReplyCallback) -> None:
-        if request.scope in SCOPES:
-            self._proposer.add(SetOverride(*request), on_reply)
+        command = SetOverride(*request)
+
+        def on_applied(reply: Reply | TqError) -> None:
+            is_error = isinstance(reply, TqError)
+            on_reply(reply if is_error else LimitSet(_override_of(self._state, target_of(command))))
+
+        if error := request.find_error():
+            on_reply(error)
         else:
-            on_reply(BadRequest(f"scope is {request.scope!r}; it must be one of {', '.join(SCOPES)}"))
+            self._proposer.add(command, on_applied)
 
     def _list(self, peer: Peer, request: ListLimits, on_reply: ReplyCallback) -> None:
         self._slices.run(_build_limits(self._state, self._errors, request.limit), on_reply)
@@ -90,22 +106,48 @@ def _build_limits(state: MachineState, errors: BreakerErrors, limit: int) -> Job
     caps = list(flow.caps.values())
     yield from visit_groups((flow.queue_types_of(cap), partial(count, cap)) for cap in caps)
     views = [
-        _view_of(key, capped.get(key, key.waiting), errors) for key in dict.fromkeys((*busiest, *capped))
+        _view_of(key, capped.get(key, key.waiting), errors, flow.weights)
+        for key in dict.fromkeys((*busiest, *capped))
     ]
     views.sort(key=lambda view: (not view.closed, -view.waiting, -view.running, view[:3]))
-    overrides = [LimitOverride(*target, *size[:4]) for target, size in sorted(flow.overrides.items())]
+    overrides = []
+    for number, target in enumerate(sorted(flow.overrides), 1):
+        if target in flow.overrides:
+            overrides.append(_override_of(state, target))
+        if number % slices.SLICE_ITEMS == 0:
+            yield
     return Limits(tuple(views[:limit]), tuple(overrides), len(flow.keys))
+
+
+def _override_of(state: MachineState, target: OverrideId) -> LimitOverride:
+    scope, name, key = (*target, "")[:3]
+    size, weight = state.flow.overrides.get(target, UNLIMITED), state.flow.weights.get(target, 0)
+    is_unused = not _is_used(state, scope, name, key)
+    return LimitOverride(scope, name, *size[:3], size.overridden_burst, key, weight, is_unused)
+
+
+def _is_used(state: MachineState, scope: str, name: str, key: str) -> bool:
+    """A limit and a key exist only while tasks use them."""
+    flow, roles = state.flow, (FAIRNESS,) if scope == QUEUE else RESIZABLE_ROLES
+    if key:
+        return any((role, name, key) in flow.keys for role in roles)
+    if scope == LIMIT:
+        return any(flow.key_ids.page((role, name, ""), 1, end=(role, name + "\0", "")) for role in roles)
+    if name in (state.queue_types_by_queue if scope == QUEUE else state.queue_types_by_type):
+        return True
+    return any(name in (queues if scope == QUEUE else task_types) for queues, task_types in state.groups)
 
 
 def _prominence(key: Key) -> tuple[bool, int, int]:
     return key.closure is not None and bool(key.closure.label), key.waiting, key.running
 
 
-def _view_of(key: Key, waiting: int, errors: BreakerErrors) -> LimitKey:
+def _view_of(key: Key, waiting: int, errors: BreakerErrors, weights: dict[OverrideId, int]) -> LimitKey:
     closure = key.closure or NO_CLOSURE
     closed = closure.label, closure.until_ms, closure.failures
     error = errors.latest(*key.id[1:]) if closure.failures else ("", None)
-    return LimitKey(*key.id, *key.size[:4], key.running, waiting, not key.is_open, *closed, *error)
+    weight = weights.get((QUEUE, *key.id[1:]), 0) if key.id[0] == FAIRNESS else 0
+    return LimitKey(*key.id, *key.size[:4], key.running, waiting, not key.is_open, *closed, *error, weight)
 
 
 def measure_flow(state: MachineState) -> FlowSamples:

@@ -20,8 +20,8 @@ from tq.messages import (
     Reply,
     UpdateNamespace,
 )
-from tq.namespaces import name_error
-from tq.task import DEAD_LETTER, IN_PROGRESS
+from tq.model.namespaces import name_error
+from tq.model.task import DEAD_LETTER, IN_PROGRESS
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")

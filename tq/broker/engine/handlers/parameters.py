@@ -13,9 +13,9 @@ from tq.broker.machine.commands import DeclareParameters, TypeParameters
 from tq.broker.machine.parameters import read_periods
 from tq.broker.machine.state import MachineState
 from tq.errors import TqError
-from tq.limits import PARAMETER_PERIODS_MAX
 from tq.messages import Register, Registered, Reply
-from tq.parameters import UNKNOWN, Parameters
+from tq.model.limits import PARAMETER_PERIODS_MAX
+from tq.model.parameters import UNKNOWN, Parameters
 
 COMMAND_TYPES_MAX = 100
 

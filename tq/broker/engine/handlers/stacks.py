@@ -13,10 +13,10 @@ from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import RESERVED
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error
 from tq.errors import InvalidStatus, QueueFull, TaskNotFound, TqError, Unsupported
-from tq.ids import to_text
-from tq.limits import STACK_REQUESTS_MAX, STACK_WAIT_MS
 from tq.messages import Done, GetStack, Reply, ReportStack, StackWanted, TaskStack
-from tq.task import STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.limits import STACK_REQUESTS_MAX, STACK_WAIT_MS
+from tq.model.task import STATUS_OF_STATE
 
 
 class _Inquiry(NamedTuple):

@@ -13,9 +13,9 @@ from tq.broker.engine.component import Component
 from tq.broker.machine.commands import AddStagedTasks, StagedPart, StageTasks
 from tq.broker.machine.state import MachineState
 from tq.errors import OutcomeUnknown, TqError
-from tq.ids import new_id
 from tq.messages import Reply, Submitted
-from tq.task import TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 
 KEYED_TASKS_MAX = 500
 """Tasks with flow control per entry."""

@@ -23,11 +23,11 @@ from tq.broker.machine.workflows.rows import Segment, Stream
 from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge, TaskNotFound, TqError
-from tq.ids import to_text
-from tq.limits import EMIT_BYTES_MAX
 from tq.messages import Emit, ReadStream, Reply, StreamPage
 from tq.messages.workflows import TASK
-from tq.task import COMPLETED
+from tq.model.ids import to_text
+from tq.model.limits import EMIT_BYTES_MAX
+from tq.model.task import COMPLETED
 
 VALUES_PER_TASK = 100
 """Appending this many values takes about as long as changing one task."""

@@ -17,9 +17,10 @@ from tq.broker.engine.workflows.rewind_planner import SLICE_STEPS, RewindPlanner
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, RewindPlan, SubmitTasks
 from tq.broker.machine.records import PREFETCHED
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.unique_keys import keeps_key
 from tq.errors import BadRequest, InvalidStatus, TqError
-from tq.messages import Cancel, Reply, Retry, Submit, UpdateTask
-from tq.task import PENDING
+from tq.messages import Cancel, FindTask, KeyHolder, Reply, Retry, Submit, UpdateTask
+from tq.model.task import PENDING
 
 PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
 """Long enough for a worker to return a prefetched task or report that it has started."""
@@ -47,12 +48,34 @@ class TaskHandlers(Component):
         self._proposer = proposer
 
     def handlers(self) -> HandlerTable:
-        return {Submit: self._submit, Cancel: self._cancel, Retry: self._retry, UpdateTask: self._update}
+        return {
+            Submit: self._submit,
+            FindTask: self._find,
+            Cancel: self._cancel,
+            Retry: self._retry,
+            UpdateTask: self._update,
+        }
+
+    def _find(self, peer: Peer, request: FindTask, on_reply: ReplyCallback) -> None:
+        state = self._state
+        held = state.unique.get(request.unique_key)
+        if held is None:
+            on_reply(KeyHolder())
+        elif (task := state.live_tasks.get(held.task_id)) is not None:
+            on_reply(KeyHolder(held.task_id, task.policy.queue_type.task_type))
+        elif (record := state.archive.get(held.task_id)) and keeps_key(state, state.workflows.stored, record):
+            on_reply(KeyHolder(held.task_id, state.queue_types_by_number[record.queue_type].task_type))
+        else:
+            on_reply(KeyHolder())
 
     def _submit(self, peer: Peer, request: Submit, on_reply: ReplyCallback) -> None:
         tasks, count = request.tasks, len(request.tasks)
-        if self._limits.checks_submits or request.sender is not None:
-            admitted = self._admit(request, on_reply)
+        limits = self._limits
+        may_exceed = request.sender is not None or limits.broker_depth + count > limits.threshold
+        if may_exceed or limits.checks_submits:
+            admitted = (
+                self._allowances.admit(request, on_reply) if may_exceed else limits.admit(tasks, on_reply)
+            )
             if isinstance(admitted, TqError):
                 on_reply(admitted)
                 return
@@ -70,11 +93,6 @@ class TaskHandlers(Component):
         # Each dependency costs a look-up when the entry is applied.
         touched = count + dependencies + (KEYED_WEIGHT - 1) * keyed
         self._proposer.add(SubmitTasks(tasks), on_reply, tasks=touched, size=size, new=count)
-
-    def _admit(self, request: Submit, on_reply: ReplyCallback) -> ReplyCallback | TqError:
-        if request.sender is None:
-            return self._limits.admit(request.tasks, on_reply)
-        return self._allowances.admit(request, on_reply)
 
     def _cancel(self, peer: Peer, request: Cancel, on_reply: ReplyCallback) -> None:
         command = CancelTask(request.task_id, request.force, compensate=request.compensate)

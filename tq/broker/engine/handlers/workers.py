@@ -67,7 +67,7 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
-from tq.task import BLOCKED, OTHER_TYPES, PENDING, Cause
+from tq.model.task import BLOCKED, OTHER_TYPES, PENDING, Cause
 
 RELEASE_TASKS_MAX = 1_000
 """A session with more leases is closed over several entries."""
@@ -145,6 +145,7 @@ class WorkerHandlers(Component):
                     peer,
                     request.heartbeat_ms,
                     reports_stacks=request.reports_stacks,
+                    loads_results=request.loads_results,
                     process=process_key(request.session_id, request.worker_id, request.host, request.pid),
                     batch_size=request.batch_size,
                 )
@@ -216,7 +217,9 @@ class WorkerHandlers(Component):
                 if request.abandoned:
                     leases = {item[:2] for item in items}.intersection(request.abandoned)
                     command = SettleTasks(session_id, items, tuple(sorted(leases)))
-                size = sum([len(item.result) + len(item.error) + len(item.logs) for item in items])
+                size = sum(
+                    [len(item.result or item.exception) + len(item.error) + len(item.logs) for item in items]
+                )
                 size += sum([len(item.progress[1]) for item in items if item.progress])
                 self._proposer.add(
                     command, on_part, tasks=weight * len(whole), size=size, may_linger=may_linger

@@ -16,8 +16,8 @@ from tq.broker.backend import Peer, is_behind
 from tq.broker.engine.subscriptions import Subscriptions
 from tq.broker.output.budget import take_room
 from tq.broker.output.message_size import message_bytes
-from tq.limits import KV_ITEMS_MAX
 from tq.messages import KvChange, KvChanged
+from tq.model.limits import KV_ITEMS_MAX
 
 CONNECTION_KEYS_MAX = 100_000
 BROKER_KEYS_MAX = 250_000

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.limits.depth_limits import BROKER, Counts, DepthLimits
+from tq.broker.engine.limits.headroom import Headroom
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
@@ -40,23 +41,30 @@ class _Allowance:
 
 
 class SendAllowances(Component):
-    def __init__(self, state: MachineState, limits: DepthLimits) -> None:
+    def __init__(self, state: MachineState, limits: DepthLimits, headroom: Headroom) -> None:
+        self._headroom = headroom
         self._state = state
         self._limits = limits
         self._allowances: dict[bytes, _Allowance] = {}
         """By the id of the sender, until it ends."""
 
     def admit(self, request: Submit, on_reply: ReplyCallback) -> ReplyCallback | TqError:
-        """`DepthLimits.admit` for a submit that names its sender. It checks the broker's limit too."""
-        limits = self._limits
-        batches = limits.by_queue(request.tasks)
-        new = {queue: limits.count_new(batch) for queue, batch in batches.items()}
-        new[BROKER] = limits.count_new(request.tasks)
-        refusal = limits.refuse(new)
-        if isinstance(refusal, QueueFull) and self.grant(request.sender, new, request.tasks[-1].task_id):
-            refusal = None
+        """`DepthLimits.admit` for a submit that names its sender, or that may exceed the threshold."""
+        limits, tasks = self._limits, request.tasks
+        batches = limits.by_queue(tasks)
         counts = {queue: len(batch) for queue, batch in batches.items()}
-        return refusal or limits.reserve_until(counts, on_reply)
+        total = limits.count_new(tasks)
+        new = counts if total == len(tasks) else {queue: limits.count_new(batches[queue]) for queue in counts}
+        new = {**new, BROKER: total}
+        refusal = limits.refuse(new)
+        if isinstance(refusal, QueueFull) and self.grant(request.sender, new, tasks[-1].task_id):
+            refusal = None
+        if refusal:
+            admitted = self._headroom.admit(refusal, new, self._headroom.claims_of(tasks, total), on_reply)
+            if isinstance(admitted, TqError):
+                return admitted
+            on_reply = admitted
+        return limits.reserve_until(counts, on_reply)
 
     def grant(self, sender: Sender | None, new: Counts, sent_id: bytes) -> bool:
         """Charge the tasks that do not fit to the sender's allowance, or return False if they exceed it.

@@ -1,8 +1,7 @@
 """Limits on waiting tasks: in each queue, in the namespace, in the schedule and in the broker.
 
-The leader checks them before it proposes any command that adds waiting tasks. The service checks the broker's
-limit for a plain submit, since every backend has that one. The limits of the schedule and the broker apply to
-the sum of all namespaces.
+The leader checks them before it proposes any command that adds waiting tasks. The limits of the schedule and
+the broker apply to the sum of all namespaces.
 
 Compensations, automatic retries, calls and the sends of running tasks may take a namespace beyond its quota.
 That excess counts against the namespace alone, whichever way it arose.
@@ -21,11 +20,11 @@ from tq.broker.engine.limits.usage import ClusterUsage, Usage
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, QueueFull, TqError
-from tq.limits import INT_MAX
 from tq.messages import Reply
-from tq.namespaces import DEFAULT_NAMESPACE
-from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, TaskSpec
-from tq.workflow import WORKFLOW_QUEUE
+from tq.model.limits import INT_MAX
+from tq.model.namespaces import DEFAULT_NAMESPACE
+from tq.model.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, TaskSpec
+from tq.workflows.tree import WORKFLOW_QUEUE
 
 RETRY_AFTER_MS = 1_000
 REPORTED_MAX = 10
@@ -56,6 +55,7 @@ class DepthLimits(Component):
     ) -> None:
         """A limit of 0 is off. count_new: returns how many of the tasks are not duplicates."""
         self.checks_submits = self._checks_queues = bool(queue_max or scheduled_max)
+        self.threshold = broker_max or INT_MAX
         self._cluster = cluster or ClusterUsage()
         self._usage = Usage()
         self._namespace = namespace
@@ -138,6 +138,13 @@ class DepthLimits(Component):
             del self._rejected[next(iter(self._rejected))]
         return QueueFull(self._describe(full[0]), retry_after_ms=RETRY_AFTER_MS)
 
+    def refuse_but_for_threshold(self, counts: Counts) -> TqError | None:
+        """Like `refuse`, without `queue_depth_threshold`."""
+        new = counts[BROKER]
+        if self._quota_depth() + new > self._quota:
+            return QueueFull(self._describe_quota(), retry_after_ms=RETRY_AFTER_MS)
+        return self.refuse({**counts, BROKER: 0})
+
     def may_overfill(self, counts: Counts) -> bool:
         """Whether the tasks stay within twice each limit."""
         return all(self._may_overfill(queue, new) for queue, new in counts.items() if new)
@@ -146,13 +153,12 @@ class DepthLimits(Component):
         """Tasks beyond the namespace's quota must stay within the broker's own limit."""
         if queue != BROKER:
             return new <= self.room(queue) + self.limit(queue)
-        broker_max = self._limits[BROKER] or INT_MAX
         quota_depth = self._quota_depth() + new
         if quota_depth <= self._quota:
-            return self.broker_depth + new <= 2 * broker_max
+            return self.broker_depth - self._cluster.headroom + new <= 2 * self.threshold
         excess = self._cluster.excess
         uncounted = sum(excess.values()) - excess.get(self._proposer.number, 0)
-        return quota_depth <= 2 * self._quota and self.broker_depth + uncounted + new <= broker_max
+        return quota_depth <= 2 * self._quota and self.broker_depth + uncounted + new <= self.threshold
 
     def too_large_error(self, queue: str, count: int, subject: str) -> BadRequest:
         if queue == BROKER and count > self._quota:
@@ -192,7 +198,7 @@ class DepthLimits(Component):
         return release
 
     def admit(self, tasks: Sequence[TaskSpec], on_reply: ReplyCallback) -> ReplyCallback | TqError:
-        """Reserve space for a whole submit, as `reserve_until` does, or return an error."""
+        """Reserve space for a submit within the threshold, as `reserve_until` does, or return an error."""
         is_over_quota = self._quota_depth() + len(tasks) > self._quota
         if is_over_quota and (refusal := self.refuse({BROKER: self.count_new(tasks)})):
             return refusal
@@ -228,6 +234,11 @@ class DepthLimits(Component):
     def is_broker_full(self) -> bool:
         return self.room(BROKER) <= 0
 
+    @property
+    def is_refusing(self) -> bool:
+        """Whether the broker is full, or still has no room for the last batch that it refused."""
+        return self.room(BROKER) < self._rejected.get(BROKER, 1)
+
     def on_elected(self) -> None:
         if self._has_schedule and self._queue_max:
             self._overfull = {queue for queue in self._state.queue_types_by_queue if self._excess(queue)}
@@ -260,10 +271,7 @@ class DepthLimits(Component):
 
     def _describe(self, queue: str) -> str:
         if queue == BROKER and self.room(BROKER) == self._quota - self._quota_depth():
-            return (
-                f"the namespace {self._namespace!r} is full ({self._quota_depth():,} of {self._quota:,}"
-                f" waiting tasks); add workers or {self._quota_remedy()}"
-            )
+            return self._describe_quota()
         limit = self._limits.get(queue, self._queue_max)
         usage = f"{self._depth(queue):,} of {limit:,} tasks"
         if queue in (BROKER, SCHEDULE) and self._namespace != DEFAULT_NAMESPACE:
@@ -275,6 +283,12 @@ class DepthLimits(Component):
         if queue == SCHEDULE:
             return f"too many tasks are scheduled ({usage}); submit later or raise broker.max_scheduled_tasks"
         return f"queue {queue!r} is full ({usage}); add workers or raise broker.max_queue_depth"
+
+    def _describe_quota(self) -> str:
+        return (
+            f"the namespace {self._namespace!r} is full ({self._quota_depth():,} of {self._quota:,}"
+            f" waiting tasks); add workers or {self._quota_remedy()}"
+        )
 
     def _quota_remedy(self) -> str:
         return f"run `tq-admin namespaces set {self._namespace} --max-waiting N`"

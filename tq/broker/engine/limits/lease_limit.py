@@ -15,7 +15,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.wait_reason import describe_lease_limit
 from tq.errors import TqError
 from tq.messages import Reply
-from tq.task import IN_PROGRESS, PENDING
+from tq.model.task import IN_PROGRESS, PENDING
 
 FIRST_RESULT_BYTES = 1024 * 1024
 """The size that a new leader expects of a result, until it has seen some."""

@@ -9,8 +9,8 @@ from tq.broker.engine.limits.depth_limits import BROKER, DepthLimits
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Composite, is_being_deleted
-from tq.limits import WORKFLOW_DEPTH_MAX
-from tq.task import CANCELLED, DEAD_LETTER
+from tq.model.limits import WORKFLOW_DEPTH_MAX
+from tq.model.task import CANCELLED, DEAD_LETTER
 
 
 def revivals(state: MachineState, limits: DepthLimits, task_ids: Iterable[bytes]) -> Iterator[Counter[str]]:

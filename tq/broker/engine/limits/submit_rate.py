@@ -9,7 +9,7 @@ from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
 from tq.broker.token_bucket import Bucket
 from tq.errors import RateLimited
 from tq.messages import NamespaceSettings, Submit, SubmitWorkflow
-from tq.parsing import format_rate
+from tq.model.parsing import format_rate
 
 
 class SubmitRate:

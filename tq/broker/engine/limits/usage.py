@@ -26,6 +26,8 @@ class Usage:
 class ClusterUsage:
     def __init__(self) -> None:
         self.waiting = self.scheduled = self.running = self.namespaces_with_workers = 0
+        self.headroom = 0
+        """The tasks that hold a place in the headroom."""
         self.quota_room: dict[int, int] = {}
         """By the number of a namespace with a quota: how many more of its tasks would count."""
         self.excess: dict[int, int] = {}

@@ -14,9 +14,17 @@ from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import KV_TABLE, Table
 from tq.messages.workflows import AS_ARGUMENT
-from tq.parameters import Parameters, name_arguments, render_call
-from tq.payloads import DISPLAY_BYTES_MAX, Readable, encryption_key_id, readable_payload
-from tq.task import TaskView
+from tq.model.limits import INT_MAX
+from tq.model.parameters import Parameters, name_arguments, render_call, render_value
+from tq.model.payloads import (
+    DISPLAY_BYTES_MAX,
+    Readable,
+    encryption_key_id,
+    is_opaque,
+    readable_payload,
+    split_call,
+)
+from tq.model.task import TaskView
 
 SUMMARY_CHARS_MAX = 200
 RAW_BYTES_MAX = 256 * 1024
@@ -33,7 +41,9 @@ def read_payload(store: Store, seq: int) -> bytes:
 class DeclaredParameters:
     """Finds the parameter names of one request's tasks, on the disk thread."""
 
-    def __init__(self, store: Store, state: MachineState) -> None:
+    def __init__(self, store: Store, state: MachineState, as_of_ms: int = INT_MAX) -> None:
+        """as_of_ms: names that were declared later are ignored."""
+        self._as_of_ms = as_of_ms
         self._store = store
         self._state = state
         self._periods: dict[str, list[ParameterPeriod]] = {}
@@ -52,7 +62,8 @@ class DeclaredParameters:
 
     def _periods_of(self, task_type: str) -> list[ParameterPeriod]:
         if task_type not in self._periods:
-            self._periods[task_type] = read_periods(partial(self._store.get, KV_TABLE), task_type)
+            periods = read_periods(partial(self._store.get, KV_TABLE), task_type)
+            self._periods[task_type] = [each for each in periods if each.since_ms <= self._as_of_ms]
         return self._periods[task_type]
 
     def _find_member(self, task_id: bytes) -> tuple[Member | None, int]:
@@ -72,6 +83,38 @@ def _without_input(
         return found
     lacks_input = not is_delivered if member.input_seq else not member.is_started
     return tuple(each.without_first() for each in found) if lacks_input else found
+
+
+class UnreadableArguments(Exception):
+    """They are encrypted, offloaded, too large, no call, or positional without declared names."""
+
+
+def find_argument(payload: bytes, parameters: Sequence[Parameters], name: str) -> list[object]:
+    """Return the argument of this name, or nothing if the call has none. Raises UnreadableArguments."""
+    if not payload:
+        return []
+    readable = readable_payload(payload)
+    if readable is None or readable.format in ("encrypted", "offloaded", "text"):
+        raise UnreadableArguments
+    named, has_unnamed = name_arguments(*readable, parameters), False
+    if named is None:
+        _, args, kwargs = split_call(readable.value)
+        named, has_unnamed = list(kwargs.items()), bool(args)
+    found = [value for each, value in named if each.removesuffix("[]") == name]
+    if any(map(is_opaque, found)) or (has_unnamed and not found):
+        raise UnreadableArguments
+    return found
+
+
+def value_text(value: object) -> str:
+    return value if isinstance(value, str) else _render(value)
+
+
+def spells(text: str, value: object) -> bool:
+    """Whether the text is this value, with or without quotes. `True` and `None` may be written as in JSON."""
+    if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
+        text = text[1:-1]
+    return text == value_text(value) or (not isinstance(value, str) and text == render_value(value))
 
 
 def searchable_text(payload: bytes, parameters: Sequence[Parameters] = ()) -> str:

@@ -1,7 +1,7 @@
-"""Batches store reads on the disk thread and shares it fairly between clients.
+"""Batches store reads on the store's disk thread and shares it fairly between clients.
 
 The disk thread runs jobs in order, so a read sees all earlier writes. Only one time-limited batch is queued
-at once, which bounds the delay to commits. Batches are filled round robin, so a client that floods the broker
+at once, which bounds the delay to writes. Batches are filled round robin, so a client that floods the broker
 delays only itself. A client with unread replies is skipped, since one small request can produce a 20 MB
 reply.
 
@@ -24,7 +24,7 @@ from tq.messages import Reply
 READS_MAX = 200
 """Reads in one batch."""
 BATCH_NS_MAX = 4_000_000
-"""A batch starts no more reads after this long. A commit waits at most this plus one read."""
+"""A batch starts no more reads after this long. A write waits at most this plus one read."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
 """Result and payload bytes per batch. Up to three batches are read before backpressure shows."""
 POLL_SECONDS = 0.005

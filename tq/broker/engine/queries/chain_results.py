@@ -9,8 +9,8 @@ from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.messages.workflows import CHAIN
-from tq.payloads import is_ambiguous, readable_payload
-from tq.task_metadata import is_call
+from tq.model.metadata import is_call
+from tq.model.payloads import is_ambiguous, readable_payload
 
 AMBIGUOUS_BYTES_MAX = 32
 """Longer results are not examined, which would cost every read of a chain two decodings."""
@@ -22,7 +22,9 @@ def is_packed_chain_result(store: Store, record: EndedRecord, result: bytes) -> 
         return False
     rows = workflow_rows(store)
     while _is_chain(record):
-        last = rows.child(record.seq, rows.composite(record.seq).members - 1)
+        if not (members := rows.composite(record.seq).members):  # it has copied another task's result
+            return False
+        last = rows.child(record.seq, members - 1)
         row = store.get(Table.ENDED, last.task_id)
         if last.is_raw or row is None or (record := unpack_ended(row)).seq != last.seq:
             return False

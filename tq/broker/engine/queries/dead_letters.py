@@ -32,7 +32,7 @@ from tq.broker.engine.queries.pagination import (
     bucket_rows,
     scan_newest_first,
 )
-from tq.broker.engine.queries.runs import find_run, workflow_rows
+from tq.broker.engine.queries.runs import workflow_rows
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import INDEX_CLASS, MachineState
@@ -41,9 +41,9 @@ from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import TqError
-from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters, ListTasks, Reply
-from tq.payloads import without_ciphertext
-from tq.task import DEAD_LETTER
+from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters, GroupMessage, ListTasks, Reply
+from tq.model.payloads import without_ciphertext
+from tq.model.task import DEAD_LETTER
 
 STEP_ROWS = 400
 """Rows per job on the disk thread: a few milliseconds."""
@@ -54,12 +54,13 @@ REASONS_MAX = 10_000
 """Size of the fingerprint cache."""
 
 _LAST_TIME = "; the last time: "
-_VARYING = re.compile(
-    r"\b\w[\w.+'-]*@[\w.-]+|(?<![:/])/(?!/)\S*"
-    r"|'[^']*'|\"[^\"]*\"|`[^`]*`"
-    r"|[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
+_NUMBERS = re.compile(
+    r"[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
     r"|(?<=[\s=(#])(?=\w*[0-9])(?=\w*[A-Za-z])\w{8,}"
     r"|0[xX][0-9a-fA-F]+|\b[0-9a-fA-F]*[0-9][0-9a-fA-F]{5,}\b|[0-9]+(?:[.,:][0-9]+)*"
+)
+_VARYING = re.compile(
+    r"\b\w[\w.+'-]*@[\w.-]+|(?<![:/])/(?!/)\S*|'[^']*'|\"[^\"]*\"|`[^`]*`|" + _NUMBERS.pattern
 )
 """The variable parts of an error message: email addresses, paths, quoted strings, ids and numbers.
 
@@ -77,8 +78,13 @@ class DeadLetterRow(NamedTuple):
     fingerprint: str
     error: str
     location: str = ""
+    message: str = ""
+    """The fingerprint of its error's text. It begins with that of the group."""
     run_id: bytes | None = None
     run_type: str = ""
+
+    def is_in(self, fingerprint: str) -> bool:
+        return fingerprint in (self.fingerprint, self.message)
 
 
 def _root_causes(queue_type: ReadyQueue) -> int:
@@ -92,7 +98,7 @@ class DeadLetterScanner:
         self._state = state
         self._workflows = workflow_rows(store)
         # Only the disk thread touches it.
-        self._fingerprints: dict[tuple[int, str, str], tuple[str, str, str]] = {}
+        self._fingerprints: dict[tuple[int, str, str], tuple[str, str, str, str]] = {}
 
     def queue_types(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
         return list(self._state.find_queue_types(scope.queue, scope.task_type))
@@ -209,16 +215,17 @@ class DeadLetterScanner:
         for (_, task_id), value in zip(index, values, strict=True):
             record = None if value is None else unpack_ended(value)
             if record is not None and record.state == DEAD_LETTER:
-                rows.append(self._row(task_id, record))
+                rows.append(self.row_of(task_id, record))
         return rows
 
-    def _row(self, task_id: bytes, record: EndedRecord) -> DeadLetterRow:
+    def row_of(self, task_id: bytes, record: EndedRecord) -> DeadLetterRow:
+        """Runs on the disk thread."""
         place = (record.seq, task_id, record.queue_type, record.ended_ms)
         if record.cause_id:
             return DeadLetterRow(*place, "", "")
         reason = without_ciphertext(without_left_work(record.reason))
         details = self._fingerprint(record.queue_type, reason, without_ciphertext(self._last_error(record)))
-        run = find_run(self._workflows, record.member)
+        run = self._workflows.run_of(record.member)
         if run is None:
             return DeadLetterRow(*place, *details)
         return DeadLetterRow(*place, *details, run.task_id, self._type_of(run.task_id))
@@ -237,8 +244,8 @@ class DeadLetterScanner:
         value = self._store.get(Table.ATTEMPT, key) if record.token else None
         return "" if value is None else unpack_attempt(value).error
 
-    def _fingerprint(self, queue_type: int, reason: str, last_error: str) -> tuple[str, str, str]:
-        """Return (fingerprint, one-line error, location)."""
+    def _fingerprint(self, queue_type: int, reason: str, last_error: str) -> tuple[str, str, str, str]:
+        """Return (fingerprint, one-line error, location, fingerprint of the message)."""
         location = error_location(last_error)
         known = self._fingerprints.get((queue_type, reason, location))
         if known is None:
@@ -246,7 +253,9 @@ class DeadLetterScanner:
                 self._fingerprints.clear()
             error = summary_line(reason.partition(_LAST_TIME)[2] or reason)
             shown = shorten(complete_reason(error, last_error), ERROR_CHARS_MAX)
-            known = (fingerprint_of(queue_type, error[:ERROR_CHARS_MAX], location), shown, location)
+            group = fingerprint_of(queue_type, error[:ERROR_CHARS_MAX], location)
+            message = blake2b(_NUMBERS.sub("#", error).encode(), digest_size=4).hexdigest()
+            known = (group, shown, location, group + message)
             self._fingerprints[queue_type, reason, location] = known
         return known
 
@@ -268,6 +277,8 @@ FULL_SCAN_ROWS_MAX = 5_000_000
 DISTINCT_MAX = 10_000
 """Groups tracked per scan. Rows of further groups only count as scanned."""
 GROUPS_SHOWN_MAX = 200
+MESSAGES_MAX, MESSAGES_SHOWN_MAX = 20, 5
+"""The messages that are counted for each group, and those that are reported."""
 CACHE_TTL_FACTOR = 20
 CACHE_ENTRIES_MAX = 100
 """Distinct requests whose replies are cached."""
@@ -280,11 +291,12 @@ CallLater = Callable[[float, Callable[[], None]], object]
 
 
 class _Group:
-    __slots__ = ("count", "first_ms", "last_ms", "row")
+    __slots__ = ("count", "first_ms", "last_ms", "messages", "row")
 
     def __init__(self, row: DeadLetterRow) -> None:
         self.row = row
         self.count = 0
+        self.messages: dict[str, GroupMessage] = {}
         self.first_ms = self.last_ms = row.ended_ms
 
 
@@ -469,6 +481,9 @@ class _GroupBuilder:
                     continue
                 group = groups[row.fingerprint] = _Group(row)
             group.count += 1
+            if row.message in group.messages or len(group.messages) < MESSAGES_MAX:
+                message = group.messages.get(row.message) or GroupMessage(row.message, row.error, 0)
+                group.messages[row.message] = message._replace(tasks=message.tasks + 1)
             group.first_ms = min(group.first_ms, row.ended_ms)
             group.last_ms = max(group.last_ms, row.ended_ms)
 
@@ -485,6 +500,7 @@ class _GroupBuilder:
 
 def _group_view(group: _Group, queue_type: ReadyQueue) -> DeadLetterGroup:
     row = group.row
+    messages = sorted(group.messages.values(), key=lambda message: -message.tasks)[:MESSAGES_SHOWN_MAX]
     return DeadLetterGroup(
         row.fingerprint,
         queue_type.task_type,
@@ -497,16 +513,27 @@ def _group_view(group: _Group, queue_type: ReadyQueue) -> DeadLetterGroup:
         row.location,
         row.run_id,
         row.run_type,
+        tuple(messages) if len(messages) > 1 else (),
     )
 
 
 def _subtract(reply: DeadLetters, fingerprint: str, tasks: int) -> DeadLetters:
     """Subtract tasks from a group, dropping the group if it becomes empty."""
     groups = (
-        group._replace(tasks=group.tasks - tasks) if group.fingerprint == fingerprint else group
+        _without(group, fingerprint, tasks) if fingerprint.startswith(group.fingerprint) else group
         for group in reply.groups
     )
     return reply._replace(groups=tuple(group for group in groups if group.tasks > 0))
+
+
+def _without(group: DeadLetterGroup, fingerprint: str, tasks: int) -> DeadLetterGroup:
+    messages = [
+        one._replace(tasks=one.tasks - tasks) if one.fingerprint == fingerprint else one
+        for one in group.messages
+    ]
+    left = tuple(one for one in messages if one.tasks > 0)
+    error = left[0].error if 0 < len(left) < len(messages) else group.error
+    return group._replace(tasks=group.tasks - tasks, error=error, messages=left)
 
 
 SEARCHED_ROWS_MAX = 20_000
@@ -557,10 +584,11 @@ class DeadLetterReader:
                 done(reply)
                 return
             assert isinstance(reply, DeadLetters), "unexpected reply to GroupDeadLetters"
-            group = next((one for one in reply.groups if one.fingerprint == fingerprint), None)
+            group = next((one for one in reply.groups if fingerprint.startswith(one.fingerprint)), None)
             # A group has one type and queue, which narrows the scan.
             within = scope if group is None else GroupDeadLetters(group.task_type, group.queue)
-            total = 0 if group is None else group.tasks
+            parts: list[DeadLetterGroup | GroupMessage] = [] if group is None else [group, *group.messages]
+            total = sum(one.tasks for one in parts if one.fingerprint == fingerprint)
             self._search(
                 peer,
                 within,
@@ -595,7 +623,7 @@ class DeadLetterReader:
                 done(rows)
                 return False
             scanned += len(rows)
-            found.extend((row.seq, row.task_id) for row in rows if row.fingerprint == fingerprint)
+            found.extend((row.seq, row.task_id) for row in rows if row.is_in(fingerprint))
             is_exhausted = len(rows) < STEP_ROWS
             if len(found) > limit:
                 done((found[:limit], found[limit - 1][0], total))

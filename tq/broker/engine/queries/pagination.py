@@ -21,9 +21,9 @@ from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
-from tq.limits import TEXT_CHARS_MAX
 from tq.messages import ListTasks
-from tq.task import IN_PROGRESS, PENDING, TaskView
+from tq.model.limits import TEXT_CHARS_MAX
+from tq.model.task import IN_PROGRESS, PENDING, TaskView
 
 SEQ_MAX = 2**63
 STATES = tuple(INDEX_CLASS)
@@ -263,4 +263,4 @@ class PageBudget:
 
 def variable_size(view: TaskView) -> int:
     """Return the approximate size of the view's result and errors."""
-    return len(view.result or b"") + sum(len(attempt.error) for attempt in view.attempts)
+    return len(view.result or view.exception) + sum(len(attempt.error) for attempt in view.attempts)

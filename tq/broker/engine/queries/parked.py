@@ -9,27 +9,11 @@ from itertools import islice
 from tq.broker.engine.queries.pagination import SEQ_MAX, IndexPage
 from tq.broker.machine.parked_tasks import ListedTasks
 from tq.broker.machine.state import MachineState
-from tq.errors import BadRequest
 from tq.messages import ListTasks
 
-_EXCLUDED = {
-    "state": "status",
-    "offset": "offset",
-    "worker_id": "worker_id",
-    "fingerprint": "fingerprint",
-    "top_level": "top_level",
-    "awaited_signal": "awaited_signal",
-}
-"""The fields that cannot be combined with `parked`, and the names by which users know them."""
 
-
-def page_of_parked(
-    state: MachineState, request: ListTasks, indexes: Sequence[ListedTasks]
-) -> IndexPage | BadRequest:
+def page_of_parked(state: MachineState, request: ListTasks, indexes: Sequence[ListedTasks]) -> IndexPage:
     """This takes a step for each queue type that has a parked task."""
-    for field, name in _EXCLUDED.items():
-        if getattr(request, field):
-            return BadRequest(f"{name}: cannot be combined with parked; filter by type or queue")
     scans, total = [], 0
     for index in indexes:
         for number, listed in index.listed.items():

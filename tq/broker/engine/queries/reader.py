@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import DeclaredParameters, PageArguments
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error, as_reply
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
-from tq.broker.engine.queries.filters import FilteredSearch
-from tq.broker.engine.queries.pagination import IndexPage, PageBudget, PageSearch
+from tq.broker.engine.queries.pagination import STATES, IndexPage, PageBudget, PageSearch
 from tq.broker.engine.queries.parked import page_of_parked
+from tq.broker.engine.queries.scan import Found, Query, Scanner
 from tq.broker.engine.queries.views import (
     PageViews,
     ViewReader,
@@ -33,10 +33,11 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.waiters import WaitCallback, Waiters
 from tq.broker.storage.store import Store
-from tq.errors import TaskNotFound, TqError
-from tq.ids import to_text
-from tq.messages import GetTask, GroupDeadLetters, ListTasks, TaskPage, Watch, Watching
-from tq.task import COMPLETED, TaskView
+from tq.errors import BadRequest, TaskNotFound, TqError
+from tq.messages import GetTask, GroupDeadLetters, ListTasks, TaskFilter, TaskPage, Watch, Watching
+from tq.messages.filters import filter_of
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED, DEAD_LETTER, TaskView
 
 JOB_ATTEMPTS_MAX = 500
 """A page continues in another job after this many repeated attempts. Each is stored with its logs."""
@@ -52,16 +53,21 @@ class TaskReader(Component):
         waiters: Waiters,
         registry: WorkerRegistry,
         dead_letters: DeadLetterReader,
-        warm: Collection[bytes],
+        scanner: Scanner,
     ) -> None:
-        """warm: the ids of the tasks that are in a warm wait."""
-        self._warm = warm
+        self._scanner = scanner
+        self._warm = scanner.warm
         self.dead_letters = dead_letters
         self._store = store
         self._reads = reads
         self._machine = machine
         self._state = machine.state
-        self._views = ViewReader(store, machine.state.queue_types_by_number, count=reads.count_bytes)
+        self._views = ViewReader(
+            store,
+            machine.state.queue_types_by_number,
+            count=reads.count_bytes,
+            sessions=machine.state.sessions,
+        )
         self._waiters = waiters
         self._registry = registry
         self._long_polls = LongPolls(loop, waiters, machine.state.live_tasks, self._get_now)
@@ -190,9 +196,10 @@ class TaskReader(Component):
     # ------------------------------------------------------------ lists
 
     def page(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
-        is_filtered = request.top_level or request.awaited_signal
-        if request.fingerprint and not (is_filtered or request.parked):
-            self._page_of_group(peer, request, on_reply)
+        try:
+            wanted = filter_of(request)
+        except BadRequest as error:
+            on_reply(error)
             return
 
         def found(page: IndexPage | Exception) -> None:
@@ -201,12 +208,35 @@ class TaskReader(Component):
             else:
                 self._reply_with_page(peer, request, page, on_reply)
 
-        if request.parked:
-            found(page_of_parked(self._state, request, (self._state.parked, self._state.exhausted)))
-        elif is_filtered:
-            FilteredSearch(self._store, self._reads, self._state, request, self._warm).run(found, peer)
-        else:
+        is_simple = request.where is None and not request.worker_id
+        if request.where is None and wanted.has_only():
             PageSearch(self._store, self._reads, self._state, request).run(found, peer)
+        elif request.offset:
+            on_reply(BadRequest("offset: goes only with a status, a type and a queue; page by cursor"))
+        elif is_simple and wanted.has_only("parked") and not wanted.state:
+            found(page_of_parked(self._state, request, (self._state.parked, self._state.exhausted)))
+        elif is_simple and wanted.has_only("fingerprint") and wanted.state in (0, DEAD_LETTER):
+            self._page_of_group(peer, request, on_reply)
+        else:
+            self._page_of_scan(peer, request, wanted, on_reply)
+
+    def _page_of_scan(
+        self, peer: Peer, request: ListTasks, wanted: TaskFilter, on_reply: ReplyCallback
+    ) -> None:
+        """The total counts only the matches that the scan saw."""
+
+        def on_found(found: Found | TqError) -> None:
+            if isinstance(found, TqError):
+                on_reply(found)
+                return
+            rows = found.rows[: request.limit]
+            cursor = rows[-1][0] if len(rows) < len(found.rows) else found.next_cursor
+            is_partial = bool(request.cursor or found.next_cursor)
+            page = IndexPage(rows, cursor, len(found.rows), is_partial)
+            self._reply_with_page(peer, request, page, on_reply, found.unreadable)
+
+        query = Query(wanted, STATES, request.cursor, request.oldest_first, worker_id=request.worker_id)
+        self._scanner.select(query, request.limit + 1, on_found, may_exceed=True)
 
     def _page_of_group(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
         def found(result: GroupPage | TqError) -> None:
@@ -220,11 +250,11 @@ class TaskReader(Component):
         self.dead_letters.page(peer, chosen, request.fingerprint, limit=limit, cursor=cursor, done=found)
 
     def _reply_with_page(
-        self, peer: Peer, request: ListTasks, page: IndexPage, on_reply: ReplyCallback
+        self, peer: Peer, request: ListTasks, page: IndexPage, on_reply: ReplyCallback, unreadable: int = 0
     ) -> None:
         rows, with_result = page.rows, request.with_result
         empty = TaskPage(
-            (), page.total, request.limit, request.offset, page.next_cursor, page.is_total_partial
+            (), page.total, request.limit, request.offset, page.next_cursor, page.is_total_partial, unreadable
         )
         tasks = self._state.live_tasks
         seen = PageViews(self._machine, self._warm)

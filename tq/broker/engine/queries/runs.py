@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from functools import partial
 
+from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.machine.records import Member
-from tq.broker.machine.workflows.rows import Owner, WorkflowRows
+from tq.broker.machine.workflows.rows import Composite, Owner, WorkflowRows, is_being_deleted, owner_key
 from tq.broker.storage.store import Store
-from tq.broker.tables import KV_TABLE
+from tq.broker.tables import KV_TABLE, Table
+from tq.model.task import COMPLETED
+
+MEASURED_TASKS_MAX = 500
+"""The tasks of one run that are read to measure it: a few milliseconds."""
 
 
 def workflow_rows(store: Store) -> WorkflowRows:
@@ -15,14 +20,32 @@ def workflow_rows(store: Store) -> WorkflowRows:
     return WorkflowRows(partial(store.get, KV_TABLE))
 
 
-def find_run(rows: WorkflowRows, member: Member | None) -> Owner | None:
-    """Return None for a task without a parent. It takes two look-ups at any depth."""
-    if member is None or not member.parent_seq:
-        return None
-    parent = rows.owner(member.parent_seq)
-    return parent if parent.origin_seq == parent.seq else rows.owner(parent.origin_seq)
-
-
 def find_run_id(rows: WorkflowRows, member: Member | None) -> bytes | None:
-    run = find_run(rows, member)
+    run = rows.run_of(member)
     return None if run is None else run.task_id
+
+
+def measure_run(store: Store, run: Owner) -> tuple[int, int]:
+    """Count a run's tasks, and those that have not completed. Beyond a bound, take the owners' counts."""
+    rows, owners = workflow_rows(store), [run]
+    tasks, incomplete = 1, int(not _has_completed(store, run.task_id))
+    while owners:
+        owner = owners.pop()
+        is_changing = is_being_deleted(owner) or (not isinstance(owner, Composite) and owner.is_discarding)
+        if is_changing or tasks + owner.members > MEASURED_TASKS_MAX:
+            total, done = (owner.total, owner.done) if isinstance(owner, Composite) else (owner.members, 0)
+            tasks += total
+            incomplete += total - done
+            continue
+        for position in range(owner.members):
+            child = rows.child(owner.seq, position)
+            tasks += 1
+            incomplete += not _has_completed(store, child.task_id)
+            if rows.read(owner_key(child.seq)) is not None:
+                owners.append(rows.owner(child.seq))
+    return tasks, incomplete
+
+
+def _has_completed(store: Store, task_id: bytes) -> bool:
+    value = store.get(Table.ENDED, task_id)
+    return value is not None and unpack_ended(value).state == COMPLETED

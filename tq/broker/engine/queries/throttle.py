@@ -17,6 +17,8 @@ PAUSE_FACTOR_MAX = 19
 """On a busy broker, searches get at most 5 % of the time."""
 BUSY_CHANGES_PER_SECOND = 1_000
 """Task state changes at which the pause is longest. Below this it is proportional."""
+PAUSE_FACTOR_MIN = 4
+"""While tasks are being sent, searches and bulk changes get at most a fifth, so that most sends meet none."""
 PAUSE_SECONDS_MAX = 2.0
 
 Result = TypeVar("Result")
@@ -30,20 +32,27 @@ class ReadThrottle:
         self._lock = asyncio.Lock()
         self._spent_ns = 0
         self._changes = self._earlier_changes = 0
+        self._sends = self._earlier_sends = 0
 
-    def count_changes(self, changes: int) -> None:
-        """Count tasks that a log entry submitted, leased or finished."""
+    def count_changes(self, changes: int, sends: int = 0) -> None:
+        """Count tasks that a log entry submitted, leased or finished. sends: those that it submitted."""
+        self._sends += sends
         self._changes += changes
 
     def sample(self) -> None:
         """Call about once a second."""
         self._earlier_changes, self._changes = self._changes, 0
+        self._earlier_sends, self._sends = self._sends, 0
+
+    @property
+    def least_factor(self) -> int:
+        return PAUSE_FACTOR_MIN if self._sends or self._earlier_sends else 0
 
     @property
     def pause_s(self) -> float:
         """The pause that the reads since the last one have earned."""
         load = min(max(self._changes, self._earlier_changes) / BUSY_CHANGES_PER_SECOND, 1)
-        return min(self._spent_ns / 1e9 * PAUSE_FACTOR_MAX * load, PAUSE_SECONDS_MAX)
+        return min(self._spent_ns / 1e9 * max(PAUSE_FACTOR_MAX * load, self.least_factor), PAUSE_SECONDS_MAX)
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:

@@ -14,7 +14,7 @@ from tq.json_views.values import cause_name
 from tq.json_views.workflows import STEP_KINDS, STEP_STATUSES
 from tq.messages import TimelineEvent
 from tq.messages.workflows import COMPENSATION, DONE, SIGNAL, SLEEP, STEP, TIMED_OUT, WAITING
-from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED, STATUS_OF_STATE, Attempt, Cause, TaskView
+from tq.model.task import BLOCKED, PENDING, RETRYING, SCHEDULED, STATUS_OF_STATE, Attempt, Cause, TaskView
 
 _WAKING_KINDS = ("sleep", "call", "signal")
 _WAIT_OF_STATE = {SCHEDULED: "scheduled", RETRYING: "backoff", BLOCKED: "blocked"}

@@ -20,11 +20,11 @@ from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.storage.store import Store
 from tq.broker.tables import KV_TABLE, Table
 from tq.errors import TaskNotFound
-from tq.ids import to_text
-from tq.limits import TIMELINE_RECORDS_MAX, TIMELINE_STEPS_MAX
 from tq.messages import GetTimeline, Timeline
 from tq.messages.workflows import COMPENSATION, TASK, WAITING
-from tq.task import TaskView
+from tq.model.ids import to_text
+from tq.model.limits import TIMELINE_RECORDS_MAX, TIMELINE_STEPS_MAX
+from tq.model.task import TaskView
 
 
 class TimelineReader(Component):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from itertools import islice
 from typing import Any
 
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
+from tq.broker.engine.queries.activity import ended_activity, live_activity
 from tq.broker.engine.queries.chain_results import is_packed_chain_result
 from tq.broker.engine.queries.error_text import complete_reason
 from tq.broker.engine.queries.runs import find_run_id, workflow_rows
@@ -17,12 +18,15 @@ from tq.broker.machine.parking import parking_of
 from tq.broker.machine.progress import read_progress
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
+from tq.broker.machine.sessions import Session
+from tq.broker.machine.workflows.saved_exceptions import saved_exception
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.messages.workflows import TASK
-from tq.retry import DEFAULT_RETRY
-from tq.task import (
+from tq.model.options import VIEW_OPTIONS
+from tq.model.retry import DEFAULT_RETRY
+from tq.model.task import (
     ATTEMPTS_SHOWN_MAX,
     COMPLETED,
     DEAD_LETTER,
@@ -34,7 +38,6 @@ from tq.task import (
     Counters,
     TaskView,
 )
-from tq.task_options import VIEW_OPTIONS
 
 _STORED_OPTIONS = tuple(option.field for option in VIEW_OPTIONS if option.field in TaskExtras.__slots__)
 
@@ -54,7 +57,9 @@ def live_view(
     machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None, *, is_warm: bool = False
 ) -> TaskView:
     """Build the in-memory part of a view, on the loop. `ViewReader.complete` adds the stored part."""
-    return _with_rows(machine, task, _view(task, machine.wait_reason(task, is_warm=is_warm), progress))
+    view = _with_rows(machine, task, _view(task, machine.wait_reason(task, is_warm=is_warm), progress))
+    activity = live_activity(machine.state.workflows.stored, task, is_warm=is_warm)
+    return view._replace(activity=activity) if activity else view
 
 
 def purged_view(task: LiveTask) -> TaskView:
@@ -151,10 +156,13 @@ class ViewReader:
         *,
         count: Callable[[int], None],
         lists_attempts: bool = True,
+        sessions: Mapping[bytes, Session] | None = None,
     ) -> None:
         """count: receives the size of every result and payload read.
         lists_attempts: if not, only a task's last past attempt is read, for its error.
+        sessions: the machine's, to tell whether a cancelled task still runs.
         """
+        self._sessions = {} if sessions is None else sessions
         self._lists_attempts = lists_attempts
         self._count = count
         self._store = store
@@ -207,6 +215,11 @@ class ViewReader:
             view = view._replace(run_id=find_run_id(self._workflows, member))
         if record.state == DEAD_LETTER:
             view = self._with_cause(view, record)
+            if with_result and (exception := saved_exception(self._workflows, self._find_ended, record)):
+                self._count(len(exception))
+                view = view._replace(exception=exception)
+        elif activity := ended_activity(self._sessions, task_id, record):
+            view = view._replace(activity=activity)
         return self._with_body(view, record.seq, member, with_payload=with_payload) if whole else view
 
     def _with_cause(self, view: TaskView, record: EndedRecord) -> TaskView:
@@ -221,10 +234,13 @@ class ViewReader:
             cause_id=record.cause_id or None,
         )
 
+    def _find_ended(self, task_id: bytes) -> EndedRecord | None:
+        value = self._store.get(Table.ENDED, task_id)
+        return None if value is None else unpack_ended(value)
+
     def _last_error(self, task_id: bytes) -> str:
         """Return an empty string unless the task is a dead letter."""
-        value = self._store.get(Table.ENDED, task_id)
-        record = None if value is None else unpack_ended(value)
+        record = self._find_ended(task_id)
         past = self._last_attempt(record.seq) if record is not None and record.state == DEAD_LETTER else ()
         return past[-1].error if past else ""
 
@@ -251,7 +267,7 @@ class ViewReader:
         key = keys.seq_key(seq)
         payload = self._store.get(Table.PAYLOAD, key) or b""
         if member is not None:
-            payload = delivered_payload(member, payload, self._result)
+            payload = delivered_payload(view.task_id, member, payload, self._result)
         self._count(len(payload))
         return view._replace(
             metadata=unpack_metadata(self._store.get(Table.EXTRA, key)),

@@ -25,7 +25,7 @@ from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import BrokerUnavailable
 from tq.messages import GetTask, TaskEnded, Watching
-from tq.task import TaskView
+from tq.model.task import TaskView
 
 
 class _Poll(NamedTuple):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from tq.broker.engine.queries.error_text import summary_line
 from tq.broker.machine.effects import ApplyResult
 from tq.messages.flow import KEYS_SHOWN_MAX
-from tq.task import Cause
+from tq.model.task import Cause
 
 
 class BreakerErrors:

@@ -21,7 +21,7 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, BackendSamples, Histogram, Labels
-from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE, Cause
+from tq.model.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE, Cause
 
 SUBMITTED = "submitted"
 SLOW_MS = 10_000

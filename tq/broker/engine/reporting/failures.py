@@ -20,9 +20,9 @@ from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
-from tq.limits import FAILURES_MAX, RELEASES_MAX
 from tq.messages import Failure, Failures
-from tq.task import DEAD_LETTER, Cause
+from tq.model.limits import FAILURES_MAX, RELEASES_MAX
+from tq.model.task import DEAD_LETTER, Cause
 
 NO_ATTEMPT = -1
 """The cause reported for a task whose dependency failed."""

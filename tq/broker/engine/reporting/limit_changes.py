@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.engine.component import Component
 from tq.broker.machine.flow.keys import Size
 from tq.broker.machine.state import MachineState
-from tq.parsing import format_rate
+from tq.model.parsing import format_rate
 from tq.telemetry.logs import Logger
 
 REMEMBERED_MAX = 1_000

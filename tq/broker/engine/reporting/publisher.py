@@ -11,10 +11,10 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
-from tq.ids import to_text
 from tq.json_views.stats import STATS, latest_minute
 from tq.messages import Series, Stats
-from tq.task import COMPLETED, IN_PROGRESS, STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED, IN_PROGRESS, STATUS_OF_STATE
 
 REGISTERED, DISCONNECTED, CAPACITY, DRAINING, GONE, LOST = (
     "registered",

@@ -19,7 +19,7 @@ from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.worker_list import SessionRow, list_workers
 from tq.messages import Queues, QueueStats, QueueView, RunningTask, Stats, TypeStats, Workers, WorkerView
 from tq.messages.flow import BROKEN, PAUSED
-from tq.task import (
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,

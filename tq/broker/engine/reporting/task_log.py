@@ -17,8 +17,8 @@ from tq.broker.machine.sessions import Session
 from tq.clock import Clock
 from tq.json_views import cause_name
 from tq.messages.workflows import TASK
-from tq.task import COMPLETED, DEAD_LETTER, Attempt, Cause
-from tq.telemetry.logs import Logger, LogThrottle
+from tq.model.task import COMPLETED, DEAD_LETTER, Attempt, Cause
+from tq.telemetry.logs import Logger, LogThrottle, ThrottledLevel
 
 _INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
 """Intentional outcomes, which are not logged."""
@@ -29,6 +29,7 @@ _WORKER_MESSAGES = {
     "gone": "shut down",
     "lost": "was lost; requeuing its tasks",
 }
+_WORKER_LEVELS: dict[str, ThrottledLevel] = {LOST: "error", DISCONNECTED: "warning"}
 
 
 class TaskLogger:
@@ -67,11 +68,9 @@ class TaskLogger:
             "tasks": len(session.held),
         }
         text = f"worker {session.worker_id} {_WORKER_MESSAGES[change]}"
-        if change == LOST:
-            if self._limiter.allows("error", event, session.host):
-                self._log.error(event, text, **fields)
-        elif self._limiter.allows("warning", event, session.host):
-            (self._log.warning if change == DISCONNECTED else self._log.info)(event, text, **fields)
+        level = _WORKER_LEVELS.get(change, "info")
+        if self._log.is_enabled(level) and self._limiter.allows(level, event, session.host):
+            self._log.emit(level, event, text, fields)
 
     def flush_suppressed(self) -> None:
         """Report how many lines were rate-limited. Call about once a second."""

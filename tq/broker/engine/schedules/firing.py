@@ -8,8 +8,10 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import TypeAlias
 
-from tq.broker.engine.commit.proposer import Proposer
+from tq.broker.backend import ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.limits.depth_limits import Counts, DepthLimits
+from tq.broker.engine.limits.headroom import Claim, Headroom, tenant_of
 from tq.broker.engine.schedules.planning import next_due_ms, plan_runs, run_bytes, run_counts
 from tq.broker.engine.ticker import Ticker
 from tq.broker.machine.commands import FireSchedule, RemoveSchedule
@@ -44,6 +46,7 @@ class ScheduleTimers:
         proposer: Proposer,
         now_ms: Callable[[], int],
         limits: DepthLimits,
+        headroom: Headroom,
         is_disk_low: Callable[[], bool],
     ) -> None:
         """Runs are postponed while their queue or the broker is full, or disk space is below the reserve."""
@@ -51,6 +54,9 @@ class ScheduleTimers:
         self._proposer = proposer
         self._now_ms = now_ms
         self._limits = limits
+        self._headroom = headroom
+        self._in_headroom: dict[str, ReplyCallback] = {}
+        """By schedule, what tells the headroom that its run has been answered."""
         self._is_disk_low = is_disk_low
         self._heap: list[_Timer] = []
         self._is_active = False
@@ -115,6 +121,7 @@ class ScheduleTimers:
         def on_applied(name: str, reply: Reply | TqError) -> None:
             command = commands.pop(name)
             self._limits.release(reserved.pop(name))
+            self._in_headroom.pop(name, ignore_reply)(reply)
             if isinstance(reply, Changed):
                 self.submitted += reply.done
                 self.skipped += reply.skipped
@@ -140,10 +147,24 @@ class ScheduleTimers:
             _log.error("schedule_failed", f"this node cannot fire a schedule: {error.text}", schedule=name)
             at_ms = now_ms + UNREADABLE_RETRY_MS
         if at_ms <= now_ms:
-            counts = run_counts(schedule.spec)
-            if not self._is_disk_low() and not self._limits.refuse(counts):
-                room = min(self._limits.room(queue) // count for queue, count in counts.items())
-                return plan_runs(schedule, at_ms, now_ms, room)
+            if not self._is_disk_low() and (command := self._admit(schedule, at_ms, now_ms)):
+                return command
             at_ms = now_ms + RETRY_MS
         heappush(self._heap, (at_ms, name, schedule.revision))
         return None
+
+    def _admit(self, schedule: Schedule, first_ms: int, now_ms: int) -> FireSchedule | None:
+        """Plan the runs that fit. The headroom of a full broker takes one at a time."""
+        spec, counts = schedule.spec, run_counts(schedule.spec)
+        refusal = self._limits.refuse(counts)
+        if refusal is None:
+            room = min(self._limits.room(queue) // count for queue, count in counts.items())
+            return plan_runs(schedule, first_ms, now_ms, room)
+        command = plan_runs(schedule, first_ms, now_ms, 1)
+        claim = Claim(tenant_of([node.task for node in spec.workflow] or [spec.task]), run_size(spec))
+        claims = {run_id: claim for _, run_id, _ in command.runs}
+        admitted = self._headroom.admit(refusal, counts, claims, ignore_reply)
+        if isinstance(admitted, TqError):
+            return None
+        self._in_headroom.setdefault(spec.name, admitted)
+        return command

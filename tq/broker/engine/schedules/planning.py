@@ -7,11 +7,11 @@ from collections import Counter
 from tq.broker.engine.limits.depth_limits import BROKER
 from tq.broker.machine.commands import FireSchedule
 from tq.broker.machine.schedules import Schedule, run_size
-from tq.limits import SCHEDULE_BACKLOG_MAX
 from tq.messages import ScheduleSpec
+from tq.model.limits import SCHEDULE_BACKLOG_MAX
 from tq.schedules.rules import declared_run_id, named_run_id, timing_of
 from tq.schedules.timing import Cron, Interval
-from tq.workflow import node_bytes
+from tq.workflows.tree import node_bytes
 
 LATE_MS = 60_000
 """With `missed="skip"`, a run expires this long after its due time, or at the next one if that is sooner."""

@@ -11,6 +11,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
 from tq.broker.engine.limits.depth_limits import DepthLimits
+from tq.broker.engine.limits.headroom import Headroom
 from tq.broker.engine.schedules.change_log import ChangeLog
 from tq.broker.engine.schedules.declarations import Declarations
 from tq.broker.engine.schedules.firing import ScheduleTimers
@@ -52,6 +53,7 @@ class ScheduleService(Component):
         proposer: Proposer,
         now_ms: Callable[[], int],
         limits: DepthLimits,
+        headroom: Headroom,
         is_disk_low: Callable[[], bool],
         log: Logger,
         expects_workers: Callable[[], bool],
@@ -60,7 +62,7 @@ class ScheduleService(Component):
         self._table = machine.schedules
         self._proposer = proposer
         self._limits = limits
-        self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, limits, is_disk_low)
+        self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, limits, headroom, is_disk_low)
         self._changes = ChangeLog(now_ms, log)
         self._declarations = Declarations(
             machine, proposer, now_ms, self._check, self._changes, expects_workers

@@ -16,6 +16,7 @@ from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
 from tq.broker.engine.limits.allowances import SendAllowances
 from tq.broker.engine.limits.depth_limits import BROKER, DepthLimits
+from tq.broker.engine.limits.headroom import Claim, Headroom, tenant_of
 from tq.broker.machine.commands import CancelTask
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
@@ -45,12 +46,14 @@ class WorkflowAdmission(Component):
         proposer: Proposer,
         limits: DepthLimits,
         sends: SendAllowances,
+        headroom: Headroom,
         now_ms: Callable[[], int],
     ) -> None:
         self._state = state
         self._proposer = proposer
         self._limits = limits
         self._sends = sends
+        self._headroom = headroom
         self._now_ms = now_ms
         self._incomplete: dict[bytes, _Incomplete] = {}
         self._allowances: Counter[tuple[int, str]] = Counter()
@@ -67,7 +70,13 @@ class WorkflowAdmission(Component):
         earlier = self._incomplete.get(workflow_id) or _Incomplete()
         wanted = counts | earlier.reserved | Counter(dict(request.queue_counts))
         wanted[BROKER] = request.total - request.offset
-        if refusal := self._refuse(request, wanted - earlier.reserved, earlier.received + wanted):
+        new = wanted - earlier.reserved
+        refusal = self._refuse(request, new, earlier.received + wanted)
+        if refusal and new[BROKER]:
+            claim = Claim(tenant_of(node.task for node in request.nodes), new[BROKER])
+            admitted = self._headroom.admit(refusal, new, {workflow_id: claim}, on_reply)
+            refusal, on_reply = (admitted, on_reply) if isinstance(admitted, TqError) else (None, admitted)
+        if refusal:
             if refusal.outcome is Outcome.REJECTED and workflow_id in self._incomplete:
                 self._forget(workflow_id)
                 self._proposer.add(CancelTask(workflow_id, False), ignore_reply)

@@ -16,10 +16,10 @@ from tq.broker.machine.workflows.rows import NO_STEP, WorkflowRows
 from tq.broker.sessions.registry import stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable
-from tq.ids import to_text
-from tq.limits import WAITING_CALLERS_MAX
 from tq.messages.answers import NO_REPLY, UNANSWERED, Answer, ReadAnswer
-from tq.task import STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.limits import WAITING_CALLERS_MAX
+from tq.model.task import STATUS_OF_STATE
 
 FULL_RETRY_MS = 500
 

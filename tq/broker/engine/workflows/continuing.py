@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Durable
 from tq.messages import SettleItem
-from tq.task import Cause
+from tq.model.task import Cause
 
 
 def any_continues(state: MachineState, items: Iterable[SettleItem]) -> bool:

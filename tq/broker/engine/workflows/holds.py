@@ -23,7 +23,7 @@ from tq.broker.machine.workflows.owners import find_leased
 from tq.errors import BadRequest, TqError
 from tq.messages import HoldWait, Reply, Step
 from tq.messages.workflows import SIGNAL, SLEEP, WAITING
-from tq.task import IN_PROGRESS
+from tq.model.task import IN_PROGRESS
 
 EARLY_TIMER_SECONDS = 0.001
 """The loop's timers can be early. A deadline is then checked again after this time."""

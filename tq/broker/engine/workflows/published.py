@@ -15,9 +15,9 @@ from tq.broker.machine.workflows.rows import published_key
 from tq.broker.sessions.registry import stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable, TaskNotFound, TqError
-from tq.ids import to_text
-from tq.limits import WAITING_READERS_MAX
 from tq.messages import PublishedValue, PublishedValues, PublishValues, ReadPublished, Reply
+from tq.model.ids import to_text
+from tq.model.limits import WAITING_READERS_MAX
 
 FULL_RETRY_MS = 500
 TASKS_PER_WRITE = 10

@@ -14,7 +14,7 @@ from tq.broker.machine.workflows.rewind_plans import Steps, changed_error, plan_
 from tq.broker.machine.workflows.rows import Durable, owner_key
 from tq.errors import TqError
 from tq.messages import Retry
-from tq.task import CANCELLED, DEAD_LETTER
+from tq.model.task import CANCELLED, DEAD_LETTER
 
 SLICE_STEPS = 1_000
 """The steps that one iteration of the loop reads. The machine reads as many itself."""

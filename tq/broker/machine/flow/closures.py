@@ -10,7 +10,7 @@ from tq.broker.machine.old_data import PROBE_STEPS_VERSION
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.messages import Reopened
-from tq.task import PAUSE_ALL, BreakerSpec
+from tq.model.task import PAUSE_ALL, BreakerSpec
 
 BREAKER_IDLE_MS = 3_600_000
 """How long after its last failure and cooldown a breaker without tasks is forgotten."""

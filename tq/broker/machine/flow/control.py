@@ -19,12 +19,14 @@ from tq.broker.machine.flow.keys import (
     NO_CLOSURE,
     OVERRIDE_PREFIX,
     QUEUE,
+    RATE,
     RESIZABLE_ROLES,
     RESIZE_PREFIX,
     TYPE,
     Closure,
     Key,
     KeyId,
+    OverrideId,
     Reservation,
     Resize,
     Size,
@@ -37,8 +39,9 @@ from tq.broker.machine.old_data import KEPT_FLOW_SPEC_VERSION, SLICED_RESIZE_VER
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask, TaskExtras
 from tq.broker.machine.sorted_set import SortedSet
+from tq.broker.machine.versions import KEPT_TOKENS_VERSION, MERGED_OVERRIDE_VERSION
 from tq.broker.tables import Table
-from tq.task import COMPLETED, IN_PROGRESS, UNIT_COST, FlowSpec
+from tq.model.task import COMPLETED, IN_PROGRESS, UNIT_COST, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.state import MachineState
@@ -56,11 +59,13 @@ class FlowControl:
     key_ids: their ids in order.
     caps: by (scope, name). closed: the queues and task types that a pause or a closed cap holds.
     closed_ids: (name, key, role) of the paused and the tripped keys. closed_counts: by their label.
+    weights: those that are overridden. Each also has an entry in `overrides`.
     resizes: by the name of the limit.
     roots: by (queue type number, whether its tasks have fairness keys). ready: those with an eligible task.
     debounced: (queue type number, debounce key) -> the id of the task that collects the sends.
     reservations: how many keys have one.
     abandoned: by key, how many of its running attempts are abandoned.
+    fair_tasks: by queue, the live tasks that have a fairness key.
     changed: keys whose rows this entry must write.
     redeclared: by (role, name), the (task type, old size, new size) of a task's latest change of a limit.
     unfilled: the latest new key that looks like a template, and its task type. Both are for the broker's log.
@@ -76,11 +81,13 @@ class FlowControl:
         self.closed_counts: Counter[str] = Counter()
         self.key_ids: SortedSet[KeyId] = SortedSet()
         self.resizes: dict[str, Resize] = {}
-        self.overrides: dict[tuple[str, str], Size] = {}
+        self.overrides: dict[OverrideId, Size] = {}
+        self.weights: dict[OverrideId, int] = {}
         self.roots: dict[tuple[int, bool], tree.Root] = {}
         self.ready: dict[tree.Root, None] = {}
         self.debounced: dict[tuple[int, str], bytes] = {}
         self.timers: SortedSet[tuple[int, KeyId]] = SortedSet()
+        self.fair_tasks: Counter[str] = Counter()
         self.abandoned: Counter[KeyId] = Counter()
         self.changed: dict[KeyId, None] = {}
         self.redeclared: dict[tuple[str, str], tuple[str, Size, Size]] = {}
@@ -109,10 +116,16 @@ class FlowControl:
                     self.redeclared[key_id[:2]] = queue_type.task_type, key.declared, declared
                 key.declared = declared
                 self._resize(key)
+                if self.caps and key_id == (RATE, key_id[1], ""):
+                    self._share_burst(key_id[1])
+            elif is_first and self.overrides and key_id[0] == FAIRNESS:
+                self._resize_tenant(key)
             elif key.due_ms:
                 self._update(key)
             keys.append(key)
         extras.keys = tuple(keys)
+        if flow.fair_key:
+            self.fair_tasks[queue_type.queue] += 1
         if flow.more_rates or flow.rate_cost_permille != UNIT_COST:
             extras.costs = declared_costs(flow, len(keys))
         if flow.debounce_ms:
@@ -158,11 +171,8 @@ class FlowControl:
             if key.size.rate_count:
                 key.count_start(task.updated_ms, state.clock_ms, cost)
                 self.changed[key.id] = None
-            elif key.id[0] == FAIRNESS and key.waiting > 1:
-                key.turn = state.next_sequence()
-                self.changed[key.id] = None
-                for node in key.nodes.values():
-                    tree.refresh(node)
+            if key.id[0] == FAIRNESS and key.waiting > 1:
+                self._count_turn(key)
             elif key.closure is not None and key.closure.is_broken:
                 probed = key.closure._replace(
                     probe_token=state.index, is_probing=True, has_saved_failure=False
@@ -174,6 +184,18 @@ class FlowControl:
             self.dequeue(task)
             if extras.flow.debounce_ms:
                 self._end_debounce(task)
+
+    def _count_turn(self, key: Key) -> None:
+        """Send a fairness key to the back once it has had as many starts as its weight."""
+        self.changed[key.id] = None
+        if self.weights and key.served + 1 < self.weights.get((QUEUE, *key.id[1:]), 1):
+            key.served += 1
+            key.turn = key.turn or 1
+            return
+        key.served = 0
+        key.turn = self._state.next_sequence()
+        for node in key.nodes.values():
+            tree.refresh(node)
 
     def release(self, task: LiveTask, token: int) -> None:
         """Free the places of a lease. If it was a probe, another may follow, unless its outcome decides."""
@@ -222,6 +244,9 @@ class FlowControl:
             elif key.tasks:
                 continue
             self._update(key)
+        queue = task.policy.queue_type.queue
+        if flow.fair_key and (left := self.fair_tasks.pop(queue) - 1):
+            self.fair_tasks[queue] = left
         extras.keys = extras.costs = ()
         if task.state == COMPLETED and self._state.version < KEPT_FLOW_SPEC_VERSION:
             extras.flow = None
@@ -242,7 +267,7 @@ class FlowControl:
         flow = None if task.extras is None else task.extras.flow
         if flow is not None and (flow.rate_count or flow.breaker):
             return True
-        return bool(self.caps) and any(cap.size.rate_count for cap in self.caps_of(task.policy.queue_type))
+        return bool(self.overrides) and any(key.size.rate_count for key in self.keys_of(task))
 
     def caps_of(self, queue_type: ReadyQueue) -> list[Key]:
         found = self.caps.get((QUEUE, queue_type.queue)), self.caps.get((TYPE, queue_type.task_type))
@@ -283,8 +308,41 @@ class FlowControl:
                 self.get_or_create_cap(scope, name)
         if cap_id in self.keys and self.keys[cap_id].size != size:
             self._resize(self.keys[cap_id])
+        if scope == TYPE:
+            self._share_burst(name)
         if is_change and scope != QUEUE:
             self._begin_resize(name, before)
+
+    def set_key_override(self, target: OverrideId, size: Size | None, weight: int) -> None:
+        """Set the override of one key of a limit or of one fairness key, or clear it with None."""
+        scope, name, text = target
+        key_ids = [(role, name, text) for role in ((FAIRNESS,) if scope == QUEUE else RESIZABLE_ROLES)]
+        keys = [self.keys[key_id] for key_id in key_ids if key_id in self.keys]
+        for key in keys:
+            self._catch_up(key)
+        row = size and (scope, name, size, text, weight)
+        self._state.write(Table.META, f"{OVERRIDE_PREFIX}{scope}/{name}\n{text}", row)
+        self.overrides.pop(target, None)
+        self.weights.pop(target, None)
+        if size is not None:
+            self.overrides[target] = size
+        if weight:
+            self.weights[target] = weight
+        for key in keys:
+            (self._resize_tenant if scope == QUEUE else self._resize)(key)
+
+    def _resize_tenant(self, key: Key) -> None:
+        """Give a fairness key the size of its override, or take that away."""
+        if key.size != effective_size(key, self.overrides):
+            key.turn = key.turn or 1
+            self._resize(key)
+
+    def _share_burst(self, task_type: str) -> None:
+        """The cap of a type must not take away the burst of the type's own rate."""
+        cap, own = self.caps.get((TYPE, task_type)), self.keys.get((RATE, task_type, ""))
+        if cap is not None and own is not None and self._state.version >= MERGED_OVERRIDE_VERSION:
+            cap.declared = own.declared
+            self._resize(cap)
 
     def get_or_create_cap(self, scope: str, name: str) -> Key:
         """A cap lasts while it has an override or a pause, one of which the caller must give a new one."""
@@ -368,8 +426,12 @@ class FlowControl:
         """Give a key the size that it would have had since the override changed."""
         if self._is_outdated(key):
             size = effective_size(key, self.overrides)
-            key.resize(size, self.resizes[key.id[1]].since_ms, self._state.clock_ms)
-            self.changed[key.id] = None
+            self._set_size(key, size, self.resizes[key.id[1]].since_ms)
+
+    def _set_size(self, key: Key, size: Size, since_ms: int) -> None:
+        state = self._state
+        key.resize(size, since_ms, state.clock_ms, keeps_tokens=state.version >= KEPT_TOKENS_VERSION)
+        self.changed[key.id] = None
 
     # ------------------------------------------------------------ keys
 
@@ -419,8 +481,7 @@ class FlowControl:
 
     def _resize(self, key: Key) -> None:
         size = effective_size(key, self.overrides) if self.overrides else key.declared
-        key.resize(size, self._state.clock_ms, self._state.clock_ms)
-        self.changed[key.id] = None
+        self._set_size(key, size, self._state.clock_ms)
         self._update(key)
 
     def _update(self, key: Key) -> None:

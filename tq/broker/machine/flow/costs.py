@@ -14,7 +14,7 @@ from tq.broker.machine.flow.keys import QUEUE, TYPE, Key, Reservation
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
-from tq.task import UNIT_COST
+from tq.model.task import UNIT_COST
 
 
 def find_shortfall(state: MachineState, task: LiveTask) -> tuple[Key, Reservation] | None:

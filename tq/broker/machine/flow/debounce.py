@@ -8,7 +8,7 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.unique_keys import extend_expiry
 from tq.broker.tables import Table
-from tq.task import BLOCKED, PENDING, SCHEDULED, FlowSpec, TaskSpec
+from tq.model.task import BLOCKED, PENDING, SCHEDULED, FlowSpec, TaskSpec
 
 
 def debounced_due_ms(flow: FlowSpec, first_ms: int, now_ms: int) -> int:

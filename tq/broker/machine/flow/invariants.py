@@ -10,7 +10,7 @@ from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.ready_queue import rank_of
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.task import PENDING
+from tq.model.task import PENDING
 
 
 def check_flow(state: MachineState) -> None:
@@ -22,6 +22,8 @@ def check_flow(state: MachineState) -> None:
     leaves = [leaf.task for queue_type in state.queue_types.values() for leaf in queue_type.keyed.values()]
     assert sorted(map(id, leaves)) == sorted(map(id, pending)), "exactly the pending keyed tasks are queued"
     assert state.flow.pending == len(pending), "the pending keyed tasks are counted"
+    fair = Counter(task.policy.queue_type.queue for task in keyed if flow_of(task)[1].fair_key)
+    assert dict(state.flow.fair_tasks) == dict(fair), "the tasks with a fairness key are counted"
     debounced = [task.task_id for task in keyed if flow_of(task)[1].debounce_ms]
     assert sorted(state.flow.debounced.values()) == sorted(debounced), "a debounce key has one task"
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.messages.flow import BROKEN, PAUSED
-from tq.task import NAME_CHARS_MAX, UNIT_COST, FlowSpec
+from tq.model.task import NAME_CHARS_MAX, UNIT_COST, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.flow.tree import Node
@@ -20,6 +21,8 @@ QUEUE, TYPE, LIMIT = "queue", "type", "limit"
 
 KeyId: TypeAlias = tuple[str, str, str]
 """(role, name, key). The name is that of the limit, or the queue for a fairness key."""
+OverrideId: TypeAlias = tuple[str, ...]
+"""(scope, name), or (scope, name, key) for the override of one key."""
 
 KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX = "quota/", "override/", "resize/"
 """Prefixes of META keys. They sort after the row that holds the version."""
@@ -45,6 +48,11 @@ class Size(NamedTuple):
     @property
     def interval_us(self) -> int:
         return self.rate_count and -(-self.rate_period_ms * 1000 // self.rate_count)
+
+    @property
+    def overridden_burst(self) -> int:
+        """For an override, its burst or 0. One that has a period and no rate has only a placeholder there."""
+        return self.rate_burst if self.rate_count or not self.rate_period_ms else 0
 
 
 UNLIMITED = Size()
@@ -126,14 +134,17 @@ class Reservation(NamedTuple):
 class Key:
     """One key of a limit, one fairness key, or one cap.
 
-    declared, size: as last submitted, and after the overrides that have reached it.
+    declared, size: as last submitted, and after the overrides that have reached it. The cap of a task type
+    takes `declared` from the type's own rate, for its burst.
     tasks, waiting: the live and the pending tasks that name it.
     running: its leases, including revoked ones that are not yet settled.
     owner: the id of the ordered task that keeps it between attempts, or empty. It follows ENDED_OWNER while
     that task winds down.
     arrival_us: the theoretical arrival time of GCRA, in log time.
     is_throttled: the rate admits no start. It is stored, because an entry runs a bounded number of timers.
-    turn: the sequence number at which a fairness key was last served.
+    turn: the sequence number at which a fairness key was last served. It is at least 1 if the key has other
+    state, so that the key has a row.
+    served: the starts that a fairness key with a weight has had in its current turn.
     nodes: its tree nodes, by parent.
     closure: None unless it is paused or its breaker has counted a failure.
     """
@@ -150,6 +161,7 @@ class Key:
         "owner",
         "reservation",
         "running",
+        "served",
         "size",
         "tasks",
         "turn",
@@ -161,7 +173,7 @@ class Key:
         self.declared = self.size = UNLIMITED
         self.tasks = self.waiting = self.running = 0
         self.owner = b""
-        self.arrival_us = self.due_ms = self.turn = 0
+        self.arrival_us = self.due_ms = self.turn = self.served = 0
         self.is_throttled = False
         self.is_open = True
         self.closure: Closure | None = None
@@ -215,13 +227,18 @@ class Key:
         self.arrival_us = max(self.arrival_us, start_us) + min(charge_us, DEBT_US_MAX)
         self.is_throttled = self.arrival_us - (burst - 1) * -(-period_ms * 1000 // count) > now_us
 
-    def resize(self, size: Size, since_ms: int, now_ms: int) -> None:
-        """Change the size. Starts that the old rate still counted at `since_ms` are repaid at the new one."""
+    def resize(self, size: Size, since_ms: int, now_ms: int, *, keeps_tokens: bool) -> None:
+        """Change the size. Starts that the old rate still counted at `since_ms` are repaid at the new one.
+
+        keeps_tokens: a lower burst forgives as many starts as it takes away, so that it delays no start
+        beyond what the new size alone would.
+        """
         old_us, since_us = self.size.interval_us, since_ms * 1000
+        forgiven = max(self.size.rate_burst - size.rate_burst, 0) if keeps_tokens else 0
         self.size = size
         if self.arrival_us > since_us:
             debt_us = (self.arrival_us - since_us) * size.interval_us // old_us
-            self.arrival_us = since_us + min(debt_us, DEBT_US_MAX)
+            self.arrival_us = since_us + min(max(debt_us - forgiven * size.interval_us, 0), DEBT_US_MAX)
         self._review_throttle(now_ms)
 
     def refund(self, cost: int, charged_ms: int, now_ms: int) -> None:
@@ -244,13 +261,14 @@ class Key:
         if self.closure is None and (self.id[0] == BREAKER or (self.id[0] == FAIRNESS and not self.turn)):
             return None
         row = *self.id, self.declared, self.owner, self.arrival_us, self.is_throttled, self.turn
-        if self.closure is None and self.reservation is None:
+        if self.closure is None and self.reservation is None and not self.served:
             return (*row, self.size) if with_size else row
         return (
             *row,
             self.size if with_size else None,
             self.closure and self.closure.record(),
             self.reservation,
+            *([self.served] if self.served else []),
         )
 
 
@@ -258,7 +276,8 @@ def key_from_record(record: Any) -> Key:
     key = Key((record[0], record[1], record[2]))
     key.declared = Size(*record[3])
     key.owner, key.arrival_us, key.is_throttled, key.turn = record[4:8]
-    size, closure, reservation = (*record[8:], None, None, None)[:3]
+    size, closure, reservation, served = (*record[8:], None, None, None, None)[:4]
+    key.served = served or 0
     key.size = Size(*size) if size else UNLIMITED
     key.closure = Closure(*closure) if closure else None
     key.reservation = Reservation(*reservation) if reservation else None
@@ -310,15 +329,23 @@ def declared_costs(flow: FlowSpec, count: int) -> tuple[int, ...]:
     return (*[UNIT_COST] * before, *costs, *[UNIT_COST] * (count - before - len(costs)))
 
 
-def effective_size(key: Key, overrides: dict[tuple[str, str], Size]) -> Size:
-    """Apply overrides. That of a task type also replaces the type's own limit if that has no key."""
+def effective_size(key: Key, overrides: Mapping[OverrideId, Size]) -> Size:
+    """Take each value from the narrowest override that has it, or else from the declaration.
+
+    The override of a task type also applies to the type's own limit, if that has no key.
+    """
     role, name, text = key.id
-    if key.is_cap:
-        return overrides.get((role, name), UNLIMITED)
-    for scope in (LIMIT,) if text else (LIMIT, TYPE):
-        override = overrides.get((scope, name), UNLIMITED)
-        if role == CONCURRENCY and override.concurrency and not key.declared.is_ordered:
-            return Size(override.concurrency)
-        if role == RATE and override.rate_count:
-            return override._replace(concurrency=0)
-    return key.declared
+    declared = key.declared
+    if key.is_cap or role == FAIRNESS:
+        size = overrides.get((QUEUE, name, text) if text else (role, name), UNLIMITED)
+        lacks_burst = size.rate_count and not size.rate_burst
+        return size._replace(rate_burst=declared.rate_burst or 1) if lacks_burst else size
+    targets = ((LIMIT, name, text), (LIMIT, name)) if text else ((LIMIT, name), (TYPE, name))
+    found = [overrides[target] for target in targets if target in overrides]
+    if not found or role == BREAKER or declared.is_ordered:
+        return declared
+    if role == CONCURRENCY:
+        return next((Size(each.concurrency) for each in found if each.concurrency), declared)
+    rate = next((each for each in found if each.rate_count), declared)
+    burst = next(filter(None, (each.overridden_burst for each in found)), declared.rate_burst)
+    return Size(0, rate.rate_count, rate.rate_period_ms, burst)

@@ -23,7 +23,10 @@ FLOW_PREFIXES = (KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX)
 def restore_flow_row(state: MachineState, name: str, record: Any) -> None:
     flow = state.flow
     if name.startswith(OVERRIDE_PREFIX):
-        flow.overrides[record[0], record[1]] = Size(*record[2])
+        target = (*record[:2], *record[3:4])
+        flow.overrides[target] = Size(*record[2])
+        if any(record[4:]):
+            flow.weights[target] = record[4]
         return
     if name.startswith(RESIZE_PREFIX):
         before = tuple((scope, Size(*size)) for scope, size in record[3])
@@ -39,12 +42,17 @@ def rebuild_keys(state: MachineState) -> None:
     flow = state.flow
     if state.version < FLOW_CONTROL_VERSION:
         return
+    of_keys = {target: size for target, size in flow.overrides.items() if target[2:]}
+    earlier = {
+        name: of_keys | {(scope, name): size for scope, size in resize.before}
+        for name, resize in flow.resizes.items()
+    }
     for key in flow.keys.values():
         resize = None if key.is_cap else flow.resizes.get(key.id[1])
         if resize is None:
             key.size = effective_size(key, flow.overrides)
         elif key.size == UNLIMITED:
-            key.size = effective_size(key, {(scope, resize.name): size for scope, size in resize.before})
+            key.size = effective_size(key, earlier[resize.name])
     for task in state.live_tasks.values():
         if task.extras is not None and task.extras.flow is not None:
             flow.add(task, is_new=False)

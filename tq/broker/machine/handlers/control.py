@@ -34,10 +34,19 @@ from tq.broker.machine.workflows.step_retries import retry_from_step
 from tq.broker.machine.workflows.waits import end_sleeps, find_suspended, has_open_wait, wake
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus, TaskNotFound, TqError
-from tq.ids import to_text
 from tq.messages import Done, Purged, TaskRef
 from tq.messages.workflows import TASK
-from tq.task import BLOCKED, CANCELLED, DEAD_LETTER, IN_PROGRESS, RETRYING, SCHEDULED, STATUS_OF_STATE, Cause
+from tq.model.ids import to_text
+from tq.model.task import (
+    BLOCKED,
+    CANCELLED,
+    DEAD_LETTER,
+    IN_PROGRESS,
+    RETRYING,
+    SCHEDULED,
+    STATUS_OF_STATE,
+    Cause,
+)
 
 
 def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:

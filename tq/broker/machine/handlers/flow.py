@@ -4,25 +4,43 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import ReopenKeys, SetOverride, SetQueueWeights
 from tq.broker.machine.flow.closures import reopen
-from tq.broker.machine.flow.keys import Size
+from tq.broker.machine.flow.keys import UNLIMITED, OverrideId, Size
 from tq.broker.machine.sessions import NO_SESSION
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import MERGED_OVERRIDE_VERSION
 from tq.errors import BadRequest, LeaseLost
-from tq.messages import Done, Reopened
+from tq.messages import Done, Reopened, SetLimit
 
 OVERRIDES_MAX = 1_000
 
 
 def set_override(state: MachineState, command: SetOverride) -> Done | BadRequest:
-    scope, name, concurrency, rate_count, rate_period_ms, rate_burst = command
-    overrides = state.flow.overrides
-    if not concurrency and not rate_count:
-        state.flow.set_override(scope, name, None)
-    elif len(overrides) >= OVERRIDES_MAX and (scope, name) not in overrides:
-        return BadRequest(f"{OVERRIDES_MAX} overrides are set, which is the limit; clear one first")
+    flow, target = state.flow, target_of(command)
+    if state.version >= MERGED_OVERRIDE_VERSION:
+        size, weight = _merge(flow.overrides.get(target, UNLIMITED), flow.weights.get(target, 0), command)
     else:
-        state.flow.set_override(scope, name, Size(concurrency, rate_count, rate_period_ms, rate_burst))
+        size, weight = Size(*command[2:6]) if command.concurrency or command.rate_count else UNLIMITED, 0
+    is_set = size != UNLIMITED or bool(weight)
+    if is_set and len(flow.overrides) >= OVERRIDES_MAX and target not in flow.overrides:
+        return BadRequest(f"{OVERRIDES_MAX} overrides are set, which is the limit; clear one first")
+    if command.key:
+        flow.set_key_override(target, size if is_set else None, weight)
+    else:
+        flow.set_override(command.scope, command.name, size if is_set else None)
     return Done()
+
+
+def target_of(command: SetOverride) -> OverrideId:
+    return (command.scope, command.name, command.key) if command.key else (command.scope, command.name)
+
+
+def _merge(old: Size, old_weight: int, command: SetOverride) -> tuple[Size, int]:
+    new = SetLimit(*command).values
+    count = new.get("rate", old.rate_count)
+    period_ms = command.rate_period_ms if "rate" in new else old.rate_period_ms
+    burst = new.get("burst", old.overridden_burst)
+    size = Size(new.get("concurrency", old.concurrency), count, count and period_ms, burst)
+    return size, new.get("weight", old_weight)
 
 
 def reopen_keys(state: MachineState, command: ReopenKeys) -> Reopened:

@@ -13,7 +13,7 @@ from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
 from tq.errors import LeaseLost
 from tq.messages import Done
-from tq.task import CRASH_LIMIT
+from tq.model.task import CRASH_LIMIT
 
 
 def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | LeaseLost:

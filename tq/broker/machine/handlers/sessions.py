@@ -38,9 +38,9 @@ from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import DEPLOY_PARKING_VERSION, QUEUE_ORDER_VERSION
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
-from tq.ids import to_text
 from tq.messages import Done, Drained, Registered
-from tq.task import Cause
+from tq.model.ids import to_text
+from tq.model.task import Cause
 
 LAST_ATTEMPT_SUSPECTS_MAX = 32
 """A larger session's tasks are not isolated for their last attempt, since that would stall their queue.

@@ -13,7 +13,7 @@ from tq.broker.machine.workflows.rows import pack, unpack
 from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.messages import Done, Submitted
-from tq.task import TaskSpec
+from tq.model.task import TaskSpec
 
 STAGED_PREFIX = "staged/"
 """Prefix of the META keys of the parts. They sort after the row that holds the version."""

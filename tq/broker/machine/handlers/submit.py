@@ -25,10 +25,10 @@ from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.machine.versions import MERGED_EXPIRY_VERSION
 from tq.broker.tables import Table
 from tq.errors import BadRequest
-from tq.ids import to_text
 from tq.messages import Changed, Existing, Submitted
 from tq.messages.workflows import TASK
-from tq.task import (
+from tq.model.ids import to_text
+from tq.model.task import (
     BLOCKED,
     COMPLETED,
     DEAD_LETTER,
@@ -343,7 +343,7 @@ def _write_body(state: MachineState, seq: int, task: EndedTask, ended_ms: int) -
     state.payloads[seq] = task.payload  # a retry can lease it before the store has the row
     state.write(Table.PAYLOAD, seq, task.payload)
     if task.result and task.state == COMPLETED:
-        state.write(Table.RESULT, seq, task.result)
+        state.store_result(seq, task.result)
     if task.metadata:
         state.metadata[seq] = task.metadata
         state.write(Table.EXTRA, seq, task.metadata)

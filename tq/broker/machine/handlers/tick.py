@@ -16,7 +16,7 @@ from tq.broker.machine.workflows.calls import time_out_calls
 from tq.broker.machine.workflows.scheduled import expire_run, is_run
 from tq.broker.tables import Table
 from tq.messages import Done
-from tq.task import EXPIRED, Cause
+from tq.model.task import EXPIRED, Cause
 
 
 def tick(state: MachineState, command: Tick) -> Done:

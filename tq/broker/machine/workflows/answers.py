@@ -15,9 +15,9 @@ from tq.broker.machine.workflows.past_signals import answer_bytes
 from tq.broker.machine.workflows.rows import NO_STEP, Durable, StepRecord
 from tq.broker.machine.workflows.steps import check_size, record_step
 from tq.errors import BadRequest, TqError
-from tq.ids import to_text
 from tq.messages import Answer, Step
 from tq.messages.answers import REJECTED
+from tq.model.ids import to_text
 
 IGNORED_TEXT = "it is ignored, because the message already has an answer"
 

@@ -6,19 +6,23 @@ from tq.broker.machine.exhaustion import is_intended_failure
 from tq.broker.machine.old_data import FAILED_CALLS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import TIMEOUT_GRACE_VERSION
+from tq.broker.machine.workflows.finishing import FINISH_MS, has_lease
+from tq.broker.machine.workflows.left_work import on_stopped_call_interrupted
 from tq.broker.machine.workflows.members import cancel_member
 from tq.broker.machine.workflows.resume import revive_member
 from tq.broker.machine.workflows.rows import Durable, StepRecord
+from tq.broker.machine.workflows.saved_exceptions import saved_exception
 from tq.broker.machine.workflows.steps import step_view
 from tq.errors import TqError
-from tq.ids import to_text
-from tq.limits import WAITS_MAX
-from tq.messages import Step
+from tq.messages import Step, StepRef
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING
-from tq.task import COMPLETED
+from tq.model.ids import to_text
+from tq.model.limits import WAITS_MAX
+from tq.model.task import COMPLETED
 
 
-def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
+def call_outcome(state: MachineState, owner: Durable, number: int, ref: StepRef) -> Step:
     """Report the child's state, reviving a failed child if its caller has been retried manually since.
 
     A failure is reported once the child has wound down, so that its compensations cannot undo a fallback.
@@ -26,7 +30,9 @@ def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
     table = state.workflows
     step = table.step(owner.seq, number)
     if step.state == TIMED_OUT or step.is_final_failure(owner):
-        return step_view(step)
+        return step_view(step, step.exception or None)
+    if step.exception:
+        step = step._replace(exception=b"")
     record = state.find_ended(step.child_id)
     if record is not None and record.state == COMPLETED:
         result = state.find_result(step.child_seq)
@@ -37,7 +43,7 @@ def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
     if is_retried and step.due_ms:
         step = step.with_new_deadline(state.clock_ms)
     step = step._replace(retries=owner.retries)
-    _cancel_if_overdue(state, owner, step)
+    step = _cancel_if_overdue(state, owner, number, step)
     record = None if step.child_id in state.live_tasks else state.find_ended(step.child_id)
     if record is None or (state.version >= WIND_DOWN_VERSION and table.is_winding_down(record)):
         step = step._replace(state=WAITING, ended_ms=0 if record is None else record.ended_ms, error="")
@@ -48,7 +54,9 @@ def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
         error += f"; {revival.text}" if isinstance(revival, TqError) else ""
     end = TIMED_OUT if 0 < step.due_ms <= record.ended_ms else FAILED
     step = step._replace(state=end, ended_ms=record.ended_ms, error=error, failed_at=owner.reached)
-    return step_view(table.write_step(owner, number, step))
+    if ref.takes_exception and end == FAILED:
+        step = step._replace(exception=saved_exception(table, state.find_ended, record))
+    return step_view(table.write_step(owner, number, step), step.exception or None)
 
 
 def _is_retried(state: MachineState, owner: Durable, step: StepRecord, child: EndedRecord | None) -> bool:
@@ -83,10 +91,22 @@ def time_out_calls(state: MachineState, owner: Durable) -> None:
     for number in owner.waits:
         step = state.workflows.step(owner.seq, number)
         if step.kind == CALL:
-            _cancel_if_overdue(state, owner, step)
+            _cancel_if_overdue(state, owner, number, step)
 
 
-def _cancel_if_overdue(state: MachineState, owner: Durable, step: StepRecord) -> None:
-    if 0 < step.due_ms <= state.clock_ms:
-        reason = f"the call {step.name!r} of task {to_text(owner.task_id)} timed out"
-        cancel_member(state, step.child_id, reason)
+def _cancel_if_overdue(state: MachineState, owner: Durable, number: int, step: StepRecord) -> StepRecord:
+    """A running child with a compensation first gets FINISH_MS, because only its result can be undone."""
+    if not 0 < step.due_ms <= state.clock_ms:
+        return step
+    if (
+        step.has_compensation
+        and state.version >= TIMEOUT_GRACE_VERSION
+        and has_lease(state, step.child_id)[0]
+    ):
+        if not step.grace_ms:
+            due_ms = state.clock_ms + FINISH_MS
+            later = step._replace(due_ms=due_ms, grace_ms=due_ms - step.due_ms)
+            return state.workflows.write_step(owner, number, later)
+        on_stopped_call_interrupted(owner, number)
+    cancel_member(state, step.child_id, f"the call {step.name!r} of task {to_text(owner.task_id)} timed out")
+    return step

@@ -21,7 +21,7 @@ from tq.broker.machine.workflows.submit import Parent, add_child, add_part, chec
 from tq.errors import BadRequest, TqError
 from tq.messages import Done, StepRef, TaskRef, WorkflowNode
 from tq.messages.workflows import CALL, COMPENSATION, FAILED, NO_PROGRESS, Compensation
-from tq.task import CANCELLED, COMPLETED, IN_PROGRESS
+from tq.model.task import CANCELLED, COMPLETED, IN_PROGRESS
 
 _decode_node = row_decoder(WorkflowNode)
 
@@ -106,7 +106,9 @@ def compensate(state: MachineState, owner: Durable) -> int:
         owner.cursor += 1
         number = owner.steps - owner.cursor
         step = state.workflows.step(owner.seq, number)
-        if step.kind == COMPENSATION and not (step.child_id or step.ended_ms):
+        if step.kind == COMPENSATION and not (
+            step.child_id or step.ended_ms or _is_undone(state, owner, step)
+        ):
             work += _send(state, owner, number, step)
             break
         work += 1
@@ -119,20 +121,35 @@ def compensate(state: MachineState, owner: Durable) -> int:
     return work
 
 
-def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
-    """Return the number of tasks. Their expiry counts from now, not from the save."""
-    table, source = state.workflows, number if step.call is None else step.call
-    row, saved = rows.unpack(table.require(rows.value_key(owner.seq, source))), table.step(owner.seq, source)
-    stored, is_input_raw = (row, False) if step.call is None else row
+def _is_undone(state: MachineState, owner: Durable, compensation: StepRecord) -> bool:
+    """Whether `stopped_calls` has sent it."""
+    return compensation.call is not None and bool(state.workflows.step(owner.seq, compensation.call).undo_id)
+
+
+def saved_part(state: MachineState, owner: Durable, number: int) -> tuple[AddWorkflowPart, bool]:
+    """Return the compensation in a step's row, and whether its input is raw. Its expiry counts from now."""
+    table = state.workflows
+    row = rows.unpack(table.require(rows.value_key(owner.seq, number)))
+    saved = table.step(owner.seq, number)
+    stored, is_input_raw = row if saved.kind == CALL else (row, False)
     waited_ms = state.clock_ms - saved.created_ms
     nodes = tuple([_with_later_expiry(state, _decode_node(node), waited_ms) for node in stored])
-    part = AddWorkflowPart(nodes[0].task.task_id, nodes, 0, len(nodes))
+    return AddWorkflowPart(nodes[0].task.task_id, nodes, 0, len(nodes)), is_input_raw
+
+
+def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
+    """Return the number of tasks."""
+    table = state.workflows
+    source = number if step.call is None else step.call
+    part, is_input_raw = saved_part(state, owner, source)
     link = partial(_link, state, owner, number)
-    reply = add_part(state, part, Parent(owner, number, link, saved.child_seq, is_input_raw))
+    reply = add_part(
+        state, part, Parent(owner, number, link, table.step(owner.seq, source).child_seq, is_input_raw)
+    )
     if isinstance(reply, TqError):
         failed = step._replace(state=FAILED, ended_ms=state.clock_ms, error=f"it was refused: {reply.text}")
         table.write_step(owner, number, failed)
-    return len(nodes)
+    return part.total
 
 
 def _with_later_expiry(state: MachineState, node: WorkflowNode, by_ms: int) -> WorkflowNode:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import OPEN_CALLS_VERSION
 from tq.broker.machine.workflows import rows, streams
 from tq.broker.machine.workflows.inboxes import return_signal
 from tq.broker.machine.workflows.rows import Durable, Rewind
 from tq.broker.machine.workflows.waits import undo_attempt
 from tq.broker.tables import Table
-from tq.messages.workflows import DONE, NO_INPUT, SIGNAL
-from tq.task import NO_COUNTERS
+from tq.messages.workflows import CALL, DONE, NO_INPUT, SIGNAL, WAITING
+from tq.model.task import NO_COUNTERS
 
 
 def continue_as_new(state: MachineState, task: LiveTask, lease: Lease) -> bool:
@@ -39,7 +40,7 @@ def continue_as_new(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     state.hold(task)
     owner.rewind = Rewind(0, 0, 0, 0, 0, is_continuing=True)  # so that no wait receives another signal
     if owner.token == lease.token:
-        _return_untold_signals(state, owner)
+        _close_waits(state, owner)
     owner.earlier_signals = owner.signals - owner.unread_signals
     owner.has_compensations = owner.has_met_other_code = owner.refuses_signals = False
     owner.successor_id, owner.failed_calls = b"", ()
@@ -48,12 +49,14 @@ def continue_as_new(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     return True
 
 
-def _return_untold_signals(state: MachineState, owner: Durable) -> None:
-    """A wait that the run left open may have received a signal, which no code has seen."""
+def _close_waits(state: MachineState, owner: Durable) -> None:
+    """A wait that the run left open may have received a signal, or have a child, that no code will see."""
     for number in owner.waits:
         step = state.workflows.step(owner.seq, number)
         if (step.kind, step.state) == (SIGNAL, DONE):
             return_signal(state, owner, number, step)
+        elif (step.kind, step.state) == (CALL, WAITING) and state.version >= OPEN_CALLS_VERSION:
+            owner.stopping_calls = (number, *owner.stopping_calls)
 
 
 def begin_rewind(state: MachineState, owner: Durable, rewind: Rewind) -> None:

@@ -10,6 +10,7 @@ from tq.broker.machine.old_data import (
 )
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.failure_counts import count_failure
 from tq.broker.machine.workflows.left_work import (
     name_left_work,
     on_child_completed,
@@ -18,9 +19,9 @@ from tq.broker.machine.workflows.left_work import (
 )
 from tq.broker.machine.workflows.rows import CANCELLING, FINISHING, IDLE, RUNNING, Composite, Durable
 from tq.broker.machine.workflows.waits import wake
-from tq.ids import to_text
 from tq.messages.workflows import COMPENSATION, FAILED, TASK
-from tq.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE
 
 
 def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
@@ -63,7 +64,11 @@ def _notify_parent(state: MachineState, task: LiveTask, member: Member) -> None:
             on_child_completed(state, parent, member.position)
         if state.version < WIND_DOWN_VERSION or not table.is_winding_down(record):
             wake(state, parent, member.position)
-        if parent.phase == FINISHING:
+        if member.position in parent.stopping_calls:
+            others = [each for each in parent.stopping_calls if each != member.position]
+            parent.stopping_calls = (member.position, *others)
+            state.continue_pass(parent)
+        elif parent.phase == FINISHING:
             state.continue_pass(parent)
         if parent.compensating and table.step(parent.seq, member.position).kind == COMPENSATION:
             parent.compensating -= 1
@@ -72,6 +77,8 @@ def _notify_parent(state: MachineState, task: LiveTask, member: Member) -> None:
     if task.state == COMPLETED and member.role == TASK:
         for ancestor in table.ancestry(parent):
             ancestor.done += 1
+    else:
+        count_failure(table, member, 1)
     if parent.phase == RUNNING and member.position < parent.cursor:
         parent.active -= 1
         if task.state != COMPLETED:

@@ -13,10 +13,10 @@ from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.members import membership, with_later_expiry
 from tq.broker.machine.workflows.rows import Child, Composite
 from tq.errors import TqError
-from tq.ids import ID_BYTES, to_text
 from tq.messages.workflows import CHAIN, GROUP, TASK
-from tq.task import DEAD_LETTER, TaskSpec
-from tq.workflow_values import with_text_input
+from tq.model.ids import ID_BYTES, to_text
+from tq.model.task import DEAD_LETTER, TaskSpec
+from tq.workflows.values import with_text_input
 
 _decode_task = row_decoder(TaskSpec)
 

@@ -11,10 +11,10 @@ from tq.broker.machine.timeline import note_retry_of_parked
 from tq.broker.machine.workflows.resume import reopen_failed_calls
 from tq.broker.machine.workflows.rows import RESETTING, Durable
 from tq.errors import InvalidStatus
-from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import FAILED
-from tq.task import NO_COUNTERS
+from tq.model.ids import to_text
+from tq.model.task import NO_COUNTERS
 
 RESTART_CHILDREN_MAX = 100
 """The children among which a restart looks for one whose compensation it would drop."""

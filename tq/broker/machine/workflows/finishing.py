@@ -20,16 +20,18 @@ SEARCHED_MAX = 25
 
 def spare(state: MachineState, owner: Owner, child: Child) -> tuple[bool, int]:
     """Decide whether an owner that has ended leaves a child running. Also return the work done."""
-    if not isinstance(owner, Durable) or not owner.spares_children or child.task_id not in state.live_tasks:
+    if not isinstance(owner, Durable) or child.task_id not in state.live_tasks:
         return False, 0
-    if not state.workflows.step(owner.seq, child.step).has_compensation:
+    if child.step in owner.stopping_calls:
+        return True, 0
+    if not (owner.spares_children and state.workflows.step(owner.seq, child.step).has_compensation):
         return False, 0
-    is_running, work = _is_running(state, child.task_id)
+    is_running, work = has_lease(state, child.task_id)
     owner.has_finishing_children |= is_running
     return is_running, work
 
 
-def _is_running(state: MachineState, task_id: bytes) -> tuple[bool, int]:
+def has_lease(state: MachineState, task_id: bytes) -> tuple[bool, int]:
     """Whether a task, or one in this chain or group, has a lease. Also return the tasks visited."""
     table, task_ids = state.workflows, [task_id]
     for visited, each in enumerate(task_ids):

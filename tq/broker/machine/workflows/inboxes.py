@@ -23,9 +23,9 @@ from tq.broker.machine.workflows.steps import (
 )
 from tq.broker.machine.workflows.waits import wake
 from tq.errors import TqError
-from tq.limits import SIGNALS_MAX, STEPS_MAX, WAITS_MAX
 from tq.messages import StepRef
 from tq.messages.workflows import CANCELLED_TEXT, DONE, FAILED, SIGNAL, SLEEP, TIMED_OUT, WAITING
+from tq.model.limits import SIGNALS_MAX, STEPS_MAX, WAITS_MAX
 
 
 class Arrival(NamedTuple):

@@ -5,11 +5,13 @@ A task registers a compensation after its call has returned, so it can end in be
 
 - `unreceived_calls` have completed since a run last got as far as it could, the latest at `completed_index`.
 - `uncompensated_calls` were cancelled by the task's code, or had compensations that lapsed as they completed.
+  Those that are stopped or timed out had running children, and are named even if the task completes,
+  and after it has continued as new.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from tq.broker.machine.old_data import LEFT_WORK_VERSION
 from tq.broker.machine.records import EndedRecord, Member
@@ -24,9 +26,9 @@ from tq.broker.machine.workflows.rows import (
     Durable,
     StepRecord,
 )
-from tq.limits import WAITS_MAX
 from tq.messages.workflows import CALL, COMPENSATION, DONE, STEP
-from tq.task import COMPLETED, DEAD_LETTER
+from tq.model.limits import WAITS_MAX
+from tq.model.task import COMPLETED, DEAD_LETTER
 
 NAMED_MAX = 5
 """Calls that a reason names; the rest are counted."""
@@ -42,7 +44,9 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
     has_moved_on = is_deleted or caller.discards(number) or (record and record.state == COMPLETED)
     if call.kind != CALL or has_moved_on:
         return
-    if call.has_compensation:
+    if call.is_stopped and call.has_compensation:  # `stopped_calls` sends it
+        _on_compensated(caller, number)
+    elif call.has_compensation:
         _register(state, caller, number, call)
         _on_compensated(caller, number)
         is_retried_alone = record is not None and caller.phase in (IDLE, COMPENSATING)
@@ -112,6 +116,25 @@ def on_call_interrupted(owner: Durable, name: str) -> None:
     owner.interruptions += 1
 
 
+def on_stopped_call_interrupted(owner: Durable, number: int) -> None:
+    owner.uncompensated_calls = _with(owner.uncompensated_calls, number)
+
+
+def on_stopped_call_resumed(owner: Durable, number: int) -> None:
+    _on_compensated(owner, number)
+
+
+def on_call_left_behind(owner: Durable, number: int, call: StepRecord) -> None:
+    """Call when a new round removes a step."""
+    if number in owner.uncompensated_calls and _was_interrupted(call):
+        owner.earlier_interrupted_calls = (*owner.earlier_interrupted_calls, call.name)[:NAMED_MAX]
+        owner.earlier_interruptions += 1
+
+
+def _was_interrupted(uncompensated: StepRecord) -> bool:
+    return uncompensated.is_stopped or uncompensated.grace_ms > 0
+
+
 def on_run_ended(owner: Durable, token: int) -> None:
     """Call when a run has ended by itself, having received each call that completed before its lease."""
     if token >= owner.completed_index:
@@ -132,12 +155,21 @@ def name_left_work(state: MachineState, owner: Durable) -> None:
     assert record is not None, "only a task that has ended winds down"
     if record.state == DEAD_LETTER:
         on_run_ended(owner, record.token)
-    if record.state != COMPLETED and (
-        text := _describe_calls(state, owner)
-        + _describe_interrupted(owner)
-        + _describe_step(state, owner, record)
-    ):
-        state.ended_records[owner.task_id] = record._replace(reason=record.reason + text)
+    steps = {each: state.workflows.step(owner.seq, each) for each in owner.uncompensated_calls}
+    stopped = {number: step.name for number, step in steps.items() if _was_interrupted(step)}
+    names = [*owner.earlier_interrupted_calls, *stopped.values()]
+    count = owner.earlier_interruptions + len(stopped)
+    text = _describe_interrupted(names, count)
+    if record.state != COMPLETED:
+        text = (
+            _describe_calls(state, owner, stopped)
+            + _describe_interrupted([*owner.interrupted_calls, *names], owner.interruptions + count)
+            + _describe_step(state, owner, record)
+        )
+    if text:
+        state.ended_records[owner.task_id] = record._replace(
+            reason=(record.reason or "completed" * (record.state == COMPLETED)) + text
+        )
 
 
 def without_left_work(reason: str) -> str:
@@ -145,17 +177,15 @@ def without_left_work(reason: str) -> str:
     return reason.partition(_CALLS_TEXT)[0]
 
 
-def _describe_calls(state: MachineState, owner: Durable) -> str:
-    if not (numbers := sorted({*owner.unreceived_calls, *owner.uncompensated_calls})):
+def _describe_calls(state: MachineState, owner: Durable, stopped: Iterable[int]) -> str:
+    if not (numbers := sorted({*owner.unreceived_calls, *owner.uncompensated_calls}.difference(stopped))):
         return ""
     names = [state.workflows.step(owner.seq, each).name for each in numbers[:NAMED_MAX]]
     return f"{_describe_names(names, len(numbers))} (to undo it, pass compensate= to ctx.call)"
 
 
-def _describe_interrupted(owner: Durable) -> str:
-    if not owner.interruptions:
-        return ""
-    return f"{_describe_names(owner.interrupted_calls, owner.interruptions)} (cancelled while still running)"
+def _describe_interrupted(names: Sequence[str], count: int) -> str:
+    return f"{_describe_names(names[:NAMED_MAX], count)} (cancelled while still running)" if count else ""
 
 
 def _describe_names(names: Sequence[str], count: int) -> str:

@@ -1,18 +1,19 @@
-"""Starts and cancels the members of an owner, and walks over them a slice at a time."""
+"""Starts, cancels and drops the members of an owner, and walks over them a slice at a time."""
 
 from __future__ import annotations
 
+from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import CancelTask
 from tq.broker.machine.finalize import finish_task, on_dependency_completed
 from tq.broker.machine.handlers.control import cancel_task
 from tq.broker.machine.old_data import RESTART_VERSION
-from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
+from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.owners import skip_compensations
-from tq.broker.machine.workflows.rows import IDLE, Child, Owner
-from tq.ids import to_text
+from tq.broker.machine.workflows.rows import IDLE, Child, Durable, Owner
 from tq.messages.workflows import TASK
-from tq.task import CANCELLED, TaskSpec
+from tq.model.ids import to_text
+from tq.model.task import CANCELLED, COMPLETED, TaskSpec
 
 SLICE_MEMBERS_MAX = 250
 """Members that one owner visits before the next has its turn."""
@@ -56,6 +57,32 @@ def cancel_member(state: MachineState, task_id: bytes, reason: str, *, compensat
 def cancel_child(state: MachineState, owner: Owner, child: Child) -> None:
     reason = f"its parent {to_text(owner.task_id)} ended without it"
     cancel_member(state, child.task_id, reason, compensate=not owner.skips_compensations)
+
+
+def drop_member(state: MachineState, owner: Owner, child: Child, record: EndedRecord) -> bool:
+    """Delete a member that has ended. Return whether its own pass has rows left to delete.
+
+    One that a compensation has yet to read becomes a top-level task instead, which retention deletes.
+    """
+    if not (record.is_owner and isinstance(owner, Durable) and _is_needed(state, owner, child)):
+        delete_ended(state, child.task_id, record)
+        return record.is_owner
+    extras = extras_from_record(record.extras)
+    assert extras is not None and record.member is not None, "a child knows its call"
+    extras.member = record.member._replace(parent_id=b"", parent_seq=0, position=0)
+    state.ended_records[child.task_id] = record._replace(extras=extras.record())
+    own = state.workflows.owner(child.seq)
+    own.parent_seq = 0
+    own.origin_seq = own.seq
+    return False
+
+
+def _is_needed(state: MachineState, owner: Durable, child: Child) -> bool:
+    """Whether `stopped_calls` has sent a compensation that refers to the child and has not completed."""
+    if not (undo_id := state.workflows.step(owner.seq, child.step).undo_id):
+        return False
+    undo = state.live_tasks.get(undo_id) or state.find_ended(undo_id)
+    return undo is not None and undo.state != COMPLETED and undo.seq in state.references
 
 
 def with_later_expiry(spec: TaskSpec, by_ms: int) -> TaskSpec:

@@ -13,9 +13,9 @@ from tq.broker.machine.old_data import HELD_ORDERED_KEYS_VERSION
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import ANCESTORS_MAX, Durable, Owner
-from tq.ids import to_text
 from tq.messages import WorkflowNode
-from tq.task import COMPLETED
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED
 
 KEY_CHARS_KEPT = 200
 """Leaves room for the holder's id within the limit of a name."""

@@ -8,9 +8,9 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import COLLECTING, DRAINING, Durable, Owner
 from tq.errors import LeaseLost
-from tq.ids import to_text
 from tq.messages import StepRef
 from tq.messages.workflows import TASK
+from tq.model.ids import to_text
 
 
 def find_leased(state: MachineState, task_id: bytes, token: int) -> LiveTask | LeaseLost:

@@ -11,7 +11,8 @@ from typing import Any
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.workflows import cleanup, finishing, rewinding, rows
+from tq.broker.machine.versions import LARGE_RESULTS_VERSION
+from tq.broker.machine.workflows import awaited_tasks, cleanup, finishing, rewinding, rows, stopped_calls
 from tq.broker.machine.workflows.compensations import compensate
 from tq.broker.machine.workflows.endings import note_failure
 from tq.broker.machine.workflows.error_handlers import send_handlers
@@ -24,13 +25,14 @@ from tq.broker.machine.workflows.members import (
     next_slice,
     start,
 )
+from tq.broker.machine.workflows.results import MemberResults
 from tq.broker.machine.workflows.resume import revive_member
-from tq.broker.machine.workflows.rows import COLLECTING, IDLE, Child, Composite, Durable
-from tq.ids import to_text
-from tq.limits import PASSED_RESULT_BYTES_MAX
-from tq.messages.workflows import CHAIN, TASK
-from tq.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE
-from tq.workflow_values import array_header, as_value, failure_value
+from tq.broker.machine.workflows.rows import COLLECTING, IDLE, Composite, Durable
+from tq.messages.workflows import CHAIN
+from tq.model.limits import GROUP_RESULTS_BYTES_MAX, PASSED_RESULT_BYTES_MAX
+from tq.model.task import COMPLETED, DEAD_LETTER
+from tq.workflows.results import Reference, whole_size
+from tq.workflows.values import array_header
 
 ENTRY_WORK_MAX = 1_000
 """Members that an entry visits before it starts no further slice. Ticks do the rest."""
@@ -42,7 +44,9 @@ def run_agenda(state: MachineState) -> None:
         table.schedule(seq, state.next_sequence())
     while table.agenda and work < ENTRY_WORK_MAX:
         owner = table.take_next()
-        if isinstance(owner, Durable) and owner.rewind is not None:
+        if isinstance(owner, Durable) and stopped_calls.comes_first(owner):
+            work += 1 + stopped_calls.advance(state, owner)
+        elif isinstance(owner, Durable) and owner.rewind is not None:
             work += 1 + rewinding.advance(state, owner, owner.rewind)
         else:
             work += 1 + _PASSES[owner.phase](state, owner)
@@ -67,7 +71,11 @@ def _revive(state: MachineState, owner: Composite) -> int:
 def _run(state: MachineState, owner: Composite) -> int:
     """Start members: those of a group all at once, and those of a chain when the previous one completes."""
     task = state.live_tasks[owner.task_id]
-    own = membership(task)[1]
+    extras, own = membership(task)
+    if extras.missing > 1:  # it is held, and awaits a task
+        return 0
+    if extras.dependencies and not owner.members:
+        return awaited_tasks.take_result(state, task) // BYTES_PER_WORK
     visits, visits_max = 0, len(next_slice(owner))
     while owner.cursor < owner.members and not (owner.role == CHAIN and (owner.active or owner.failed_id)):
         if visits == visits_max:
@@ -105,29 +113,41 @@ def _conclude(state: MachineState, owner: Composite, task: LiveTask) -> int:
 
 
 def _collect(state: MachineState, owner: Composite) -> int:
-    """Concatenate a group's results. Between slices they are kept as chunks."""
+    """Concatenate a group's results. Between slices they are kept as chunks.
+
+    Results that are too large for that are only measured, and the group's result is a reference.
+    """
     table, task = state.workflows, state.live_tasks[owner.task_id]
-    values = [] if owner.chunks else [array_header(owner.members)]
+    may_refer = state.version >= LARGE_RESULTS_VERSION
+    bytes_max = GROUP_RESULTS_BYTES_MAX if may_refer else PASSED_RESULT_BYTES_MAX
+    results = MemberResults(table, state.find_ended, state.find_result)
+    values = [] if owner.collected_bytes else [array_header(owner.members)]
     size, is_paused = sum(map(len, values)), False
     for _ in next_slice(owner):
         if is_paused := owner.tolerates_failures and _is_next_winding_down(state, owner):
             break
-        child = next_child(state, owner)
-        values.append(_value_of(state, owner, child))
-        size += len(values[-1])
-        if owner.collected_bytes + size > PASSED_RESULT_BYTES_MAX:
+        values.append(results.value_of(owner, next_child(state, owner)))
+        size += whole_size(values[-1]) if may_refer else len(values[-1])
+        if owner.collected_bytes + size > bytes_max:
             owner.failed_id = owner.task_id
             owner.failure = (
                 f"the results of a group of {owner.members:,} are too large to pass on: the limit is"
-                f" {PASSED_RESULT_BYTES_MAX:,} bytes in total; store them elsewhere and return references"
+                f" {bytes_max:,} bytes in total; store them elsewhere and return references"
             )
             _fail(state, owner, task)
             return ENTRY_WORK_MAX
+        if size > PASSED_RESULT_BYTES_MAX:
+            break
+    is_whole = owner.collected_bytes + size <= PASSED_RESULT_BYTES_MAX
+    work = len(values) + size // BYTES_PER_WORK
     if is_paused or continue_later(state, owner):
-        table.rows[rows.chunk_key(owner.seq, owner.chunks)] = b"".join(values)
-        owner.chunks += 1
+        if is_whole:
+            table.rows[rows.chunk_key(owner.seq, owner.chunks)] = b"".join(values)
+            owner.chunks += 1
         owner.collected_bytes += size
-        return len(values) + size // BYTES_PER_WORK
+        return work
+    if not is_whole:
+        return work + _complete(state, task, Reference(owner.task_id, owner.collected_bytes + size).pack())
     chunks = [table.require(rows.chunk_key(owner.seq, number)) for number in range(owner.chunks)]
     return len(values) + _complete(state, task, b"".join(chunks + values))
 
@@ -136,17 +156,6 @@ def _is_next_winding_down(state: MachineState, group: Composite) -> bool:
     """A failure is passed on only after its compensations. The member then continues the pass."""
     child = state.workflows.child(group.seq, group.cursor)
     return state.workflows.is_winding_down(ended_member(state, child.task_id))
-
-
-def _value_of(state: MachineState, group: Composite, child: Child) -> bytes:
-    record = ended_member(state, child.task_id) if group.tolerates_failures else None
-    if record is None or record.state == COMPLETED:
-        return as_value(state.find_result(child.seq), is_raw=child.is_raw)
-    task_id = child.task_id
-    if record.state == DEAD_LETTER and record.member is not None and record.member.role != TASK:
-        task_id = state.workflows.composite(child.seq).failed_id
-        record = ended_member(state, task_id)
-    return failure_value(to_text(task_id), STATUS_OF_STATE[record.state], record.reason)
 
 
 def _complete(state: MachineState, task: LiveTask, result: bytes) -> int:

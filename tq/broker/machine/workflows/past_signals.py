@@ -12,8 +12,8 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.members import BYTES_PER_WORK
 from tq.broker.machine.workflows.rows import NO_STEP, Durable, KeptAnswer, StepRecord
-from tq.limits import KEPT_ANSWERS_BYTES_MAX, KEPT_ANSWERS_MAX
 from tq.messages.answers import Answer
+from tq.model.limits import KEPT_ANSWERS_BYTES_MAX, KEPT_ANSWERS_MAX
 
 
 def answer_bytes(answer: Answer) -> int:

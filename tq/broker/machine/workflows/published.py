@@ -8,8 +8,8 @@ from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import PublishedIndex
 from tq.errors import LeaseLost
-from tq.limits import PUBLISHED_BYTES_MAX, PUBLISHED_NAMES_MAX
 from tq.messages import ValuesStored
+from tq.model.limits import PUBLISHED_BYTES_MAX, PUBLISHED_NAMES_MAX
 
 
 def set_published(state: MachineState, command: SetPublished) -> ValuesStored | LeaseLost:

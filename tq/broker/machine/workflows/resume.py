@@ -11,6 +11,7 @@ from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_discarded_step
 from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.failure_counts import count_failure
 from tq.broker.machine.workflows.inboxes import reopen_wait
 from tq.broker.machine.workflows.ordered_keys import release_ordered_key
 from tq.broker.machine.workflows.owners import continue_waiting_parent
@@ -30,10 +31,10 @@ from tq.broker.machine.workflows.rows import (
     is_being_deleted,
 )
 from tq.errors import InvalidStatus, TqError
-from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import COMPENSATION, DONE, FAILED, SIGNAL, TIMED_OUT, WAITING
-from tq.task import COMPLETED, DEAD_LETTER
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED, DEAD_LETTER
 
 
 class _Ancestor(NamedTuple):
@@ -193,6 +194,7 @@ def revive_member(
     is_reset = isinstance(owner, Durable) and (restart or owner.is_restarting)
     is_held = is_reset or (isinstance(owner, Durable) and owner.is_discarding)
     reply = revive(state, task_id, record, max_retries, is_held=is_held, is_restart=restart or is_reset)
+    count_failure(state.workflows, record.member, -1)
     if state.version >= WIND_DOWN_VERSION:
         _resume_compensation(state, record)
     if owner is None:

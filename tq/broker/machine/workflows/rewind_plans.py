@@ -14,8 +14,8 @@ from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.workflows.rows import Durable, Rewind, StepRecord, WorkflowRows
 from tq.broker.machine.workflows.signals import RETRY_MS
 from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TqError
-from tq.ids import to_text
 from tq.messages.workflows import CALL, COMPENSATION, STEP
+from tq.model.ids import to_text
 
 NAMES_SHOWN_MAX = 5
 _NUMBERED_NAME = re.compile(r"(.+?) ?#([0-9]{1,9})")
@@ -135,6 +135,8 @@ def _check_compensations(
     for step in removed:
         if step.kind == COMPENSATION:
             return f"that would drop its compensation {step.name!r}; name a later step, or cancel the task"
+        if step.undo_id:
+            return f"its call {step.name!r} has been compensated; name a later step, or retry with restart"
         if step.kind == CALL and step.has_compensation and step.child_id in live_ids:
             return (
                 f"that would drop the compensation of its unfinished call {step.name!r};"

@@ -12,17 +12,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_discarded_step
 from tq.broker.machine.workflows import inboxes, members, past_signals, rows, signal_queues
 from tq.broker.machine.workflows.cleanup import INBOXES_PER_VISIT
-from tq.broker.machine.workflows.members import BYTES_PER_WORK, cancel_member, ended_member, release_hold
+from tq.broker.machine.workflows.left_work import on_call_left_behind
+from tq.broker.machine.workflows.members import (
+    BYTES_PER_WORK,
+    cancel_member,
+    drop_member,
+    ended_member,
+    release_hold,
+)
 from tq.broker.machine.workflows.rows import IDLE, Durable, Rewind, StepRecord
 from tq.broker.machine.workflows.steps import release_value, void_step, with_child_outcome
-from tq.ids import to_text
-from tq.limits import RESTART_STEPS_KEPT_MAX, WAITS_MAX
 from tq.messages.workflows import CALL, SIGNAL
+from tq.model.ids import to_text
+from tq.model.limits import RESTART_STEPS_KEPT_MAX, WAITS_MAX
 
 SIGNAL_WORK = 4
 """Returning or moving a signal takes about as long as this many visits of a member."""
@@ -77,9 +83,7 @@ def _delete_member(state: MachineState, owner: Durable, rewind: Rewind) -> tuple
     owner.members -= 1
     child = state.workflows.child(owner.seq, owner.members)
     state.workflows.rows[rows.child_key(owner.seq, owner.members)] = None
-    record = ended_member(state, child.task_id)
-    delete_ended(state, child.task_id, record)
-    owner.is_deleting_member = record.is_owner
+    owner.is_deleting_member = drop_member(state, owner, child, ended_member(state, child.task_id))
     return rewind, 1
 
 
@@ -106,6 +110,8 @@ def _visit_row(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rew
     step = state.workflows.step(owner.seq, number)
     work = (SIGNAL_WORK if step.kind == SIGNAL else 1) + len(step.signals) // INBOXES_PER_VISIT
     if rewind.is_removed(number, step):
+        if rewind.is_continuing:
+            on_call_left_behind(owner, number, step)
         work += _remove(state, owner, number, step)
         return rewind._replace(cursor=number + 1, holes=rewind.holes + 1), work
     if rewind.is_returned(number, step):

@@ -14,12 +14,12 @@ from tq.broker.machine.timers import EXPIRY
 from tq.broker.machine.workflows.members import membership
 from tq.broker.machine.workflows.submit import add_nodes
 from tq.errors import TqError
-from tq.ids import ID_BYTES
 from tq.messages import TaskRef
 from tq.messages.schedules import TEMPLATE_ID
 from tq.messages.workflows import TASK
+from tq.model.ids import ID_BYTES
+from tq.model.task import EXPIRED, TaskSpec
 from tq.schedules.templates import Nodes, copy_nodes
-from tq.task import EXPIRED, TaskSpec
 
 
 def add_run(

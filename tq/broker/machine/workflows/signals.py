@@ -12,11 +12,11 @@ from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.broker.machine.workflows.steps import check_size, name_step, store_value
 from tq.broker.machine.workflows.waits import wake
 from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound, TqError
-from tq.ids import to_text
-from tq.limits import SIGNALS_MAX
 from tq.messages import TaskRef
 from tq.messages.workflows import DONE, SIGNAL, TASK, WAITING
-from tq.task import COMPLETED, STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.limits import SIGNALS_MAX
+from tq.model.task import COMPLETED, STATUS_OF_STATE
 
 RETRY_MS = 100
 

@@ -18,9 +18,9 @@ from tq.broker.machine.workflows.rewind_plans import (
 )
 from tq.broker.machine.workflows.rows import Durable, Rewind
 from tq.errors import BadRequest, InvalidStatus, TqError
-from tq.ids import to_text
 from tq.messages import TaskRef
-from tq.task import NO_COUNTERS
+from tq.model.ids import to_text
+from tq.model.task import NO_COUNTERS
 
 
 def retry_from_step(

@@ -12,9 +12,9 @@ from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import Segment, Stream
 from tq.broker.machine.workflows.waits import wake
 from tq.errors import BadRequest, PayloadTooLarge, TqError
-from tq.limits import STREAM_BYTES_MAX, STREAM_VALUES_MAX
 from tq.messages import Emitted
 from tq.messages.streams import CONTINUED
+from tq.model.limits import STREAM_BYTES_MAX, STREAM_VALUES_MAX
 
 FORWARD_BYTES_MAX = 4 * 1024 * 1024
 """What one entry copies to callers. Beyond it they are woken, and copy the rest themselves."""

@@ -14,7 +14,9 @@ from tq.broker.machine.old_data import HELD_ORDERED_KEYS_VERSION
 from tq.broker.machine.records import LiveTask, Member
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
+from tq.broker.machine.versions import FAILURE_COUNTS_VERSION, NEWER_DEPENDENCY_VERSION
 from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.awaited_tasks import add_dependency, check_awaited, may_await_run
 from tq.broker.machine.workflows.calls import call_outcome
 from tq.broker.machine.workflows.members import membership, start
 from tq.broker.machine.workflows.ordered_keys import under_held_keys
@@ -23,12 +25,12 @@ from tq.broker.machine.workflows.rows import Child, Composite, Durable, StepReco
 from tq.broker.machine.workflows.steps import add_step, check_new_step, find_step, store_value
 from tq.broker.machine.workflows.waits import open_wait
 from tq.errors import BadRequest, PayloadTooLarge, TqError
-from tq.ids import to_text
-from tq.limits import GROUP_MEMBERS_MAX, STEP_BYTES_MAX, WORKFLOW_DEPTH_MAX
 from tq.messages import StepRef, TaskRef, WorkflowNode
 from tq.messages.workflows import CALL, GROUP, TASK, WAITING
-from tq.task import CANCELLED
-from tq.workflow import cycle_error, too_deep_error, too_wide_error
+from tq.model.ids import to_text
+from tq.model.limits import COMPENSATION_BYTES_MAX, GROUP_MEMBERS_MAX, WORKFLOW_DEPTH_MAX
+from tq.model.task import CANCELLED
+from tq.workflows.tree import cycle_error, too_deep_error, too_wide_error
 
 STAGING_MS = 600_000
 """A workflow is deleted if its next part does not arrive within this time."""
@@ -38,6 +40,7 @@ class Parent(NamedTuple):
     """The task that sends a workflow with the step `number`. `link` is called once the workflow is whole.
 
     input_seq, is_input_raw: the task whose result the workflow takes, if any.
+    awaited_id: see `SubmitWorkflow`.
     """
 
     owner: Durable
@@ -45,6 +48,7 @@ class Parent(NamedTuple):
     link: Callable[[Child], None]
     input_seq: int = 0
     is_input_raw: bool = False
+    awaited_id: bytes | None = None
 
 
 def add_nodes(state: MachineState, command: AddWorkflowPart) -> TaskRef | TqError:
@@ -89,10 +93,11 @@ def _add_part(state: MachineState, command: AddWorkflowPart, caller: Parent | No
 
 
 def check_compensation(packed: bytes) -> PayloadTooLarge | None:
-    if len(packed) <= STEP_BYTES_MAX:
+    if len(packed) <= COMPENSATION_BYTES_MAX:
         return None
     return PayloadTooLarge(
-        f"the compensation takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; pass references"
+        f"the compensation takes {len(packed):,} bytes, and the limit is {COMPENSATION_BYTES_MAX:,};"
+        " pass references, or give the App a tq.Offload"
     )
 
 
@@ -113,7 +118,8 @@ def _find_caller(state: MachineState, ref: StepRef, command: AddWorkflowPart) ->
         return (
             check_compensation(undo)
             or check_new_step(owner, ref, len(undo))
-            or Parent(owner, owner.steps, link)
+            or (check_awaited(state, owner, command.awaited_id) if command.awaited_id else None)
+            or Parent(owner, owner.steps, link, awaited_id=command.awaited_id)
         )
     _open_call(state, owner, ref, number)
     return _reference(state, state.workflows.step(owner.seq, number).child_id)
@@ -121,7 +127,7 @@ def _find_caller(state: MachineState, ref: StepRef, command: AddWorkflowPart) ->
 
 def _open_call(state: MachineState, owner: Durable, ref: StepRef, number: int) -> None:
     open_wait(state, owner, ref.token, number)
-    owner.is_woken |= call_outcome(state, owner, number).state != WAITING
+    owner.is_woken |= call_outcome(state, owner, number, ref).state != WAITING
 
 
 def _find_incomplete(state: MachineState, seq: int) -> Composite | None:
@@ -146,13 +152,16 @@ def _add_root(
 ) -> BadRequest | None:
     task_id, seq = node.task.task_id, state.sequence + 1
     origin_seq = seq if caller is None else caller.owner.origin_seq
-    if refusal := check_queue_type_limit(state, (node.task,)) or _check_dependencies(state, node, origin_seq):
+    if refusal := check_queue_type_limit(state, (node.task,)) or _check_dependencies(
+        state, node, origin_seq, seq
+    ):
         return refusal
     member = _member(node, b"", 0, 0)
     if node.role != TASK:
         _add_node(state, node, member)
         root = Composite(node.role, task_id, seq, 0, origin_seq, root_seq=seq, staged=1, missing=total - 1)
         root.tolerates_failures = node.tolerates_failures and node.role == GROUP
+        root.counts_failures = state.version >= FAILURE_COUNTS_VERSION
         state.workflows.add_owner(root)
     elif caller is None:
         _add_node(state, node, member)
@@ -181,7 +190,9 @@ def _add_members(state: MachineState, root: Composite, nodes: tuple[WorkflowNode
         may_have_ended = task_id in archived or task_id in state.ended_records
         if task_id in state.live_tasks or (may_have_ended and state.find_ended(task_id) is not None):
             return _id_in_use(task_id)
-        if refusal := _check_shape(parent, node) or _check_dependencies(state, node, root.origin_seq):
+        if refusal := _check_shape(parent, node) or _check_dependencies(
+            state, node, root.origin_seq, root.seq
+        ):
             return refusal
         seq = _add_node(state, node, _member(node, parent.task_id, parent.seq, parent.members))
         table.rows[rows.child_key(parent.seq, parent.members)] = rows.pack(Child(task_id, seq, node.is_raw))
@@ -194,6 +205,9 @@ def _add_members(state: MachineState, root: Composite, nodes: tuple[WorkflowNode
             nested = Composite(node.role, task_id, seq, parent.seq, root.origin_seq, root_seq=root.seq)
             nested.depth = parent.depth + 1
             nested.tolerates_failures = node.tolerates_failures and node.role == GROUP
+            if root.counts_failures:
+                nested.counts_failures = True
+                nested.position = parent.members - 1
             table.add_owner(nested)
     return None
 
@@ -213,13 +227,16 @@ def _check_shape(parent: Composite, node: WorkflowNode) -> BadRequest | None:
     return too_deep_error() if node.role != TASK and parent.depth + 1 == WORKFLOW_DEPTH_MAX else None
 
 
-def _check_dependencies(state: MachineState, node: WorkflowNode, origin_seq: int) -> BadRequest | None:
+def _check_dependencies(
+    state: MachineState, node: WorkflowNode, origin_seq: int, root_seq: int
+) -> BadRequest | None:
     """Nothing older than the origin can wait for it, so such dependencies cannot form a cycle."""
     for dependency in node.task.dependencies:
         found = state.live_tasks.get(dependency) or state.find_ended(dependency)
         if found is None:
             return BadRequest(f"{node.task.task_type}: its dependency {to_text(dependency)} does not exist")
-        if found.seq >= origin_seq:
+        is_before_call = found.seq < root_seq and state.version >= NEWER_DEPENDENCY_VERSION
+        if found.seq >= origin_seq and (not is_before_call or may_await_run(state, dependency, origin_seq)):
             return cycle_error(node.task, dependency)
     return None
 
@@ -264,7 +281,10 @@ def _finish_part(state: MachineState, root: Composite, caller: Parent | None) ->
 
 def _start(state: MachineState, root: LiveTask, caller: Parent | None) -> None:
     input_seq, is_input_raw = (0, False) if caller is None else (caller.input_seq, caller.is_input_raw)
-    start(state, root, input_seq, is_input_raw=is_input_raw)
+    if caller is not None and caller.awaited_id:
+        add_dependency(state, root, caller.awaited_id)
+    if root.task_id in state.live_tasks:
+        start(state, root, input_seq, is_input_raw=is_input_raw)
 
 
 def _add_call(

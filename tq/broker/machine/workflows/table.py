@@ -36,8 +36,10 @@ class WorkflowTable(WorkflowRows):
 
     rows: those that the entry wrote, None for a removal. They serve reads until they reach the store.
     agenda: owner seq -> its turn, in ascending order of turns. An owner is on it while its phase has work.
-    alarms: owner seq -> (turn, time) at which its phase stops waiting. All wait equally long, so both ascend.
+    alarms: owner seq -> (turn, time) at which its pass stops waiting, by turn. One that is due before an
+    earlier one, as the second of two stopped calls can be, is late by at most FINISH_MS.
     forwarded_bytes: what the entry has copied from children's streams to their callers'.
+    replied_bytes: the large values in the entry's replies; see `large_replies`.
     """
 
     def __init__(self, read_stored: Callable[[bytes], bytes | None]) -> None:
@@ -47,7 +49,7 @@ class WorkflowTable(WorkflowRows):
         # A plain dict would scan its deleted entries for each first item.
         self.agenda: OrderedDict[int, int] = OrderedDict()
         self.alarms: OrderedDict[int, tuple[int, int]] = OrderedDict()
-        self.forwarded_bytes = 0
+        self.forwarded_bytes = self.replied_bytes = 0
         self._alarm_rows: dict[int, tuple[int, int, int] | None] = {}
         self._stored_turns: dict[int, int] = {}
         self._rescheduled: dict[int, None] = {}
@@ -59,7 +61,7 @@ class WorkflowTable(WorkflowRows):
         return bool(self._owners or self.rows or self._alarm_rows)
 
     def begin_entry(self) -> None:
-        self.forwarded_bytes = 0
+        self.forwarded_bytes = self.replied_bytes = 0
         if self.rows:
             self.rows = {}
 
@@ -108,8 +110,7 @@ class WorkflowTable(WorkflowRows):
     def begin_phase(self, owner: Owner, phase: int, turn: int) -> None:
         """Abandon the owner's current pass and start another."""
         owner.phase, owner.cursor = phase, 0
-        if owner.seq in self.alarms:
-            self._remove_alarm(owner.seq)
+        self.remove_alarm(owner.seq)
         if isinstance(owner, Composite):
             for number in range(owner.chunks):
                 self.rows[chunk_key(owner.seq, number)] = None
@@ -140,11 +141,12 @@ class WorkflowTable(WorkflowRows):
         due = takewhile(lambda seq: self.alarms[seq][1] <= now_ms, self.alarms)
         taken = list(islice(due, ALARMS_MAX))
         for seq in taken:
-            self._remove_alarm(seq)
+            self.remove_alarm(seq)
         return taken
 
-    def _remove_alarm(self, seq: int) -> None:
-        self._alarm_rows[self.alarms.pop(seq)[0]] = None
+    def remove_alarm(self, seq: int) -> None:
+        if seq in self.alarms:
+            self._alarm_rows[self.alarms.pop(seq)[0]] = None
 
     def restore(self, seq: int, turn: int, due_ms: int = 0) -> None:
         if due_ms:

@@ -9,9 +9,9 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_suspension
 from tq.broker.machine.workflows.left_work import on_run_ended
 from tq.broker.machine.workflows.rows import Durable, StepRecord
-from tq.limits import WAITS_MAX
 from tq.messages.workflows import CALL, SLEEP
-from tq.task import BLOCKED, SCHEDULED
+from tq.model.limits import WAITS_MAX
+from tq.model.task import BLOCKED, SCHEDULED
 
 DISPLACED_MAX = 10
 """The last waits of a full list, among which a sleep or a wait for a signal looks for a call to displace."""

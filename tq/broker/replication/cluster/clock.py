@@ -16,9 +16,9 @@ _log = get_logger("raft")
 
 TOLERANCE_MS = 1_000
 """A node within this distance of the median uses its own clock, since reports arrive with a delay."""
-FRESH_MS = 10_000
-"""Older reports are ignored."""
 REPORT_SECONDS = 2.0
+SILENT_ROUNDS_MAX = 5
+"""A peer that misses more reports is ignored. Unlike seconds, no rounds pass while this node is paused."""
 CONFIRM_MS = 3_000
 """How long a peer must keep reporting an earlier time before it is accepted. Exceeds REPORT_SECONDS."""
 
@@ -34,7 +34,13 @@ class ClusterClock:
         """Peer -> (its wall time minus our monotonic time, when it was reported)."""
         self._doubted_ms: dict[str, int] = {}
         """Peer -> when it began to report an earlier time than the accepted one."""
+        self._silent_rounds: dict[str, int] = {}
         self._is_off = False
+
+    def on_round(self) -> None:
+        """Call every REPORT_SECONDS."""
+        for peer in self._silent_rounds:
+            self._silent_rounds[peer] += 1
 
     def on_peer_time(self, peer: str, now_ms: int) -> None:
         at_ms = self.monotonic_ms()
@@ -50,6 +56,7 @@ class ClusterClock:
         if is_earlier and not agrees and at_ms - since_ms < CONFIRM_MS:
             ahead_ms, self._doubted_ms[peer] = before_ms, since_ms
         self._heard[peer] = (ahead_ms, at_ms)
+        self._silent_rounds[peer] = 0
         self._check()
 
     def now_ms(self) -> int:
@@ -80,8 +87,8 @@ class ClusterClock:
         at_ms = self.monotonic_ms()
         clocks = [
             ahead_ms + at_ms
-            for ahead_ms, reported_ms in self._heard.values()
-            if at_ms - reported_ms < FRESH_MS
+            for peer, (ahead_ms, _) in self._heard.items()
+            if self._silent_rounds[peer] <= SILENT_ROUNDS_MAX
         ]
         clocks.append(own_ms)
         clocks.sort()

@@ -10,6 +10,8 @@ from tq.broker.replication.journal.records import EntryId
 TAIL_ENTRIES_MAX = 1_024
 TAIL_BYTES_MAX = 4 * 1024**2
 """Kept after they are synced, for followers that are a few entries behind."""
+TAIL_ENTRIES_MIN = 3
+"""Kept whatever their size, until `shrink`. Followers would otherwise cause a read of every large entry."""
 
 TRAILING_ENTRIES = 20_000
 TRAILING_BYTES = 64 * 1024**2
@@ -40,12 +42,16 @@ class EntryCache:
 
     def add(self, entry_id: EntryId, data: bytes, *, durable_index: int) -> None:
         """Add an entry and evict old ones. Entries above durable_index exist only here and must stay."""
-        held = self._held
-        held[entry_id.index] = (entry_id, data)
+        self._held[entry_id.index] = (entry_id, data)
         self._bytes += len(data)
+        self.shrink(min(durable_index, entry_id.index - TAIL_ENTRIES_MIN))
+
+    def shrink(self, upto: int) -> None:
+        """Evict entries through `upto` while the cache is over its limits."""
+        held = self._held
         while len(held) > TAIL_ENTRIES_MAX or self._bytes > TAIL_BYTES_MAX:
             oldest = next(iter(held))
-            if oldest > durable_index or oldest == entry_id.index:
+            if oldest > upto:
                 break
             self._bytes -= len(held.pop(oldest)[1])
 

@@ -3,7 +3,7 @@
 Changes accumulate in memory and `sync` writes them as one atomic batch.
 
 - The event loop makes changes and look-ups. The disk thread runs `write`, `sync`, `flush_sync_marker` and
-  `close`. They share the `_changes` deque. The loop may `sync` while the disk thread is idle.
+  `close`. They share the `_changes` deque. The loop may `sync_unless_stalled` while the disk thread is idle.
 - Opening verifies every entry, and checks against the sync marker that none is missing.
 - A failed write is never retried: the kernel has dropped the pages, so a second fsync would falsely succeed.
 - Only a bounded tail of the log is cached.
@@ -14,8 +14,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
-
-from rocksdict import WriteBatch
 
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.journal.cache import EntryCache, TrimMarks
@@ -44,6 +42,7 @@ from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.opening import corruption_error
 from tq.broker.rocksdb.options import Family, is_on_small_disk
 from tq.broker.rocksdb.preallocation import truncate_torn_write
+from tq.broker.rocksdb.stalls import WriteStalled
 from tq.errors import StoreDamaged
 
 CACHE_BYTES = 8 * 1024**2
@@ -179,15 +178,26 @@ class Journal:
         """Whether entries may have been acknowledged without a sync since this was last set to False."""
         return self._state.is_relaxed
 
+    @property
+    def is_near_stall(self) -> bool:
+        return self._database.is_near_stall
+
+    @property
+    def stalled_s(self) -> float:
+        return self._database.stalled_s
+
     def append(self, term: int, data: bytes) -> int:
         """Add one entry and return its index. Durable after the next sync."""
         entry_id, record = pack_entry(self._last, term, data)
         self._last = entry_id
         self._changes.append(_Put(entry_id, record))
         self._marks.note(entry_id, len(data))
-        cuts, durable_index = self._durable
-        self._tail.add(entry_id, data, durable_index=durable_index if cuts == self._cuts else 0)
+        self._tail.add(entry_id, data, durable_index=self._durable_index())
         return entry_id.index
+
+    def _durable_index(self) -> int:
+        cuts, index = self._durable
+        return index if cuts == self._cuts else 0
 
     def truncate_from(self, index: int) -> None:
         """Delete entry `index` and all later ones. Raises ValueError below first_index."""
@@ -204,6 +214,7 @@ class Journal:
 
     def trim(self, upto: int) -> None:
         """Delete entries through `upto`, except a trailing window, once enough have accumulated."""
+        self._tail.shrink(min(upto, self._durable_index(), self._last.index - 1))
         chosen = self._marks.take(min(upto, self._last.index))
         if chosen is not None:
             trimmed = _Delete(self.first_index, chosen.index + 1, self._last, self._cuts)
@@ -303,24 +314,44 @@ class Journal:
 
     def write(self) -> None:
         """Write all changes without an fsync. After an OSError, every later call fails too."""
-        changes = self._changes
-        if len(changes) == 1 and type(change := changes[0]) is _Put:
-            # The usual change. A put costs less than a batch of one.
-            changes.popleft()
-            self._database.put(
-                self._database.families[ENTRIES], entry_key(change.entry_id.index), change.record
-            )
-            self._written = SyncPoint(change.entry_id, self._written.version)
-        elif changes:
-            self._database.write(self._batch())
+        while not self._try_write():
+            self._database.wait_for_room()
 
     def sync(self) -> None:
         """Make all changes durable. After an OSError, every later call fails too."""
         began_ns = self._elapsed_ns()
         self.write()
+        self._sync_written(began_ns)
+
+    def sync_unless_stalled(self) -> bool:
+        """Like `sync`, but if RocksDB has no room, keep the changes and return False at once."""
+        began_ns = self._elapsed_ns()
+        if not self._try_write():
+            return False
+        self._sync_written(began_ns)
+        return True
+
+    def _sync_written(self, began_ns: int) -> None:
         self._database.sync(pack_sync_point(self._written))
         self._durable = (self._written_cuts, self._written.last.index)
         self.syncs.observe(self._elapsed_ns() - began_ns)
+
+    def _try_write(self) -> bool:
+        """Write the changes made so far, or return False and leave all of them queued."""
+        queued = self._changes
+        changes = [queued.popleft() for _ in range(len(queued))]
+        try:
+            if len(changes) == 1 and type(change := changes[0]) is _Put:
+                # The usual change. A put costs less than a batch of one.
+                key = entry_key(change.entry_id.index)
+                self._database.put(self._database.families[ENTRIES], key, change.record)
+                self._written = SyncPoint(change.entry_id, self._written.version)
+            elif changes:
+                self._write_batch(changes)
+        except WriteStalled:
+            queued.extendleft(reversed(changes))
+            return False
+        return True
 
     def flush_sync_marker(self) -> None:
         """Sync the marker file and preallocate the WAL. Call about once a second."""
@@ -349,29 +380,27 @@ class Journal:
         self._state = state._replace(version=state.version + 1)
         self._changes.extend((*deletes, self._state))
 
-    def _batch(self) -> WriteBatch:
-        """All changes made so far, as one batch."""
+    def _write_batch(self, changes: list[_Change]) -> None:
         batch = self._database.batch()
         entries, state = self._database.handles[ENTRIES], self._database.handles[STATE]
         last, version = self._written
-        changes = self._changes
-        # Bounded: what is appended meanwhile is one entry in flight.
-        while changes:
-            change = changes.popleft()
+        cuts = self._written_cuts
+        for change in changes:
             if isinstance(change, _Put):
                 last = change.entry_id
                 batch.put(entry_key(last.index), change.record, entries)
             elif isinstance(change, _Delete):
                 last = change.last
-                self._written_cuts = change.cuts
+                cuts = change.cuts
                 batch.delete_range(entry_key(change.start), entry_key(change.stop), entries)
             elif isinstance(change, _Members):
                 batch.put(MEMBERS_KEY, change.record, state)
             else:
                 version = change.version
                 batch.put(STATE_KEY, pack_state(change), state)
+        self._database.write(batch)
         self._written = SyncPoint(last, version)
-        return batch
+        self._written_cuts = cuts
 
     def _look_up(self, index: int) -> tuple[EntryId, Entry]:
         record = self._database.get(self._database.families[ENTRIES], entry_key(index))

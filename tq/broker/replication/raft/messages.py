@@ -252,6 +252,8 @@ _INTEGERS = {
 }
 """The position and upper bound of each integer in a frame."""
 _BUFFER = buffer_option(1024)
+_EMPTY_BIN, _BIN_32, _BIN_32_BYTES_MIN = b"\xc4\x00", b"\xc6", 2**16
+"""How msgpack writes no bytes, and how it announces bytes of at least this length."""
 
 
 def pack_message(message: Message) -> bytes:
@@ -259,7 +261,16 @@ def pack_message(message: Message) -> bytes:
     return packed
 
 
-def unpack_message(frame: bytes) -> Message:
+def pack_parts(message: Message) -> list[bytes]:
+    """Return pieces that join to `pack_message(message)`. A large last entry is one, and is not copied."""
+    if type(message) is not Append or not message.entries or len(message.entries[-1][1]) < _BIN_32_BYTES_MIN:
+        return [pack_message(message)]
+    *earlier, (term, data) = message.entries
+    head = pack_message(message._replace(entries=(*earlier, (term, b""))))
+    return [head.removesuffix(_EMPTY_BIN) + _BIN_32 + len(data).to_bytes(4, "big"), data]
+
+
+def unpack_message(frame: bytes | memoryview) -> Message:
     """Raises ProtocolError."""
     try:
         fields = msgpack.unpackb(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -11,15 +12,17 @@ from tq.broker.stackduck.backend.queries import where_of
 from tq.broker.stackduck.backend.sessions import Session
 from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.model.names import QUEUE, task_type_of
-from tq.broker.stackduck.model.tasks import QUEUES, STATE_OF, ms_of
+from tq.broker.stackduck.model.tasks import STATE_OF, ms_of
 from tq.broker.stackduck.stores.availability import StoreUnavailable
 from tq.broker.stackduck.stores.cursor import RowCursor
 from tq.broker.stackduck.stores.postgres import ENDED
 from tq.broker.stackduck.stores.row_leases import WAS_CLAIMED
 from tq.errors import InvalidStatus, TaskNotFound, Unsupported
 from tq.messages import (
+    AsOf,
     CancelMany,
     Changed,
+    CountTasks,
     Failure,
     Failures,
     ForgetMany,
@@ -31,11 +34,14 @@ from tq.messages import (
     QueueView,
     RetryMany,
     Stats,
+    TaskCounts,
     TypeStats,
     Workers,
     WorkerView,
 )
-from tq.task import (
+from tq.messages.filters import filter_of
+from tq.messages.search import check_grouping
+from tq.model.task import (
     CANCELLED,
     COMPLETED,
     DEAD_LETTER,
@@ -45,6 +51,7 @@ from tq.task import (
     PENDING,
     RETRYING,
     SCHEDULED,
+    STATUS_OF_STATE,
     Cause,
 )
 
@@ -64,6 +71,11 @@ SELECT lower(status) AS status, job_type, COALESCE(priority, 2) AS rank,
        COALESCE(EXTRACT(EPOCH FROM NOW() - min(COALESCE(scheduled_at, created_at)) FILTER
          (WHERE isfinite(COALESCE(scheduled_at, created_at)))), 0)::float8 AS oldest_s
 FROM jobs GROUP BY 1, 2, 3, 4, 5
+"""
+_MATCHES = """
+SELECT lower(status) AS status, job_type, COALESCE(scheduled_at, created_at) > NOW() AS is_later,
+       COALESCE(retry_count, 0) > 0 AS is_retry, count(*) AS n
+FROM jobs WHERE {} GROUP BY 1, 2, 3, 4
 """
 _ENDED_BY_TYPE = f"""
 SELECT job_type, array_agg(id::text) AS ids, array_agg((EXTRACT(EPOCH FROM
@@ -237,35 +249,49 @@ class AdminHandlers:
 
     # ------------------------------------------------------------ bulk operations
 
+    async def count(self, request: CountTasks) -> TaskCounts:
+        check_grouping(request.by)
+        if request.by not in ("", "status", "type", "queue"):
+            raise Unsupported("by: the StackDuck backend counts only by status, type and queue")
+        wanted, now_us = filter_of(request), self._context.now_us
+        if wanted.as_of is None:  # rows are stamped by PostgreSQL's clock or by a broker's
+            [row] = await self._context.rows.fetch("SELECT clock_timestamp() AS now")
+            now_us = max(now_us, row["now"])
+        as_of = wanted.as_of or AsOf(now_us // 1000, now_us)
+        values: list[object] = []
+        where = where_of(wanted, LIVE_STATES, values, as_of.time_ms)
+        if request.task_ids:
+            values.append(request.task_ids)
+            where += f" AND id = ANY(${len(values)}::uuid[])"
+        groups: Counter[str] = Counter()
+        for row in await self._context.rows.fetch(_MATCHES.format(where), *values):
+            status, task_type = STATUS_OF_STATE[_state(dict(row.items()))], task_type_of(row["job_type"])
+            groups[{"status": status, "type": task_type}.get(request.by, QUEUE)] += row["n"]
+        return TaskCounts(groups.total(), tuple(groups.most_common()) if request.by else (), as_of)
+
     async def cancel_many(self, request: CancelMany) -> Changed:
         """Raises StoreUnavailable, Unsupported."""
-        states = (request.state,) if request.state else LIVE_STATES
-        ids, cursor = await self._select(request, states)
-        done = await _change_each(ids, lambda job_id: self._control.cancel(job_id, request.force))
-        return Changed(done, len(ids) - done, cursor)
+        ids, cursor = await self._select(request, LIVE_STATES)
+        force = request.force and filter_of(request).state in (0, IN_PROGRESS)
+        done = await _change_each(ids, lambda job_id: self._control.cancel(job_id, force))
+        return Changed(done, len(request.task_ids or ids) - done, cursor)
 
     async def retry_many(self, request: RetryMany) -> Changed:
         if request.restart:
             raise Unsupported(NO_RESTART)
-        if request.parked:
-            raise Unsupported("the StackDuck backend saves no steps, so it parks no task")
-        states = (request.state,) if request.state else (DEAD_LETTER, CANCELLED)
-        ids, cursor = await self._select(request, states)
+        ids, cursor = await self._select(request, (DEAD_LETTER, CANCELLED))
         done = await _change_each(ids, lambda job_id: self._control.retry(job_id, request.max_retries))
-        return Changed(done, len(ids) - done, cursor)
+        return Changed(done, len(request.task_ids or ids) - done, cursor)
 
     async def forget_many(self, request: ForgetMany) -> Changed:
-        states = (request.state,) if request.state else ENDED_STATES
-        ids, cursor = await self._select(request, states)
+        ids, cursor = await self._select(request, ENDED_STATES)
         done = await self._delete(ids)
-        return Changed(done, len(ids) - done, cursor)
+        return Changed(done, len(request.task_ids or ids) - done, cursor)
 
     async def purge(self, request: Purge) -> Purged:
-        if request.queue and request.queue not in QUEUES:
-            return Purged(0, False)
+        values: list[object] = []
+        where = where_of(filter_of(request), (), values, self._context.clock.now_ms())
         self._need_queue()
-        values: list[object] = [(self._context.clock.now_ms() - request.older_than_ms) * 1000]
-        where = f"updated_at <= $1::timestamptz AND {where_of(request.state, request.task_type, values)}"
         order = "ORDER BY completed_at" if request.state == DEAD_LETTER else ""  # the order of the Redis scan
         rows = await self._context.rows.fetch(
             f"SELECT id FROM jobs WHERE {where} {order} LIMIT {request.limit}", *values
@@ -279,15 +305,16 @@ class AdminHandlers:
         self, request: CancelMany | RetryMany | ForgetMany, states: tuple[int, ...]
     ) -> tuple[list[bytes], int]:
         """Return the selected ids and the next cursor."""
-        if request.task_ids:
+        wanted = filter_of(request)
+        if request.task_ids and not wanted.given:
             return list(request.task_ids), 0
-        if getattr(request, "fingerprint", ""):
-            raise Unsupported("dead letters are not grouped on StackDuck's stores")
-        if request.queue and request.queue not in QUEUES:
-            return [], 0
         values: list[object] = []
-        where = " OR ".join(f"({where_of(state, '', values)})" for state in states)
-        where = f"({where})" + where_of(0, request.task_type, values).removeprefix("TRUE")
+        where = where_of(wanted, states, values, self._context.clock.now_ms())
+        if request.task_ids:
+            statement = f"SELECT id FROM jobs WHERE {where} AND id = ANY(${len(values) + 1}::uuid[])"
+            return [
+                row["id"] for row in await self._context.rows.fetch(statement, *values, request.task_ids)
+            ], 0
         paging = RowCursor(self._context.rows)
         where += f" AND {await paging.ahead_of(request.cursor, values)}"
         rows = await self._context.rows.fetch(

@@ -47,7 +47,6 @@ from tq.broker.stackduck.stores.row_leases import RowLeases
 from tq.broker.stackduck.stores.schema import UnusableSchema
 from tq.clock import Clock
 from tq.errors import Unsupported
-from tq.ids import to_text
 from tq.messages import (
     AddNode,
     Backup,
@@ -55,6 +54,7 @@ from tq.messages import (
     CancelMany,
     Claim,
     Cluster,
+    CountTasks,
     Deregister,
     Done,
     DrainWorker,
@@ -88,7 +88,8 @@ from tq.messages import (
     TransferLeadership,
     Watch,
 )
-from tq.task import STATUS_OF_STATE, TaskSpec
+from tq.model.ids import to_text
+from tq.model.task import STATUS_OF_STATE, TaskSpec
 from tq.version import VERSION
 
 SWEEP_SECONDS = 0.5
@@ -228,6 +229,7 @@ class StackDuckBackend:
                 else change_with(control.retry(request.task_id, request.max_retries), on_reply)
             ),
             ListTasks: queries.page,
+            CountTasks: lambda _, request, on_reply: reply_with(admin.count(request), on_reply),
             Purge: lambda _, request, on_reply: change_with(admin.purge(request), on_reply),
             GetCluster: lambda _, request, on_reply: on_reply(self._cluster()),
             GetHealth: lambda _, request, on_reply: on_reply(self._health()),

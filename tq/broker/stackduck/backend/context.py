@@ -28,9 +28,9 @@ from tq.broker.stackduck.stores.queue_kinds import QueueKind
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.broker.stackduck.stores.row_leases import RowLeases
 from tq.clock import Clock
-from tq.ids import to_text
 from tq.messages import TaskEnded
-from tq.task import STATUS_OF_STATE
+from tq.model.ids import to_text
+from tq.model.task import STATUS_OF_STATE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("stackduck")

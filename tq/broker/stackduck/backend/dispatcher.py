@@ -29,7 +29,7 @@ from tq.broker.stackduck.stores.postgres import Change
 from tq.broker.stackduck.stores.redis_queue import Finish, RedisQueue, Taken, member_of
 from tq.broker.stackduck.stores.row_leases import FROM_QUEUE, RowState
 from tq.errors import TqError
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("stackduck")

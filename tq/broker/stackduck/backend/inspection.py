@@ -37,8 +37,8 @@ from tq.broker.stackduck.stores.postgres import OLDEST, PostgresRows
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import SystemClock
 from tq.errors import TqError
-from tq.ids import to_text
-from tq.urls import check_url
+from tq.model.ids import to_text
+from tq.model.urls import check_url
 
 WAITING, IDLE, DEAD, COMPLETED, CANCELLED = "waiting", "idle", "dead", "completed", "cancelled"
 """An IDLE job is in no queue and has a status that is never dispatched."""

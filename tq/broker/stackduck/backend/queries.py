@@ -15,8 +15,9 @@ from tq.broker.stackduck.model.tasks import QUEUES, view_of
 from tq.broker.stackduck.stores.availability import StoreUnavailable, write_error
 from tq.broker.stackduck.stores.cursor import RowCursor
 from tq.errors import TqError, Unsupported
-from tq.messages import GetTask, ListTasks, Reply, TaskPage, Watch, Watching
-from tq.task import (
+from tq.messages import GetTask, ListTasks, Reply, TaskFilter, TaskPage, Watch, Watching
+from tq.messages.filters import filter_of
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,
@@ -45,6 +46,23 @@ WHERE_STATE = {
     EXPIRED: "FALSE",
 }
 """The SQL condition for each state."""
+_FILTERS = {
+    "state",
+    "task_type",
+    "queue",
+    "since_ms",
+    "until_ms",
+    "top_level",
+    "root_causes",
+    "older_than_ms",
+    "as_of",
+}
+"""The `seq` of an `AsOf` is its time in microseconds here."""
+_UNSUPPORTED = {
+    "awaited_signal": "awaited_signal: the StackDuck backend has no signals",
+    "parked": "the StackDuck backend saves no steps, so it parks no task",
+    "fingerprint": "fingerprint: dead letters are not grouped on StackDuck's stores",
+}
 
 
 class Queries:
@@ -173,14 +191,8 @@ class Queries:
         self.on_reply(self._page(request), on_reply)
 
     async def _page(self, request: ListTasks) -> TaskPage:
-        if request.awaited_signal:
-            raise Unsupported("the StackDuck backend has no signals")
-        if request.parked:
-            raise Unsupported("the StackDuck backend saves no steps, so it parks no task")
-        if request.queue and request.queue not in QUEUES:
-            return TaskPage((), 0, request.limit, request.offset, 0)
         values: list[object] = []
-        where = where_of(request.state, request.task_type, values)
+        where = where_of(filter_of(request), (0,), values, self._context.clock.now_ms())
         if request.worker_id:
             held = self._context.sessions.held.values()
             values.append(
@@ -211,13 +223,32 @@ def _true(ids: dict[bytes, bool]) -> list[bytes]:
     return [job_id for job_id, is_so in ids.items() if is_so]
 
 
-def where_of(state: int, task_type: str, values: list[object]) -> str:
-    """Return an SQL condition, appending its parameters to `values`."""
-    where = WHERE_STATE[state]
-    if task_type:
-        job_type = job_type_of(task_type)
-        if "\0" in job_type:
-            return f"{where} AND FALSE"  # no row can have such a type
-        values.append(job_type)
-        where += f" AND job_type = ${len(values)}"
-    return where
+def where_of(wanted: TaskFilter, states: tuple[int, ...], values: list[object], now_ms: int) -> str:
+    """Return an SQL condition, appending its parameters to `values`. Raises Unsupported for other filters.
+
+    states: those to match if the filter names none. Every job is top-level and a root cause.
+    """
+    for name in wanted.given.keys() - _FILTERS:
+        raise Unsupported(_UNSUPPORTED.get(name, f"{name}: the StackDuck backend cannot filter by it"))
+    if wanted.queue not in ("", *QUEUES) or "\0" in job_type_of(wanted.task_type):
+        return "FALSE"  # no row can have such a type
+    states = (wanted.state,) if wanted.state else states
+    conditions = [" OR ".join(f"({WHERE_STATE[state]})" for state in states)]
+
+    def add(condition: str, value: object) -> None:
+        values.append(value)
+        conditions.append(condition.format(f"${len(values)}"))
+
+    if wanted.task_type:
+        add("job_type = {}", job_type_of(wanted.task_type))
+    if wanted.since_ms:
+        add("created_at >= {}::timestamptz", wanted.since_ms * 1000)
+    if wanted.until_ms:
+        add("created_at < {}::timestamptz", wanted.until_ms * 1000)
+    if wanted.as_of:
+        now_ms = wanted.as_of.time_ms
+        add("created_at <= {}::timestamptz", wanted.as_of.seq)
+        add("updated_at <= {}::timestamptz", wanted.as_of.seq)
+    if wanted.older_than_ms:
+        add("updated_at <= {}::timestamptz", (now_ms - wanted.older_than_ms) * 1000)
+    return " AND ".join(f"({condition})" for condition in conditions)

@@ -20,8 +20,7 @@ from tq.broker.stackduck.stores.rates import TableRates
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
 from tq.clock import Clock
 from tq.errors import BadRequest, OutcomeUnknown, Unsupported
-from tq.messages import Done, LimitKey, LimitOverride, Limits, ListLimits, SetLimit
-from tq.messages.flow import SCOPES
+from tq.messages import LimitKey, LimitOverride, Limits, LimitSet, ListLimits, SetLimit
 
 SET_ATTEMPTS_MAX = 100
 """An attempt fails only if a concurrent change has succeeded."""
@@ -78,38 +77,39 @@ class RateLimits:
 
     # ------------------------------------------------------------ requests
 
-    async def set(self, request: SetLimit) -> Done:
-        if request.scope not in SCOPES:
-            raise BadRequest(f"scope is {request.scope!r}; it must be one of {', '.join(SCOPES)}")
+    async def set(self, request: SetLimit) -> LimitSet:
+        if error := request.find_error():
+            raise error
         redis = self._need_redis()
-        if request.concurrency or (request.rate_count and request.scope != "type"):
+        if request.concurrency or (any(request.values.values()) and request.scope != "type"):
             raise Unsupported(
                 "StackDuck's stores limit only the rate of a job type, as in --type T --rate 10/s;"
                 " concurrency limits, and limits of a queue or a name, need the native backend"
             )
+        rate = None
         if request.scope == "type":
-            rate = Rate(request.rate_count, request.rate_period_ms, request.rate_burst)
             await self.sync_table()
-            await self._change(redis, job_type_of(request.name), rate if rate.starts else None)
+            rate = await self._change(redis, job_type_of(request.name), request)
             try:
                 await self.sync_table()
-            except StoreUnavailable as error:
-                text = f"the change applies, but PostgreSQL may not have it yet: {error.text}"
-                raise OutcomeUnknown(text, retry_after_ms=RETRY_MS) from error
-        return Done()
+            except StoreUnavailable as cause:
+                text = f"the change applies, but PostgreSQL may not have it yet: {cause.text}"
+                raise OutcomeUnknown(text, retry_after_ms=RETRY_MS) from cause
+        return LimitSet(LimitOverride(request.scope, request.name, 0, *(rate or Rate(0, 0, 0))))
 
-    async def _change(self, redis: RedisQueue, job_type: str, rate: Rate | None) -> None:
+    async def _change(self, redis: RedisQueue, job_type: str, request: SetLimit) -> Rate | None:
         for _ in range(SET_ATTEMPTS_MAX):
             await self.sync_redis()
             before = self.known
+            rate = _merged(before.by_job_type.get(job_type), request)
             if before.by_job_type.get(job_type) == rate:
-                return
+                return rate
             after = before.changed(job_type, rate, self._clock.now_ms() * 1000)
             if len(after.by_job_type) > OVERRIDES_MAX:
                 raise BadRequest(f"{OVERRIDES_MAX} overrides are set, which is the limit; clear one first")
             if await redis.rates.replace(after, unless_above=before.revision):
                 self._learn(after)
-                return
+                return rate
         raise StoreRefused("too many limits are being changed at once; try again", retry_after_ms=RETRY_MS)
 
     async def list(self, request: ListLimits) -> Limits:
@@ -137,3 +137,14 @@ class RateLimits:
                 "rate limits on StackDuck's stores need Redis; set REDIS_URL, or use the native backend"
             )
         return self._redis
+
+
+def _merged(old: Rate | None, request: SetLimit) -> Rate | None:
+    """Change only the values that the request names. Raises BadRequest for a burst without a rate."""
+    new = request.values
+    starts, period_ms, burst = old or Rate(0, 0, 1)
+    if "rate" in new:
+        starts, period_ms = new["rate"], request.rate_period_ms
+    if not starts and new.get("burst"):
+        raise BadRequest("burst: this job type has no rate; set one too")
+    return Rate(starts, period_ms, new.get("burst", burst) or 1) if starts else None

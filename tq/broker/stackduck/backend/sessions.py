@@ -14,8 +14,8 @@ from tq.broker.stackduck.model.names import job_type_of
 from tq.broker.stackduck.model.stored import StoredJob
 from tq.broker.stackduck.model.tasks import QUEUES, delivery_of
 from tq.broker.stackduck.stores.assignments import Assignments
-from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages import Abort, Claimed, Deliver, Delivery, Register
+from tq.model.limits import HEARTBEAT_MS_MAX
 
 
 class LeasedJob:

@@ -25,9 +25,9 @@ from tq.broker.stackduck.stores.pending_writes import PendingWrite
 from tq.broker.stackduck.stores.postgres import Change
 from tq.broker.stackduck.stores.redis_queue import Finish, id_of
 from tq.errors import BadRequest, TqError
-from tq.ids import to_text
 from tq.messages import SettleItem
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, STATUS_OF_STATE, Cause
+from tq.model.ids import to_text
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, STATUS_OF_STATE, Cause
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("stackduck")

@@ -24,9 +24,9 @@ from tq.broker.stackduck.stores.pending_writes import PendingWrite
 from tq.broker.stackduck.stores.postgres import Change
 from tq.broker.stackduck.stores.redis_queue import Finish
 from tq.errors import InvalidStatus, TaskNotFound, TqError
-from tq.ids import to_text
 from tq.messages import SettleItem, TaskRef
-from tq.task import CANCELLED, DEAD_LETTER, IN_PROGRESS, PENDING, STATUS_OF_STATE, Cause
+from tq.model.ids import to_text
+from tq.model.task import CANCELLED, DEAD_LETTER, IN_PROGRESS, PENDING, STATUS_OF_STATE, Cause
 
 
 class QueueLocation(NamedTuple):

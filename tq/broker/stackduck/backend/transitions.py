@@ -14,7 +14,7 @@ from tq.broker.stackduck.model.stored import (
     dead_letter,
     exhausted_reason,
 )
-from tq.task import CRASH_LIMIT, Cause
+from tq.model.task import CRASH_LIMIT, Cause
 
 KEEP, FORGET, ONCE_MORE = 0, -1, 1
 """Changes to a job's lost-worker count."""

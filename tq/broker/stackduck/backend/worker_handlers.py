@@ -22,7 +22,6 @@ from tq.broker.stackduck.stores.availability import StoreUnavailable, write_erro
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.broker.stackduck.stores.redis_queue import Lease
 from tq.errors import TqError, Unsupported, WorkerNotFound
-from tq.ids import to_text
 from tq.messages import (
     SETTLED_LEASE_LOST,
     SETTLED_OK,
@@ -41,7 +40,8 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
-from tq.task import Cause
+from tq.model.ids import to_text
+from tq.model.task import Cause
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("stackduck")

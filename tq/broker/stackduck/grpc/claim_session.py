@@ -17,7 +17,6 @@ from tq.broker.stackduck.grpc.window import JobWindow
 from tq.broker.stackduck.model.enqueue import LEASE_MS
 from tq.broker.stackduck.model.names import QUEUE
 from tq.errors import Outcome, RateLimited, TqError
-from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages import (
     Abort,
     Claim,
@@ -34,8 +33,9 @@ from tq.messages import (
     Settle,
     SettleItem,
 )
+from tq.model.limits import HEARTBEAT_MS_MAX
+from tq.model.task import Cause
 from tq.protocol.validate import check_request
-from tq.task import Cause
 
 BUFFER_BYTES_MAX = 2 * 1024 * 1024
 """Claiming pauses while the buffered payloads exceed this size."""

@@ -19,9 +19,9 @@ from tq.broker.stackduck.model.enqueue import retry_delay_s
 from tq.broker.stackduck.model.jobs import delay_of
 from tq.broker.stackduck.model.names import QUEUE
 from tq.errors import InvalidStatus, LeaseLost, Outcome, OutcomeUnknown, TaskNotFound, TqError
-from tq.ids import to_text
 from tq.messages import SETTLED_OK, Cancel, GetTask, Reply, Retry, Settle, Settled, SettleItem
-from tq.task import DEAD_LETTER, IN_PROGRESS, Cause, TaskView
+from tq.model.ids import to_text
+from tq.model.task import DEAD_LETTER, IN_PROGRESS, Cause, TaskView
 
 Done: TypeAlias = Callable[[bool | Exception], None]
 """Receives the success flag or an error. Called once on the event loop, possibly synchronously."""

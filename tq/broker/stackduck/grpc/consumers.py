@@ -27,8 +27,8 @@ from tq.errors import (
     PermissionDenied,
     TqError,
 )
-from tq.limits import NAMES_MAX
 from tq.messages import Delivery
+from tq.model.limits import NAMES_MAX
 from tq.proto import stackduck_pb2 as pb
 from tq.telemetry.logs import get_logger
 

@@ -11,10 +11,10 @@ from tq.broker.stackduck.model.dead_letters import Failure, dead_job_of
 from tq.broker.stackduck.model.names import QUEUE
 from tq.broker.stackduck.model.payloads import NormalisedJson
 from tq.errors import InvalidStatus, TaskNotFound
-from tq.ids import to_text
 from tq.messages import Changed, ForgetMany, GetTask, ListTasks, TaskPage
+from tq.model.ids import to_text
+from tq.model.task import DEAD_LETTER, TaskView
 from tq.proto import stackduck_dead_letters_pb2 as pb
-from tq.task import DEAD_LETTER, TaskView
 
 LETTERS_BYTES_MAX = 4 * 1024 * 1024 - 16 * 1024
 """Letters per response. gRPC clients refuse a message over 4 MiB by default; the rest is for framing."""

@@ -21,10 +21,10 @@ from tq.broker.stackduck.grpc.dead_letter_access import LETTERS_BYTES_MAX, DeadL
 from tq.broker.stackduck.model.dead_letters import Failure, Redelivery
 from tq.broker.stackduck.model.names import task_type_of
 from tq.errors import BadRequest, BrokerUnavailable, TqError
-from tq.limits import PAGE_TASKS_MAX
 from tq.messages import Claim
+from tq.model.limits import PAGE_TASKS_MAX
+from tq.model.task import NAME_CHARS_MAX
 from tq.proto import stackduck_dead_letters_pb2 as pb
-from tq.task import NAME_CHARS_MAX
 
 JOB_TYPES_MAX = 100
 """Per call. Each type costs a query."""

@@ -20,8 +20,8 @@ from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.broker.stackduck.model.jobs import Job
 from tq.broker.stackduck.model.names import task_type_of
 from tq.errors import LeaseLost, TqError
-from tq.limits import CLAIM_TASKS_MAX
 from tq.messages import Claim, Claimed, Delivery, Reply
+from tq.model.limits import CLAIM_TASKS_MAX
 
 SESSIONS_MAX = 32
 """Pool size, and so how many job types are dequeued at once. Calls for others wait for a commit or two."""

@@ -13,8 +13,8 @@ from tq.broker.stackduck.model.jobs import Job, delay_of, job_of, retried, was_t
 from tq.broker.stackduck.model.payloads import NormalisedJson
 from tq.errors import TqError
 from tq.messages import Delivery, GetTask, Settle, SettleItem
+from tq.model.task import Cause, TaskView
 from tq.proto import stackduck_pb2 as pb
-from tq.task import Cause, TaskView
 
 _LOOKUP = frozenset({GetTask})
 

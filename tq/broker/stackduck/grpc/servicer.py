@@ -34,11 +34,11 @@ from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.broker.stackduck.model.enqueue import DEFAULT_MAX_RETRIES, task_of
 from tq.broker.stackduck.model.jobs import REFUSAL
 from tq.errors import BadRequest, BrokerUnavailable, TqError
-from tq.ids import random_id, to_text
 from tq.messages import Claim, Submit, Submitted
+from tq.model.ids import random_id, to_text
+from tq.model.task import ERROR_CHARS_MAX, TaskSpec
 from tq.proto import stackduck_pb2 as pb
 from tq.protocol.validate import check_tasks
-from tq.task import ERROR_CHARS_MAX, TaskSpec
 
 FinishJob: TypeAlias = Callable[[JobFinisher, Caller, bytes, str, Done], None]
 FinishRequest: TypeAlias = pb.CompleteJobRequest | pb.FailJobRequest | pb.RetryJobRequest

@@ -10,8 +10,8 @@ from tq.broker.stackduck.model.names import job_type_of
 from tq.broker.stackduck.model.payloads import NormalisedJson, normalise
 from tq.broker.stackduck.model.stored import FAILED
 from tq.broker.stackduck.model.tasks import wrapped
-from tq.ids import to_text
-from tq.task import ERROR_CHARS_MAX, TaskView
+from tq.model.ids import to_text
+from tq.model.task import ERROR_CHARS_MAX, TaskView
 
 Failure: TypeAlias = tuple[bytes, int]
 """A job's id and the time in milliseconds at which it was dead-lettered."""

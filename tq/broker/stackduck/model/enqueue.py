@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 from tq.broker.stackduck.model.names import QUEUE, task_type_of
 from tq.broker.stackduck.model.payloads import InvalidJson, normalise
 from tq.errors import BadRequest
-from tq.limits import TIME_MS_MAX
-from tq.retry import EXPONENTIAL, RetryPolicy
-from tq.task import TaskSpec
+from tq.model.limits import TIME_MS_MAX
+from tq.model.retry import EXPONENTIAL, RetryPolicy
+from tq.model.task import TaskSpec
 
 PRIORITY_OF = {1: 200, 2: 150, 3: 50}
 """StackDuck priority (1 is highest) to tq's high, normal and low."""

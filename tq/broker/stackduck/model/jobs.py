@@ -13,9 +13,9 @@ from tq.broker.stackduck.model.enqueue import (
 )
 from tq.broker.stackduck.model.names import job_type_of
 from tq.broker.stackduck.model.payloads import NormalisedJson, normalise
-from tq.ids import to_text
 from tq.messages import Delivery
-from tq.task import PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Cause, TaskView
+from tq.model.ids import to_text
+from tq.model.task import PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Cause, TaskView
 
 EXISTING, NEW, RETRY = "ExistingJob", "NewJob", "RetryJob"
 """Notification types: queued before the consumer connected, new, and retried or scheduled."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from tq.broker.stackduck.model.payloads import InvalidJson, read_value, write_value
 from tq.errors import BadRequest
-from tq.ids import from_text, to_text
+from tq.model.ids import from_text, to_text
 
 QUEUED, RUNNING, COMPLETED, FAILED, CANCELLED = "Queued", "Running", "completed", "Failed", "Cancelled"
 """Statuses in Redis. PostgreSQL uses `running` and `failed`; comparisons ignore case."""

@@ -27,10 +27,12 @@ from tq.broker.stackduck.model.names import QUEUE, job_type_of, task_type_of
 from tq.broker.stackduck.model.payloads import InvalidJson, NormalisedJson, normalise
 from tq.broker.stackduck.model.stored import QUEUED, StoredJob
 from tq.errors import BadRequest, Unsupported
-from tq.limits import TIME_MS_MAX
 from tq.messages import Delivery
-from tq.retry import DEFAULT_RETRY, EXPONENTIAL, RetryPolicy
-from tq.task import (
+from tq.model.limits import TIME_MS_MAX
+from tq.model.metadata import LIMITS_OFF, propagated_keys
+from tq.model.options import OPTIONS
+from tq.model.retry import DEFAULT_RETRY, EXPONENTIAL, RetryPolicy
+from tq.model.task import (
     CANCELLED,
     COMPLETED,
     DEAD_LETTER,
@@ -46,8 +48,6 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
-from tq.task_metadata import LIMITS_OFF, propagated_keys
-from tq.task_options import OPTIONS
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 
 QUEUES = (QUEUE, DEFAULT_QUEUE)

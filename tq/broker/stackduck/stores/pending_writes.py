@@ -9,7 +9,7 @@ from typing import NamedTuple, cast
 from tq.broker.stackduck.stores import redis_scripts
 from tq.broker.stackduck.stores.batching import PAGE, first_batch, weight
 from tq.broker.stackduck.stores.redis_connection import RedisClient
-from tq.ids import to_text
+from tq.model.ids import to_text
 
 
 class PendingWrite(NamedTuple):

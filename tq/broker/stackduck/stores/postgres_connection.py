@@ -16,8 +16,8 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 import asyncpg
 
 from tq.broker.stackduck.stores.availability import RETRY_MS, StoreRefused, StoreStatus
+from tq.model.urls import with_query
 from tq.telemetry.logs import get_logger
-from tq.urls import with_query
 
 _DRIVER_PARAMETERS = frozenset(
     {

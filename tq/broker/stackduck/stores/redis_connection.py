@@ -25,8 +25,8 @@ from tq.broker.stackduck.model.stored import RUNNING_KEY
 from tq.broker.stackduck.stores.availability import StoreFull, StoreRefused, StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE, PAGE_BYTES
 from tq.errors import BadRequest
+from tq.model.urls import parse_redis_url
 from tq.telemetry.logs import get_logger
-from tq.urls import parse_redis_url
 
 Argument: TypeAlias = bytes | str | int
 OnSent: TypeAlias = Callable[[], None] | None

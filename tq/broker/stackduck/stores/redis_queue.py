@@ -38,7 +38,7 @@ from tq.broker.stackduck.stores.redis_connection import (
     RedisClient,
     Script,
 )
-from tq.ids import to_text
+from tq.model.ids import to_text
 
 PUSH, TAKE, FINISH, HOLD, RELEASE, CACHE_RUNNING, RESCORE, DROP, REMOVE_STALE = (
     Script(text)

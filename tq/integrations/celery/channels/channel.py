@@ -10,7 +10,7 @@ from amqp.exceptions import NotFound, RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
-from tq import PermissionDenied, Unsupported, ids
+from tq import PermissionDenied, Unsupported
 from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.exchanges import Binding, is_mailbox
 from tq.integrations.celery.channels.subscriptions import TopicQueue
@@ -20,6 +20,7 @@ from tq.integrations.celery.messages.envelope import Envelope
 from tq.integrations.celery.messages.lookup import consumer_counts, ready_count
 from tq.integrations.celery.messages.revocations import free_places, record_command
 from tq.integrations.celery.messages.submission import submit
+from tq.model import ids
 
 if TYPE_CHECKING:
     from tq.integrations.celery.channels.consumer import QueueConsumer

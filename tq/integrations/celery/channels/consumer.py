@@ -14,7 +14,7 @@ from celery.signals import worker_shutting_down
 from celery.worker import state
 from kombu.exceptions import DecodeError
 
-from tq import Cause, TqError, ids
+from tq import Cause, TqError
 from tq.errors import Outcome as ErrorOutcome
 from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.inbox import Inbox
@@ -29,8 +29,9 @@ from tq.integrations.celery.messages import envelope as envelopes
 from tq.integrations.celery.messages.revocations import Revocations
 from tq.integrations.celery.messages.submission import eta_ms
 from tq.integrations.celery.queue_order import QueueStrategy
-from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
+from tq.model import ids
+from tq.model.limits import CAPACITY_MAX
 from tq.worker.session import FLUSH_SECONDS, LeaseKey, Session
 
 UNLIMITED_PREFETCH = 1_000

@@ -14,7 +14,7 @@ from typing import Any
 
 from kombu.exceptions import DecodeError
 
-from tq import BadRequest, BrokerUnavailable, TqError, ids
+from tq import BadRequest, BrokerUnavailable, TqError
 from tq.integrations.celery.channels.inbox import Inbox
 from tq.integrations.celery.channels.session import SessionThread
 from tq.integrations.celery.endpoint import Endpoint
@@ -23,8 +23,9 @@ from tq.integrations.celery.leases.message import Message
 from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure
 from tq.integrations.celery.messages.envelope import decode
 from tq.integrations.celery.messages.lookup import ready_count
-from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
+from tq.model import ids
+from tq.model.limits import CAPACITY_MAX
 from tq.worker.session import LeaseKey, Session
 
 CLAIM_SECONDS = 30.0

@@ -10,9 +10,10 @@ import json
 
 from billiard.exceptions import WorkerLostError
 
-from tq import Cause, Client, ids
+from tq import Cause, Client
 from tq.integrations.celery.leases.outcomes import Outcome, failure
 from tq.messages import Delivery
+from tq.model import ids
 
 STARTED_SECONDS = 60 * 86_400
 """Twice the longest lease."""

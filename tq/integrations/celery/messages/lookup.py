@@ -10,7 +10,7 @@ from typing import cast
 
 from tq import BadRequest, Client, QueueFull, TaskInfo, TaskNotFound
 from tq.messages import LINEARIZABLE, ListTasks, TaskPage
-from tq.task import PENDING
+from tq.model.task import PENDING
 
 LATEST_SECONDS = 86_400
 """How long after its ETA a task with a new id is found. Celery's default lifetime of a result."""

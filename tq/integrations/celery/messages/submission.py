@@ -11,11 +11,12 @@ from hashlib import sha256
 from math import ceil
 from typing import Any, cast
 
-from tq import BadRequest, Client, PermissionDenied, TaskNotFound, ids
+from tq import BadRequest, Client, PermissionDenied, TaskNotFound
 from tq.integrations.celery.messages.envelope import Envelope, encode
 from tq.integrations.celery.messages.lookup import UNFINISHED, record_latest
 from tq.messages import Submit, Submitted
-from tq.task import DEFAULT_PRIORITY, PRIORITY_MAX, TIMEOUT_MS_MAX, TaskSpec
+from tq.model import ids
+from tq.model.task import DEFAULT_PRIORITY, PRIORITY_MAX, TIMEOUT_MS_MAX, TaskSpec
 
 SUBMIT_SECONDS = 10.0
 """Deadline of one try, which outlasts an election. By default Celery tries four times."""

@@ -22,8 +22,8 @@ from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.functional import _regen
 
-from tq import ids
 from tq.integrations.celery.messages.submission import once_name, submit_once
+from tq.model import ids
 
 if TYPE_CHECKING:
     from tq.integrations.celery.backend import Backend

@@ -15,7 +15,7 @@ from celery.backends.asynchronous import BaseResultConsumer, greenletDrainer
 from celery.result import ResultSet
 
 from tq import BrokerUnavailable
-from tq.client.transport.sync_stream import Watch
+from tq.client.sync.watches import Watch
 from tq.integrations.celery.results.waiters import Waiters
 
 WATCHED_MAX = 20_000

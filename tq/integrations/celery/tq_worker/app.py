@@ -14,8 +14,8 @@ from celery.app import trace
 from celery.exceptions import ImproperlyConfigured
 
 from tq import BadRequest
-from tq.app.connection import ConnectionSettings
-from tq.app.hints import warn_once
+from tq.app.framework import warn_once
+from tq.app.framework.sending import ConnectionSettings
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
 from tq.integrations.celery.results.recorder import EndingRecorder
 from tq.integrations.celery.separation import SharedQueueCheck
@@ -37,7 +37,7 @@ from tq.integrations.celery.tq_worker.runner import Runner, build_tracer
 from tq.integrations.celery.tq_worker.shared_state import SharedState
 from tq.integrations.celery.tq_worker.strategies import check_strategies
 from tq.integrations.celery.tq_worker.worker_settings import plan_worker, select_queues, warn_about_ignored
-from tq.parsing import namespace_in
+from tq.model.parsing import namespace_in
 from tq.worker.framework import (
     AttemptResult,
     FrameworkApp,

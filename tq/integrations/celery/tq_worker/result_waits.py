@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from celery import _state, result
 
-from tq.app.hints import warn_once
+from tq.app.framework import warn_once
 
 
 def warn_of_waits_for_results() -> None:

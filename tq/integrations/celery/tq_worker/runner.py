@@ -19,7 +19,8 @@ from celery.worker import state
 from celery.worker.request import Request
 
 from tq import Cause, Client, Snooze, TqError, current
-from tq.app.shared_locks import new_shared_lock
+from tq.app.framework import new_shared_lock
+from tq.app.framework.running import running_task
 from tq.errors import Outcome as ErrorOutcome
 from tq.integrations.celery.leases.lease import Lease
 from tq.integrations.celery.leases.message import Message
@@ -41,7 +42,7 @@ from tq.integrations.celery.tq_worker.receiving import (
 from tq.integrations.celery.tq_worker.shared_state import SharedState
 from tq.integrations.celery.tq_worker.strategies import Strategy, has_own_strategy
 from tq.integrations.celery.tq_worker.task_limits import enforce_time_limits, wait_for_rate_limit
-from tq.retry import DELAY_MS_MAX
+from tq.model.retry import DELAY_MS_MAX
 from tq.worker.framework import AttemptResult, DeferredResult, TaskContext
 
 REQUEUE_SECONDS = 1.0
@@ -56,7 +57,7 @@ class _Run:
 
     def __init__(self, context: TaskContext, start_records: StartRecords) -> None:
         self.context = context
-        self.lease = Lease(self, context.delivery)
+        self.lease = Lease(self, running_task(context).delivery)
         self.outcome: Outcome | None = None
         self.background: BackgroundResult | None = None
         self._start_records = start_records

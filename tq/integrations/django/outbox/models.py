@@ -9,7 +9,7 @@ from uuid import UUID
 from django.db import models
 from django.utils import timezone
 
-from tq.task import NAME_CHARS_MAX
+from tq.model.task import NAME_CHARS_MAX
 
 
 class OutboxTask(models.Model):

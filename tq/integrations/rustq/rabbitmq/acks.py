@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from tq.cancelling import cancel_all
-from tq.client.routing import Rng, back_off_s
 from tq.clock import Clock
+from tq.dialling.selector import Rng, back_off_s
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
 from tq.integrations.rustq.engine import WorkerMetrics
 from tq.integrations.rustq.handlers import Outcome, OutcomeKind

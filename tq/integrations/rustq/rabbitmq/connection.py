@@ -21,11 +21,11 @@ from aiormq.abc import AbstractConnection
 from aiormq.channel import Channel
 from pamqp.constants import DOMAIN_REGEX
 
-from tq.client.routing import Rng, back_off_s
+from tq.dialling.selector import Rng, back_off_s
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.integrations.rustq.names import Declaration
+from tq.model.urls import check_url
 from tq.telemetry.logs import get_logger
-from tq.urls import check_url
 
 log = get_logger("rustq")
 logging.getLogger("aiormq").addHandler(logging.NullHandler())

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from tq.client.routing import back_off_s
 from tq.clock import SystemClock
+from tq.dialling.selector import back_off_s
 from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TqError
 from tq.integrations.rustq.engine import EngineOptions, NewJob, RepeatableJob
 from tq.integrations.rustq.handlers import Handlers
@@ -32,7 +32,7 @@ from tq.integrations.rustq.rabbitmq.publisher import Message, Publisher
 from tq.integrations.rustq.rabbitmq.recovery import COPY
 from tq.integrations.rustq.rabbitmq.worker import RabbitWorker
 from tq.integrations.rustq.storage import Entry, JobStorage, Trace, with_defaults
-from tq.task import DEFAULT_PRIORITY
+from tq.model.task import DEFAULT_PRIORITY
 
 ADD_BATCH_MAX = 500
 """Jobs stored and published per batch."""

@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import Any
 
 from tq.cancelling import cancel_all
-from tq.client.routing import Rng
 from tq.clock import Clock
+from tq.dialling.selector import Rng
 from tq.errors import BrokerUnavailable
 from tq.integrations.rustq.engine import WorkerMetrics
 from tq.integrations.rustq.handlers import STOPPED, Handlers
@@ -26,7 +26,7 @@ from tq.integrations.rustq.rabbitmq.losses import LossDetector
 from tq.integrations.rustq.rabbitmq.publisher import Publisher
 from tq.integrations.rustq.rabbitmq.recovery import Recovery
 from tq.integrations.rustq.storage import RENEW_SECONDS, JobStorage
-from tq.parsing import duration_s
+from tq.model.parsing import duration_s
 from tq.telemetry.logs import get_logger
 
 log = get_logger("rustq")

@@ -5,10 +5,12 @@ import { type Duration, durationMs } from "../../durations.js";
 import { BadRequest, TimeoutError } from "../../errors.js";
 import { NO_PROGRESS, STEP_BYTES_MAX, StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
-import { decodeResult } from "../../sending/handle.js";
+import { idFromText, idToText } from "../../ids.js";
+import { decodeResult, Handle } from "../../sending/handle.js";
 import { type Abortable, epochMs } from "../../sending/options.js";
 import { hasRawResult, rootOf } from "../../sending/workflows.js";
 import { show } from "../../text.js";
+import { traceStep } from "../../tracing.js";
 import { packCall, unpackCall } from "../../values/calls.js";
 import { pack, packExactly } from "../../values/pack.js";
 import { checkInput } from "../../values/schemas.js";
@@ -22,7 +24,8 @@ import { EndRun, ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
 import { AT_ONCE } from "./sequencer.js";
-import { checksum, type Fingerprint, identityOf } from "./fingerprints.js";
+import { checksum, type Fingerprint, type Identity, identityOf } from "./fingerprints.js";
+import type { Wait } from "./waits.js";
 
 const NO_TIMEOUT = -1;
 
@@ -30,7 +33,7 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
   return run.operate(StepKind.STEP, name, (op) => {
     if (typeof work !== "function")
       throw new BadRequest(`its second argument must be a function, not ${show(work)}`);
-    return performStep(run, op, work);
+    return performStep(run, op, traceStep(op.name, work));
   });
 }
 
@@ -186,24 +189,54 @@ export function call(run: Run, name: string, child: unknown, options: ChildOptio
         child,
         timeoutMsOf(options),
         compensate,
+        op.undoId,
       );
     };
-    const read = async (step: Step): Promise<() => unknown> => {
-      run.replay.setFailed(op, step.state === StepState.FAILED);
-      if (step.state === StepState.DONE) {
-        const value = await run.link.restore(step);
-        const result = readable(() => decodeResult(value, isRaw, `the result of the ${op.toString()}`));
-        return () => result;
-      }
-      const isLate = step.state === StepState.TIMED_OUT;
-      const error = isLate
-        ? new TimeoutError(`the ${op.toString()} did not end in time`)
-        : await children.failure(step);
-      run.failedCalls.set(error, op);
-      return failing(step.isIntended ? markIntended(error) : error);
-    };
-    return run.waits.run({ op, signal: options.signal, open: submit, read });
+    return run.waits.run({ op, signal: options.signal, open: submit, read: callReader(run, op, isRaw) });
   });
+}
+
+export function waitForResult(
+  run: Run,
+  name: string,
+  task: unknown,
+  options: SignalOptions = {},
+): Promise<unknown> {
+  return run.operate(StepKind.CALL, name, (op) => {
+    checkOptions(options, ["timeout", "signal"], "waitForResult");
+    if (!(task instanceof Handle || typeof task === "string"))
+      throw new BadRequest(`the task is ${show(task)}; it must be a handle or an id, as from ctx.send`);
+    const taskId = idFromText(typeof task === "string" ? task : task.id, "the task's id");
+    const identity: Identity = ["result", checksum([idToText(taskId)])];
+    run.checker.checkCall(op, identity);
+    const open = async (): Promise<undefined> => {
+      await run.prepareWait(op);
+      await new Children(run.link).awaitTask(
+        run.replay.newRef(op, { child: identity }),
+        taskId,
+        timeoutMsOf(options),
+      );
+    };
+    const read = callReader(run, op, typeof task !== "string" && task.isRaw, taskId);
+    return run.waits.run({ op, signal: options.signal, open, read });
+  });
+}
+
+function callReader(run: Run, op: Operation, isRaw: boolean, awaitedId?: Uint8Array): Wait["read"] {
+  return async (step) => {
+    run.replay.setFailed(op, step.state === StepState.FAILED);
+    if (step.state === StepState.DONE) {
+      const value = await run.link.restore(step);
+      const result = readable(() => decodeResult(value, isRaw, `the result of the ${op.toString()}`));
+      return () => result;
+    }
+    const isLate = step.state === StepState.TIMED_OUT;
+    const error = isLate
+      ? new TimeoutError(`the ${op.toString()} did not end in time`)
+      : await new Children(run.link).failure(step, awaitedId);
+    run.failedCalls.set(error, op);
+    return failing(step.isIntended ? markIntended(error) : error);
+  };
 }
 
 export function compensate(run: Run, name: string, undo: unknown): Promise<unknown> {

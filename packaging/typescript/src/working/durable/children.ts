@@ -1,7 +1,7 @@
 /** The workflows that a task starts: the children of `ctx.call`, and compensations. */
 
 import { BadRequest, TaskFailed } from "../../errors.js";
-import { PROPAGATED, StepKind } from "../../generated/constants.js";
+import { PROPAGATED, Role, State, StepKind } from "../../generated/constants.js";
 import type { Step, StepRef, SubmitWorkflow, WorkflowNode } from "../../generated/messages.js";
 import { idToText, isNamedId } from "../../ids.js";
 import type { Objects } from "../../offload/offloader.js";
@@ -9,6 +9,7 @@ import { failureOf } from "../../sending/handle.js";
 import { partsOf } from "../../sending/sender.js";
 import { flatten, hasRawResult, rootOf } from "../../sending/workflows.js";
 import { warnOnce } from "../../text.js";
+import { restoredException } from "../../values/unpack.js";
 import { type ChildRole, deriveChildKey, deriveId } from "../idempotency.js";
 import type { Link } from "./link.js";
 
@@ -17,8 +18,14 @@ const READ_MS = 5_000;
 export class Children {
   constructor(readonly link: Link) {}
 
-  /** Submit a child, which also opens the wait for it. */
-  async call(caller: StepRef, child: unknown, timeoutMs: number, undo: unknown): Promise<void> {
+  /** Submit a child, which also opens the wait for it. It starts after the task `awaitedId`, if any. */
+  async call(
+    caller: StepRef,
+    child: unknown,
+    timeoutMs: number,
+    undo: unknown,
+    awaitedId: Uint8Array | null,
+  ): Promise<void> {
     const nodes = await this.#nodes(caller, child, "tq child");
     if (undo !== undefined || this.link.attempt.delivery.restarts) this.#warnOfNames(nodes);
     const parts = partsOf(nodes);
@@ -35,9 +42,16 @@ export class Children {
         ...part,
         caller,
         timeoutMs,
-        compensation: isLast ? compensation : undefined,
+        ...(isLast && { compensation, awaitedId }),
       });
     }
+  }
+
+  /** Wait for a task that is no child. The child of this call only copies that task's result. */
+  async awaitTask(caller: StepRef, awaitedId: Uint8Array, timeoutMs: number): Promise<void> {
+    const parts = partsOf(flatten({ role: Role.CHAIN, members: [] }, "", false));
+    for (const part of parts)
+      await this.link.ask("SubmitWorkflow", { ...part, caller, timeoutMs, awaitedId });
   }
 
   async compensate(caller: StepRef, undo: unknown): Promise<void> {
@@ -61,17 +75,22 @@ export class Children {
   }
 
   /** The step holds only a summary. The child has its status and stack, if the API key may read it. */
-  async failure({ childId, error }: Step): Promise<TaskFailed> {
-    const taskId = childId ?? new Uint8Array();
+  async failure({ childId, error, value }: Step, awaitedId?: Uint8Array): Promise<TaskFailed> {
+    const taskId = awaitedId ?? childId ?? new Uint8Array();
+    const exception = value ?? new Uint8Array(); // the step has the one that every run gets
     const reading = this.link.attempt.owner.client.call(
       "GetTask",
       { taskId, withResult: false },
       { timeoutMs: READ_MS },
     );
     const child = await reading.catch(() => undefined);
-    return child?.endedMs
-      ? failureOf(child)
-      : new TaskFailed(`task ${idToText(taskId)} failed: ${error}`, { taskId: idToText(taskId), error });
+    return child && child.state > State.COMPLETED
+      ? failureOf(child, exception)
+      : new TaskFailed(`task ${idToText(taskId)} failed: ${error}`, {
+          taskId: idToText(taskId),
+          error,
+          exception: restoredException(exception),
+        });
   }
 
   #warnOfNames(nodes: WorkflowNode[]): void {

@@ -6,7 +6,7 @@
  * pass follow.
  */
 
-import { EMIT_BYTES_MAX, EMIT_VALUES_MAX, STEP_BYTES_MAX } from "../../generated/constants.js";
+import { EMIT_BYTES_MAX, EMIT_VALUES_MAX, STREAM_VALUE_BYTES_MAX } from "../../generated/constants.js";
 import type { Emit, Emitted } from "../../generated/messages.js";
 import type { Objects } from "../../offload/offloader.js";
 import { pack } from "../../values/pack.js";
@@ -65,7 +65,7 @@ export class Emitter {
   }
 
   add(value: unknown, step: Operation | undefined): void {
-    const bytes = pack(value, "the value", this.link.valueBytesMax);
+    const bytes = pack(value, "the value", this.link.transfers.offloader.limit(STREAM_VALUE_BYTES_MAX));
     this.#backlogBytes += bytes.length;
     const { offloader } = this.link.transfers;
     const objects: Objects | undefined = offloader.isLarge(bytes) ? new Map() : undefined;
@@ -84,7 +84,7 @@ export class Emitter {
       else ranges.push([index - next, 1]);
       next = index + 1;
     }
-    return pack([Number(step.hasAdopted), ...ranges.flat()], "the note", STEP_BYTES_MAX);
+    return pack([Number(step.hasAdopted), ...ranges.flat()], "the note", STREAM_VALUE_BYTES_MAX);
   }
 
   /** Add the values of a saved step to the pass. */

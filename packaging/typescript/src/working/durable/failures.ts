@@ -9,7 +9,12 @@
  * already, so the step must not be called again.
  */
 
-import { NO_PROGRESS, STEP_BYTES_MAX, STEP_ERROR_CHARS_MAX, StepState } from "../../generated/constants.js";
+import {
+  NO_PROGRESS,
+  STEP_EXCEPTION_BYTES_MAX,
+  STEP_ERROR_CHARS_MAX,
+  StepState,
+} from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { shorten } from "../../text.js";
 import { packExactly } from "../../values/pack.js";
@@ -57,7 +62,7 @@ export class Failures {
   /** Call when the code is about to get the error of a step. */
   record(op: Operation, error: unknown, position: number): void {
     const saved = toSaved(error);
-    const value = packExactly(saved, "the error", STEP_BYTES_MAX);
+    const value = packExactly(saved, "the error", STEP_EXCEPTION_BYTES_MAX);
     this.#unsaved.set(op, { error, value, losses: lossesOf(saved), position });
   }
 

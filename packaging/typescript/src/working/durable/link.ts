@@ -1,6 +1,6 @@
 /** The requests of one run. They are fenced by its lease and idempotent, so they are repeated through an outage. */
 
-import { AuthenticationFailed, LeaseLost, QueueFull, TqError } from "../../errors.js";
+import { AuthenticationFailed, LeaseLost, QueueFull, TqError, Unsupported } from "../../errors.js";
 import { STEP_BYTES_MAX } from "../../generated/constants.js";
 import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
@@ -52,7 +52,7 @@ export class Link {
     return this.attempt.owner.program.transfers;
   }
 
-  /** The size limit of a step's result, an emitted value or the next input. */
+  /** The size limit of a step's result, a signal, an answer or the next input. */
   get valueBytesMax(): number {
     return this.transfers.offloader.limit(STEP_BYTES_MAX);
   }
@@ -87,11 +87,13 @@ export class Link {
           attempt.stop("its lease was lost");
           throw attempt.stopped ?? new Stopped("its lease was lost");
         }
-        // A refused key, as during a change of keys, says nothing about the task.
-        const needsAnotherKey = error instanceof AuthenticationFailed;
-        if (!(error instanceof TqError) || (error.outcome === "rejected" && !needsAnotherKey)) throw error;
+        // A refused key or an unfinished upgrade says nothing about the task. An upgrade can take days, and a
+        // postponed save would repeat its step all that time.
+        const needsUpgrade = error instanceof Unsupported && error.retryAfterMs > 0 && !isSave;
+        const needsOperator = needsUpgrade || error instanceof AuthenticationFailed;
+        if (!(error instanceof TqError) || (error.outcome === "rejected" && !needsOperator)) throw error;
         // A full queue may need this slot in order to shrink.
-        if (tries === TRIES_MAX || error instanceof QueueFull || needsAnotherKey) {
+        if (tries === TRIES_MAX || error instanceof QueueFull || needsOperator) {
           throw new EndRun(attempt.postpone(error));
         }
       }

@@ -173,13 +173,14 @@ async function waitForNewerWorker(run: Run, op: Operation, signal: Step, reason:
   if (!tries) run.checker.checkUnreadableSignal(op, signal, reason); // otherwise earlier code has failed too
   const delayMs = DECODE_DELAYS_MS[tries];
   if (delayMs === undefined) return;
+  const error = shorten(reason, constants.STEP_ERROR_CHARS_MAX);
   const counter = new Operation(StepKind.STEP, name, tries + 1, undefined, op.burst);
   const step = { ...replay.newRef(counter, { isOptional: true }), depth: constants.NO_PROGRESS };
-  const { unreadSignals, endedMs } = await run.link.ask("SaveStep", { step });
+  const { unreadSignals, endedMs } = await run.link.ask("SaveStep", { step, error });
   const isOverdue = signal.dueMs > 0 && signal.dueMs <= endedMs;
   if (tries >= DECODE_RETRIES_MIN && (isOverdue || unreadSignals)) return;
   if (!tries) run.attempt.warn("signal_not_decoded", `the ${op.toString()} will be tried again: ${reason}`);
-  throw new EndRun({ cause: Cause.SNOOZED, delayMs });
+  throw new EndRun({ cause: Cause.SNOOZED, delayMs, error });
 }
 
 async function reject(run: Run, op: Operation, reason: string): Promise<void> {

@@ -2,7 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { StepKind } from "../../generated/constants.js";
+import { NAME_CHARS_MAX, StepKind } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import type { Entry } from "./emitter.js";
 
@@ -34,15 +34,28 @@ export class Operation {
   hasAdopted = false;
   /** Why its result must not be saved. */
   refusal: Error | undefined;
+  /** Its kind and its name when it began. */
+  readonly firstKey: string;
+  /** For a repeated call, the compensation that its child must await. */
+  undoId: Uint8Array | null = null;
 
   constructor(
     readonly kind: Kind,
-    readonly name: string,
+    public name: string,
     public occurrence: number,
     readonly outer: Operation | undefined,
     /** See `Sequencer.burst`. */
     readonly burst: number,
-  ) {}
+  ) {
+    this.firstKey = `${kind} ${name}`;
+  }
+
+  /** A call that was cancelled and undone is made again inside itself, so that its child has a new id. */
+  get repeat(): { kind: Kind; name: string; occurrence: number } {
+    const { kind, name, occurrence } = this;
+    if (this.firstKey !== `${kind} ${name}`) return { kind, name, occurrence: occurrence + 1 };
+    return { kind, name: `${this.scope}again`.slice(-NAME_CHARS_MAX), occurrence: 1 };
+  }
 
   /** The prefix of the names inside it. A replay skips those, so they have their own numbering. */
   get scope(): string {

@@ -178,9 +178,13 @@ export class Replay {
     return undefined;
   }
 
-  ref({ name, occurrence }: Operation): StepRef {
+  isSaved(key: Key): boolean {
+    return this.#saved.has(keyOf(key));
+  }
+
+  ref({ kind, name, occurrence }: Operation): StepRef {
     const { taskId, token } = this.attempt.delivery;
-    return { taskId, token, name, occurrence };
+    return { taskId, token, name, occurrence, takesException: kind === StepKind.CALL };
   }
 
   /** For an operation that is about to be saved. It is progress if it takes the task deeper than before. */

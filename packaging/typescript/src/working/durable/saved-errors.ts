@@ -9,7 +9,7 @@ import { types } from "node:util";
 
 import { isPlainObject } from "../../arguments.js";
 import { sharedName } from "../../classes.js";
-import { NAME_CHARS_MAX, STEP_BYTES_MAX } from "../../generated/constants.js";
+import { NAME_CHARS_MAX, STEP_EXCEPTION_BYTES_MAX } from "../../generated/constants.js";
 import { shorten } from "../../text.js";
 import { hasToJson, packExactly } from "../../values/pack.js";
 import { headline } from "../error-text.js";
@@ -52,7 +52,7 @@ export const lostClasses = new WeakMap<object, string>();
 
 const CAUSES_MAX = 4;
 /** Each cause gets half as much as the error before it, so that all fit in a step. */
-const ERROR_BYTES_MAX = STEP_BYTES_MAX * (3 / 8);
+const ERROR_BYTES_MAX = STEP_EXCEPTION_BYTES_MAX * (3 / 8);
 const FIELD_BYTES_MAX = 64 * 1024;
 const MESSAGE_CHARS_MAX = 16 * 1024;
 const DEPTH_MAX = 32;

@@ -5,6 +5,7 @@
  * send that was made but not saved. The input plays no part, because it may hold a timestamp.
  */
 
+import { checkOptions } from "../../arguments.js";
 import { BadRequest, InvalidStatus, TaskNotFound, TqError } from "../../errors.js";
 import { StepKind } from "../../generated/constants.js";
 import type { WorkflowNode } from "../../generated/messages.js";
@@ -15,7 +16,15 @@ import { Handle } from "../../sending/handle.js";
 import { partsOf } from "../../sending/sender.js";
 import { startOrSignal } from "../../sending/start-or-signal.js";
 import { checkHolder, type Running } from "../../sending/unique-keys.js";
-import { callsOf, flatten, rootOf, uniqueCall, Workflow } from "../../sending/workflows.js";
+import {
+  callsOf,
+  findHolder,
+  flatten,
+  noHolder,
+  rootOf,
+  uniqueCall,
+  Workflow,
+} from "../../sending/workflows.js";
 import { checkSignalName, show } from "../../text.js";
 import { withTrace } from "../../tracing.js";
 import { pack } from "../../values/pack.js";
@@ -48,8 +57,12 @@ export function sendSignal(
   to: unknown,
   signal: string,
   value: unknown = null,
+  options: { start?: boolean } = {},
 ): Promise<unknown> {
   return run.operate(StepKind.STEP, name, (op) => {
+    checkOptions(options, ["start"], "sendSignal");
+    if (options.start && !(to instanceof Workflow))
+      throw new BadRequest("start needs the call of a unique task, such as task.s(input), as the receiver");
     const { link } = run;
     const receiver = receiverOf(to);
     const what = `the signal ${show(checkSignalName(signal))}: value`;
@@ -71,7 +84,7 @@ export function sendSignal(
       } else {
         // It only keeps the time for a task that has closed, since `sendTo` has the value.
         const outgoing = new OutgoingSignal(uniqueCall(receiver.root, "signal").sender, signal, null, {});
-        await startOrSignal(starter(run, op, receiver, key), outgoing, sendTo);
+        await startOrSignal(starter(run, op, receiver, key, !!options.start), outgoing, sendTo);
       }
     });
   });
@@ -102,19 +115,26 @@ function receiverOf(to: unknown): string | Workflow {
 }
 
 /**
- * Return a function that starts or finds the next holder of a unique key.
+ * Return a function that finds the next holder of a unique key or, with `mayStart`, starts it.
  *
  * Only the task that has accepted a signal knows its key, and that task may end before this step is repeated. So a
  * repeat must first come to the same tasks. It finds those that it started by their ids, and any other because an
  * inner step saved it before the signal was sent.
  */
-function starter(run: Run, op: Operation, receiver: Workflow, key: string): () => Promise<{ id: string }> {
+function starter(
+  run: Run,
+  op: Operation,
+  receiver: Workflow,
+  key: string,
+  mayStart: boolean,
+): () => Promise<{ id: string }> {
   let unreplayed = run.replay.countInside(op);
   let started = 0;
   let lastId = "";
   return async () => {
     const ownId = deriveId(key, started);
-    const start = (): Promise<string> => submit(run, receiver, () => ownId);
+    const start = (): Promise<string> =>
+      mayStart ? submit(run, receiver, () => ownId) : find(run, receiver);
     if (unreplayed) {
       unreplayed--;
       lastId = (await step(run, RECEIVER_STEP, start)) as string;
@@ -126,6 +146,13 @@ function starter(run: Run, op: Operation, receiver: Workflow, key: string): () =
     lastId = id;
     return { id };
   };
+}
+
+async function find({ link }: Run, receiver: Workflow): Promise<string> {
+  const call = uniqueCall(receiver.root, "signal");
+  const id = await findHolder(call, (request) => link.ask("FindTask", request));
+  if (!id) throw markFinal(noHolder(call));
+  return id;
 }
 
 /** A single task is no workflow, so it may be unique or debounced, and the id may be another task's. */

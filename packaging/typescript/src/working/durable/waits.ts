@@ -13,6 +13,8 @@ import { afterMicrotasks, type Sequencer } from "./sequencer.js";
 
 /** While something else keeps the run going, a wait asks for its outcome at intervals that double up to the second. */
 const [POLL_FIRST_MS, POLL_MS_MAX] = [50, 1_000];
+/** How much later than in the first run a timer may withdraw a call. */
+const TIMER_SLACK_MS = 1_000;
 /** More waits than this ask less often. */
 const POLLERS_MAX = 5;
 
@@ -78,6 +80,7 @@ export class Waits {
       signal && onAbort(signal, () => open.withdrawal.abort(abortError(op, signal.reason)));
     this.#open.add(open);
     try {
+      while (op.saved?.isStopped && this.replay.isSaved(op.repeat)) this.#repeat(op, null);
       while (op.saved?.isCancelled) await this.#replayWithdrawal(open, op.saved);
       const outcome = await this.#receive(open, earlier);
       if (!outcome) {
@@ -140,7 +143,11 @@ export class Waits {
     const { sequencer } = this;
     const [{ op }, withdrawal] = [open.wait, open.withdrawal.signal];
     try {
-      const step = await this.#ended(open, earlier);
+      let step = await this.#ended(open, earlier);
+      if (step.isUndone) {
+        this.#repeat(op, step.undoId);
+        step = await this.#ended(open, earlier);
+      }
       if (open.wait.accepts && step.state === StepState.DONE && step !== op.saved) this.#wakeOlder(step);
       const outcome = await sequencer.hold(Promise.resolve(open.wait.read(step)));
       if (step.position && step.state === op.saved?.state) {
@@ -165,6 +172,11 @@ export class Waits {
     }
   }
 
+  #repeat(op: Operation, undoId: Uint8Array | null): void {
+    Object.assign(op, op.repeat, { undoId });
+    op.saved = this.replay.reach(op);
+  }
+
   /** A wait has got a signal. The broker serves older waits first, so one may hold a value that must come before it. */
   #wakeOlder({ signal, name, createdMs }: Step): void {
     for (const { wait, openedMs, outdated } of this.#open)
@@ -181,6 +193,7 @@ export class Waits {
       await this.owner.checker.admit(op);
       step = await sequencer.hold(Promise.all(earlier).then(() => wait.open()));
     } else if (step.state === StepState.WAITING || step.state === StepState.FAILED) {
+      if (step.isStopped) await this.owner.checker.admit(op); // asking resumes the child
       const mayUpdate = step.state === StepState.WAITING && wait.update !== undefined;
       if (mayUpdate) await sequencer.start(); // the code may be about to reach other saved steps
       const terms = mayUpdate && wait.update?.();
@@ -218,7 +231,8 @@ export class Waits {
       if (owner.hasThrownEarly) return;
     }
     const position = this.replay.newPosition();
-    const saving = this.#ask(open.wait.op, { position, isCancelled: true });
+    const stopsChild = open.wait.op.kind === StepKind.CALL;
+    const saving = this.#ask(open.wait.op, { position, isCancelled: true, stopsChild });
     await this.sequencer.turnAfter(
       position,
       saving.finally(() => this.#release(open)),
@@ -233,6 +247,7 @@ export class Waits {
     const [{ op }, withdrawal] = [open.wait, open.withdrawal.signal];
     const stopListening = onAbort(withdrawal, () => this.#release(open));
     await this.sequencer.turn(saved.position).finally(stopListening);
+    if (saved.isStopped) await this.#awaitTimer(saved, withdrawal);
     if (withdrawal.aborted) throw new ForHandler(withdrawal.reason);
     if (op.kind === StepKind.SIGNAL) {
       op.occurrence = this.replay.number(op.kind, op.name);
@@ -240,6 +255,14 @@ export class Waits {
     } else {
       op.saved = { ...saved, isCancelled: false, state: StepState.WAITING };
     }
+  }
+
+  /** The run has yet to get as far as the one that withdrew this call, so a timer may be about to withdraw it. */
+  async #awaitTimer({ createdMs, endedMs }: Step, withdrawal: AbortSignal): Promise<void> {
+    const untilMs = performance.now() + endedMs - createdMs + TIMER_SLACK_MS;
+    const mayEnd = (): boolean =>
+      withdrawal.aborted || !!this.link.attempt.stopped || performance.now() > untilMs;
+    while (this.owner.checker.hasUnreplayedSteps && !mayEnd()) await pause(POLL_FIRST_MS, undefined);
   }
 
   #release(open: OpenWait): void {

@@ -264,11 +264,13 @@ async def serving(
     idle_s: idle timeout of StackDuck's dequeue sessions.
     ahead_ms: how far the server's clock runs ahead of its clients, which shortens their deadlines.
     """
-    engine = Engine(
-        MemoryStore(), MemoryLog(), ManualClock(), EngineSettings(grace_ms=GRACE_MS, settle_by_id_queue=QUEUE)
+    limits = limits or Limits()
+    settings = EngineSettings(
+        grace_ms=GRACE_MS, settle_by_id_queue=QUEUE, queue_depth_threshold=limits.queue_depth_max
     )
+    engine = Engine(MemoryStore(), MemoryLog(), ManualClock(), settings)
     await engine.backend.start()
-    admission, counters = Admission(limits or Limits()), RequestCounters()
+    admission, counters = Admission(limits), RequestCounters()
     unhandled: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
     service = Service(

@@ -24,8 +24,8 @@ from tests.support.logged import logged
 from tq.broker.api.errors import STATUS_OF
 from tq.broker.backend import Peer, ReplyCallback
 from tq.errors import BY_CODE, OutcomeUnknown, TqError, from_code
-from tq.ids import to_text
 from tq.messages import GetStats, Request, Stats, Submit
+from tq.model.ids import to_text
 from tq.proto import taskqueue_pb2 as pb
 
 

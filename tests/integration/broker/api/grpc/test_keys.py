@@ -24,12 +24,12 @@ from tq.broker.auth.permissions import Permission
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed
-from tq.ids import new_id
 from tq.messages import Submit
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto import workflows_pb2
-from tq.task import TaskSpec
 
 SUBMIT, READ, CANCEL, WORK = (
     Permission.SUBMIT_TASKS,

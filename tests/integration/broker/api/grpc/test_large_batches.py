@@ -6,8 +6,8 @@ import asyncio
 
 from tests.integration.broker.api.grpc.serving import refused, serving
 from tq.broker.api.grpc import decode
-from tq.ids import new_id, to_text
-from tq.limits import BATCH_ITEMS_MAX
+from tq.model.ids import new_id, to_text
+from tq.model.limits import BATCH_ITEMS_MAX
 from tq.proto import taskqueue_pb2 as pb
 
 

@@ -19,8 +19,8 @@ from tests.integration.broker.api.grpc.stackduck_calls import (
     status_of,
 )
 from tq.broker.admission.limits import Limits
+from tq.model.task import ERROR_CHARS_MAX, lease_ms
 from tq.proto import stackduck_pb2 as duck
-from tq.task import ERROR_CHARS_MAX, lease_ms
 
 # ---------------------------------------------------------------- enqueue
 

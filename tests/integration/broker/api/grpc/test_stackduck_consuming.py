@@ -22,11 +22,11 @@ from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
-from tq.ids import from_text, to_text
 from tq.messages import Extend, PauseQueue, Register, Submit
+from tq.model.ids import from_text, to_text
+from tq.model.task import TaskSpec
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
-from tq.task import TaskSpec
 
 LARGE = 1_000_000
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -112,10 +113,11 @@ async def test_waiting_dequeues_share_one_claim(is_last_cancelled: bool, monkeyp
         job_ids = [await enqueue(api) for _ in range(9)]
         api.engine.log.holds = True
         calls = []
-        for _ in range(8):
-            calls.append(asyncio.ensure_future(dequeue(api)))
-            await async_wait_until(lambda: api.server.calls_count == len(calls))
-        await workers(api)  # a round trip, so that the last call has reached the session
+        with patch.object(dequeues, "task_type_of", wraps=dequeues.task_type_of) as arrival:
+            for _ in range(8):  # the first claims alone, and the others queue in this order
+                calls.append(asyncio.ensure_future(dequeue(api)))
+                await async_wait_until(lambda: arrival.call_count == len(calls))
+                await async_wait_until(lambda: api.counters.requests[Claim] == 2)
         api.engine.log.commit_held()
         api.engine.log.holds = True
         await async_wait_until(lambda: api.counters.requests[Claim] == 3)

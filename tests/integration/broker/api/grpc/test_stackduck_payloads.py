@@ -13,7 +13,7 @@ from tq.broker.stackduck.model.enqueue import parse_timestamp_ms, retry_delay_s,
 from tq.broker.stackduck.model.names import job_type_of, task_type_of, worker_name_of
 from tq.broker.stackduck.model.payloads import InvalidJson, normalise, write_double
 from tq.errors import BadRequest
-from tq.retry import delay_ms
+from tq.model.retry import delay_ms
 
 NORMALISED = {
     '{"b":1,"a":2}': '{"a":2,"b":1}',

@@ -13,7 +13,7 @@ from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.stackduck.grpc.window import WINDOW_JOBS_MAX, WINDOW_JOBS_MIN, JobWindow
-from tq.task import CRASH_LIMIT
+from tq.model.task import CRASH_LIMIT
 
 
 def pending(api: Serving) -> int:

@@ -11,8 +11,8 @@ from tests.integration.broker.api.grpc.serving import GRACE_MS, TASK_QUEUE, refu
 from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.messages import Draining
+from tq.model.task import Cause, State
 from tq.proto import taskqueue_pb2 as pb
-from tq.task import Cause, State
 
 pytestmark = pytest.mark.usefixtures("runtime")
 

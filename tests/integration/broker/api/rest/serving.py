@@ -30,7 +30,6 @@ from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.config import load_broker
 from tq.errors import AuthenticationFailed, TqError
-from tq.ids import new_id
 from tq.messages import (
     Deliver,
     Done,
@@ -41,8 +40,9 @@ from tq.messages import (
     Settle,
     SettleItem,
 )
+from tq.model.ids import new_id
+from tq.model.task import PENDING, Cause, TaskView
 from tq.protocol.events import Welcomed
-from tq.task import PENDING, Cause, TaskView
 
 JSON = {"content-type": "application/json"}
 TASKS = "/api/v1/tasks"

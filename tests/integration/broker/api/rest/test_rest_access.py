@@ -11,9 +11,9 @@ from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
 from tq.broker.auth.permissions import PERMISSION_OF, Permission
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.errors import BadRequest
-from tq.ids import new_id, to_text
 from tq.messages import GetTask, Submit, Watch, Watching
-from tq.task import COMPLETED
+from tq.model.ids import new_id, to_text
+from tq.model.task import COMPLETED
 
 BODIES: dict[tuple[str, str], Any] = {
     ("patch", "/api/v1/tasks/{task_id}"): {"priority": 1},

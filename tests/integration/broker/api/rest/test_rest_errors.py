@@ -12,8 +12,8 @@ from tests.integration.broker.api.rest.serving import JSON, TASKS, scripted
 from tq.broker.api.errors import status_of
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.errors import BY_CODE, OutcomeUnknown, QueueFull, TqError
-from tq.ids import to_text
 from tq.messages import Cancel, GetStats, Submit
+from tq.model.ids import to_text
 
 ONE = f"{TASKS}/018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10"
 SECRET = "c2VjcmV0LXBheWxvYWQ"

@@ -21,7 +21,7 @@ from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, BodyReader
 from tq.broker.api.rest.connection import HttpConnection, Phase
 from tq.messages import GetStats, ListTasks, PauseQueue, Request, Submit, TaskPage
-from tq.task import PAYLOAD_BYTES_MAX
+from tq.model.task import PAYLOAD_BYTES_MAX
 
 TASK = b'{"task_type":"t","task_id":"018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10"}'
 SHORT = Limits(handshake_ms=80, linger_ms=80, idle_ms=1_000, unread_ms=80)

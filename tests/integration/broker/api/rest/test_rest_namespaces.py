@@ -99,5 +99,5 @@ async def test_full_broker_does_not_reveal_how_many_tasks_the_others_have(tmp_pa
         await broker.http.post(NAMESPACES, json={"name": "shop"})
         await broker.http.post(f"{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 17})
         refused = await broker.http.post(f"/ns/shop{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 9})
-    assert "all namespaces together" in refused.json()["error"]
+    assert "all namespaces share a limit of 20" in refused.json()["error"]
     assert "17" not in refused.json()["error"]

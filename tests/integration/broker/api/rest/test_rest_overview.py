@@ -9,8 +9,8 @@ from urllib.parse import quote
 import pytest
 
 from tests.integration.broker.api.rest.serving import TASKS, RunningBroker, failed, get, running
-from tq.ids import new_id, to_text
 from tq.messages import Drain, Register
+from tq.model.ids import new_id, to_text
 
 
 def known(minutes: list[int | None]) -> int:
@@ -75,14 +75,14 @@ async def test_tasks_of_a_group_are_listed_retried_and_deleted_in_steps(tmp_path
     [
         ("cancel", {}, "task_ids"),
         ("cancel", {"task_ids": [], "filter": None}, "task_ids"),
-        ("retry", {"task_ids": [to_text(bytes(16))], "filter": {}}, "task_ids"),
+        ("retry", {"task_ids": [], "filter": {}}, "task_ids"),
         ("cancel", {"filter": {"fingerprint": "00ff"}}, "filter.fingerprint"),
         ("retry", {"filter": {}, "limit": 1_001}, "limit"),
         ("delete", {"filter": {"status": "pending"}}, "status"),
         ("delete", {"filter": {}, "cursor": "x"}, "cursor"),
         ("delete", {"filter": {"state": 1}}, "filter.state"),
     ],
-    ids=["nothing", "empty", "both", "cancel-dead", "limit", "status", "cursor", "unknown"],
+    ids=["nothing", "empty", "no-ids", "cancel-dead", "limit", "status", "cursor", "unknown"],
 )
 async def test_ambiguous_bulk_request_is_rejected(
     tmp_path: Path, path: str, body: object, message: str

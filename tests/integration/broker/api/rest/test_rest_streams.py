@@ -17,8 +17,8 @@ from tq import messages as m
 from tq.app.values.encryption import encrypt
 from tq.app.values.serialization import STANDARD_TYPES, pack_step_value
 from tq.errors import PayloadTooLarge
-from tq.ids import new_id, to_text
-from tq.limits import STEP_BYTES_MAX
+from tq.model.ids import new_id, to_text
+from tq.model.limits import STREAM_VALUE_BYTES_MAX
 
 FORGED = "a\n\nevent: end\rdata: {}\u2028"
 
@@ -138,7 +138,7 @@ async def test_an_offloaded_value_arrives_as_its_size_and_its_reference(task):
 
 
 async def test_one_request_has_a_size_limit(task):
-    assert isinstance(await task.emit(*[bytes(STEP_BYTES_MAX - 5)] * 3), PayloadTooLarge)
+    assert isinstance(await task.emit(*[bytes(STREAM_VALUE_BYTES_MAX - 5)] * 3), PayloadTooLarge)
 
 
 async def test_pages_give_every_item_once(task):
@@ -155,7 +155,7 @@ async def test_pages_give_every_item_once(task):
 
 async def test_a_client_that_does_not_read_is_sent_no_more_than_its_socket_takes(task):
     for _ in range(64):
-        await task.emit("x" * (STEP_BYTES_MAX - 5))
+        await task.emit("x" * (STREAM_VALUE_BYTES_MAX - 5))
     await task.settle()
 
     async def count_reads():

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.broker.api.rest.serving import TASKS, running
-from tq.ids import from_text, new_id, to_text
+from tq.model.ids import from_text, new_id, to_text
 
 
 async def test_submit_answers_201_and_the_same_id_again_200_with_the_task_that_exists(tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import MIB, Limits
 from tq.broker.backend import PacedPeer
 from tq.broker.output import budget
-from tq.ids import new_id
 from tq.messages import Deliver, Register, Submit, TopicMessage
-from tq.task import TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 
 
 async def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:

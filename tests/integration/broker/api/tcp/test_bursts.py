@@ -13,11 +13,12 @@ from tq.broker.admission import bulk_gate
 from tq.broker.admission.bulk_gate import GATED
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp import pings
+from tq.broker.api.tcp.uploads import UploadTurns
 from tq.errors import BrokerUnavailable, NotLeader
-from tq.ids import new_id
 from tq.messages import Done, GetTask, KvPut, Ping, Publish, Register, Submit, Submitted
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 from tq.protocol.operations import OPERATIONS
-from tq.task import TaskSpec
 
 
 @pytest.fixture(autouse=True)
@@ -119,7 +120,9 @@ async def test_a_sender_that_leaves_the_gate_is_freed_without_the_collector(tls)
         assert len(api.backend.tasks) == 2
 
 
-async def test_writes_at_the_gate_use_the_room_for_requests_in_flight_and_for_partial_frames():
+async def test_writes_at_the_gate_use_the_room_for_requests_in_flight_and_for_partial_frames(monkeypatch):
+    monkeypatch.setattr(UploadTurns, "on_read", lambda *_: None)  # as if each frame came in one read
+    monkeypatch.setattr(UploadTurns, "on_end", lambda *_: None)
     limits = Limits(bytes_in_flight_total_max=WINDOW * 3, bytes_unfinished_total_max=WINDOW * 3 // 2)
     async with serving(limits) as api:
         await shut_gate(api)

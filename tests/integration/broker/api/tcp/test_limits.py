@@ -12,11 +12,11 @@ from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp import server
 from tq.errors import BrokerUnavailable, TooManyConnections
-from tq.ids import new_id
 from tq.messages import Done, Draining, GetTask, Ping, Submit, Submitted
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec, TaskView
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived
-from tq.task import TaskSpec, TaskView
 
 
 async def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> None:

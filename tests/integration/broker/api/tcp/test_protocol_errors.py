@@ -15,13 +15,13 @@ from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp.server import PEER_WARNINGS_MAX
 from tq.errors import BrokerUnavailable, ProtocolError
-from tq.ids import new_id
 from tq.messages import Done, Ping, Submit, Submitted
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived
 from tq.protocol.frames import frame
 from tq.protocol.operations import FrameType
-from tq.task import TaskSpec
 from tq.telemetry import logs
 
 QUICK = Limits(handshake_ms=60, idle_ms=60, unread_ms=60, linger_ms=60)

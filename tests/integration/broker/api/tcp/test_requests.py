@@ -20,7 +20,6 @@ from tq.errors import (
     QueueFull,
     TaskNotFound,
 )
-from tq.ids import new_id
 from tq.messages import (
     Cancel,
     Deliver,
@@ -35,9 +34,10 @@ from tq.messages import (
     Submit,
     Submitted,
 )
+from tq.model.ids import new_id
+from tq.model.task import COMPLETED, TaskSpec, TaskView
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, ReplyReceived, Welcomed
-from tq.task import COMPLETED, TaskSpec, TaskView
 
 DRAINING = Draining(1_000, "stopping")
 

@@ -18,8 +18,9 @@ from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, sync_pla
 from lab.processes import Process, start_worker
 from tests.support.brokers import start_broker
 from tests.support.waiting import DEADLINE_S, wait_until
-from tq import Breaker, Cause, Client, Rate, ids
+from tq import Breaker, Cause, Client, Rate
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
+from tq.model import ids
 
 WORKER = "worker-1"
 NETWORK_ERRORS = ("Failed to load resource", "WebSocket connection to")
@@ -201,3 +202,14 @@ def finished(tab: Tab, run: int = 1) -> int:
 def enter_key(tab: Tab, token: str) -> None:
     tab.page.locator('dialog[data-test="key"][open] [name="key"]').fill(token)
     tab.page.locator('dialog[data-test="key"][open] [data-test="confirm"]').click()
+
+
+def lose_reply(tab, pattern, meanwhile=lambda: None):
+    """The next matching request reaches the broker, but its response does not reach the page."""
+
+    def lose(route):
+        route.fetch()
+        meanwhile()
+        route.abort()
+
+    tab.page.route(pattern, lose, times=1)

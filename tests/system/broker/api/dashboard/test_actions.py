@@ -273,7 +273,7 @@ def test_queue_with_invisible_characters_is_purged_by_its_escaped_name(tab: Tab,
     assert shown == "\\u{20}odd\\u{200b}\\u{202e} \\u{20}name"
 
     tab.row("queues", name).locator("[data-test=purge]").click()
-    assert f"Type {shown} to confirm" in tab.page.locator("dialog[open]").inner_text()
+    assert tab.page.locator("label[for=field-typed]").inner_text() == f"Type {shown} to confirm"
     tab.confirm(typed=shown)
 
     wait_until(lambda: is_gone(site, task_id), what="the queue was not purged")

@@ -138,3 +138,29 @@ def test_missing_read_permission_is_explained(tab: Tab) -> None:
     assert "This key can only run a worker" in page.inner_text()
     assert tab.rows("tasks") == []
     assert tab.page.get_by_role("navigation").get_by_role("link").count() == 0
+
+
+@pytest.mark.parametrize("pasted", ["\u201cops-token-1\u201d", "ops-\u200btoken-1"])
+def test_a_malformed_key_is_named_and_the_prompt_stays(tab, pasted):
+    tab.page.goto(tab.origin + "/queues")
+    enter_key(tab, pasted)
+    tab.find("problem").get_by_text("malformed").wait_for()
+    for _ in range(3):
+        tab.page.keyboard.press("Escape")
+
+    enter_key(tab, "ops-token-1")
+
+    tab.shown("queues")
+
+
+def test_a_new_key_replaces_the_identity_and_its_actions(tab):
+    tab.page.goto(tab.origin + "/queues")
+    enter_key(tab, "ops-token-1")
+    tab.find("purge").first.wait_for()
+    tab.page.evaluate("() => sessionStorage.setItem('tq.key', 'revoked')")
+
+    enter_key(tab, "viewer-token-2")
+
+    tab.page.locator("#who").get_by_text("viewer").wait_for()
+    tab.shown("queues")
+    assert tab.find("purge").count() == 0

@@ -7,8 +7,9 @@ import msgpack
 from playwright.sync_api import expect
 
 from tests.support.samples import publish
-from tq import Cause, Client, ids
+from tq import Cause, Client
 from tq import messages as m
+from tq.model import ids
 
 MARKUP = "<img src=x onerror=alert(1)>"
 

@@ -142,12 +142,11 @@ def test_partial_id_matches_only_tasks_on_the_page(tab: Tab, site: Site) -> None
     task_id = site.client.submit_task("echo", b"", queue="parts", delay="1h")
     short = f"{task_id[:8]}…{task_id[-6:]}"
 
-    tab.open("/queues", "queues")
     for part in (short, task_id[:13], task_id[:8]):
+        tab.open("/queues", "queues")
         tab.page.locator("#search [name=q]").fill(part)
         tab.page.keyboard.press("Enter")
-        tab.page.get_by_text("Enter all 36 characters").last.wait_for()
-        assert tab.page.url == f"{tab.origin}/queues"
+        tab.shown("search")
 
     tab.open("/tasks?queue=parts", "tasks")
     tab.page.locator("#search [name=q]").fill(short)

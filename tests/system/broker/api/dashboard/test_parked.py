@@ -20,7 +20,7 @@ def test_the_overview_leads_to_the_causes_and_to_a_traceback(tab, site):
     assert "<b>quote</b> (a)" in second.inner_text() and "release v2" in second.inner_text()
     second.locator(f'a[href$="{last}"]').click()
     main = tab.shown("task")
-    assert main.locator(".page-head .badge").inner_text() == "parked"
+    assert main.locator(".page-head .badge").inner_text().startswith("parked (")
     expect(main).to_contain_text("shop.py", timeout=DEADLINE_S * 1000)
 
 

@@ -10,10 +10,11 @@ from pydantic import SecretStr
 
 from lab.processes import start_worker
 from tests.support.waiting import wait_until
-from tq import App, Client, Encryption, Offload, ids
+from tq import App, Client, Encryption, Offload
 from tq.app.values.encrypted_text import encrypt_error
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
-from tq.task import Cause
+from tq.model import ids
+from tq.model.task import Cause
 
 JOBS = """
 from datetime import date

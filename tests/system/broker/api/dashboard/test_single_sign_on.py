@@ -8,16 +8,8 @@ import pytest
 from lab.proxies import Nginx
 from tests.integration.broker.auth.broker_files import reload
 from tests.support.proxy_users import auth
+from tests.system.broker.api.dashboard.sign_in import SIGN_IN, set_user
 from tests.system.broker.api.dashboard.site import Tab, serving
-
-SIGN_IN = """
-    if ($cookie_user = "") { return 401; }
-    set $call "$cookie_user $http_accept";
-    if ($call = "expired application/json") { return 302 /sign-in; }
-    proxy_set_header Authorization "Bearer proxy-key";
-    proxy_set_header X-Tq-User $cookie_user;
-    proxy_set_header X-Tq-Groups "";
-    proxy_http_version"""
 
 
 @pytest.fixture(scope="module")
@@ -40,10 +32,6 @@ def tab(browser, nginx):
     yield found
     found.check()
     found.close()
-
-
-def set_user(tab, user):
-    tab.page.context.add_cookies([{"name": "user", "value": user, "url": f"{tab.origin}/"}])
 
 
 @pytest.mark.parametrize("cookie", ["", "expired"], ids=["401", "redirect"])

@@ -1,5 +1,6 @@
 """The workflow graph, steps and signals on the task page."""
 
+import re
 import uuid
 from contextlib import closing
 
@@ -39,15 +40,16 @@ def test_failed_workflow_is_collapsed_paged_and_resumed(tab, site):
     site.wait_for_status("dead_letter", root)
     tab.open(f"/tasks/{root}", "task")
     group = tab.find("graph").locator("[data-role=group]")
-    assert "29 of 30 done" in group.inner_text() and group.locator(".node").count() == 0
+    assert "29 of 30 done, 1 failed" in group.inner_text() and group.locator(".node").count() == 1
     assert "<b>out of paper</b>" in tab.find("error").inner_text()
 
     group.get_by_text("Show 30 members").click()
     group.get_by_text("Next").click()
-    group.get_by_text("fail_once").wait_for()
-    assert group.locator(".node").count() == 10
+    expect(group.locator(".node")).to_have_count(10)
 
-    tab.find("failed").locator("a").click()
+    tab.find("only-failed").check()
+    expect(group.locator(".node")).to_have_count(1)
+    group.get_by_text("fail_once").click()
     tab.find("parent").locator("a").click()
     tab.page.get_by_role("heading", name="tq.group").wait_for()
     tab.find("parent").locator("a").click()
@@ -130,7 +132,8 @@ def test_failed_run_is_one_dead_letter_that_resumes_or_deletes_it(tab, site):
     run = failed_run(site, "bad-2")
     tab.open("/dlq", "dlq")
     tab.find("delete-all").click()
-    tab.confirm(typed="1")
+    reach = re.search(r"(\d+) tasks are deleted in all", tab.find("reach").inner_text())
+    tab.confirm(typed=reach[1])
     tab.find("progress").get_by_text("1 deleted").wait_for()
     wait_until(lambda: not site.client.list_tasks(status="dead_letter").total, what="the run is not deleted")
 
@@ -155,6 +158,7 @@ def test_task_list_shows_top_level_tasks_or_those_that_await_a_signal(tab, site)
     run = submit(site, task("approve"))
     wait_until(lambda: site.client.list_tasks(awaited_signal="approved").total, what="it does not wait")
     tab.open("/tasks", "tasks")
+    tab.find("more-filters").click()
     tab.page.locator("[name=top_level]").select_option("true")
     rows = tab.find("tasks").locator("[data-id]")
     expect(rows.first).to_have_attribute("data-id", run, timeout=DEADLINE_S * 1000)
@@ -183,3 +187,27 @@ def test_task_page_and_status_work_on_the_stackduck_backend(browser, tmp_path):
             tab.open(f"/tasks/{task_id}", "task")
             assert tab.find("task-id").inner_text() == task_id
             tab.check()
+
+
+def test_the_page_says_what_a_task_is_doing(tab, site):
+    task_id = submit(site, task("amount"))
+    tab.open(f"/tasks/{task_id}", "task")
+    tab.page.get_by_text("waiting (blocked)").wait_for()
+
+    site.client.signal(task_id, "amount", msgpack.packb("twelve"))
+
+    tab.find("why").get_by_text("the signal 'amount' cannot be read").wait_for()
+    site.client.cancel_task(task_id, force=True)
+
+
+def test_a_cancelled_task_is_stopping_while_its_thread_runs(tab, site, tmp_path):
+    task_id = submit(site, task("stubborn", str(tmp_path)))
+    wait_until((tmp_path / "began").exists)
+    site.client.cancel_task(task_id, force=True)
+
+    tab.open(f"/tasks/{task_id}", "task")
+    tab.page.get_by_text("stopping (cancelled)").wait_for()
+    assert "Ended" not in tab.find("facts").inner_text()
+
+    (tmp_path / "may end").touch()
+    tab.find("stopping").wait_for(state="detached")

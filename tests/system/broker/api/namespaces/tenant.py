@@ -7,10 +7,10 @@ import msgpack
 from tests.support.samples import ASKED, DEAD, DONE, HOUR_MS, OURS, RUNNING, SESSION, TASK_ID, publish
 from tests.system.broker.api.namespaces.callers import Refused
 from tq import messages as m
-from tq.ids import new_id
-from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages.workflows import SIGNAL
-from tq.task import BreakerSpec, Cause, FlowSpec, TaskSpec
+from tq.model.ids import new_id
+from tq.model.limits import HEARTBEAT_MS_MAX
+from tq.model.task import BreakerSpec, Cause, FlowSpec, TaskSpec
 
 THEIRS = "their-data"
 READY = new_id()

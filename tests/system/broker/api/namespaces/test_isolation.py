@@ -5,6 +5,7 @@ The `own` fixture checks after each test that `default` and `shop` are unchanged
 
 import json
 import re
+from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
@@ -33,12 +34,12 @@ from tests.support.waiting import DEADLINE_S
 from tests.system.broker.api.namespaces.callers import Grpc, Refused
 from tests.system.broker.api.namespaces.tenant import THEIRS
 from tq import messages as m
-from tq.ids import new_id, to_text
+from tq.model.ids import new_id, to_text
+from tq.model.task import TaskSpec
 from tq.proto import stackduck_dead_letters_pb2 as dead
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.operations import OPERATIONS, Route, Scope
-from tq.task import TaskSpec
 
 APIS = ("tcp", "rest", "grpc")
 SUBMIT = SAMPLES[m.Submit].for_tenant(None)
@@ -93,6 +94,11 @@ def prepare(cluster, own, api, case, stack):
     return lambda: send(cluster, api, "any", own.name, case)
 
 
+def text_of(reply):
+    encoded = reply.get("data_base64", "") if isinstance(reply, dict) else ""
+    return repr((reply, b64decode(encoded)))
+
+
 def fields_of(reply):
     if isinstance(reply, dict):
         return reply
@@ -115,9 +121,9 @@ def test_operation_acts_on_the_callers_namespace_alone(cluster, own, request_typ
 
         reply = call()
 
-        assert THEIRS not in repr(reply)
+        assert THEIRS not in text_of(reply)
         if evidence is SHOWS:
-            assert OURS in repr(reply)
+            assert OURS in text_of(reply)
         elif evidence is CHANGES:
             assert own.state() != before
         elif evidence is not SUCCEEDS:

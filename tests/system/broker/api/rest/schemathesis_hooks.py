@@ -8,8 +8,8 @@ from uuid import UUID
 import httpx
 import schemathesis
 
-from tq.limits import FINGERPRINT_CHARS_MAX
-from tq.task import (
+from tq.model.limits import FINGERPRINT_CHARS_MAX
+from tq.model.task import (
     BLOCKED,
     CANCELLED,
     COMPLETED,

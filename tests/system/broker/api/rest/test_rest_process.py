@@ -18,7 +18,7 @@ from tests.integration.broker.api.rest.serving import TASKS
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
-from tq.ids import new_id, to_text
+from tq.model.ids import new_id, to_text
 
 FUZZ_SECONDS_MAX = 900
 """Only a hang should reach it: the fuzzer needs minutes of CPU, and shares the machine with a browser."""
@@ -125,6 +125,10 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         # Nor which steps a task has saved, or which filters exclude `parked`.
         '[[operations]]\ninclude-name = ["POST /api/v1/tasks/{task_id}/retry",'
         ' "POST /api/v1/tasks/bulk/retry"]\n'
+        'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 409]\n'
+        # Nor that only a search takes an argument without a name, or which overrides may have a weight.
+        "[[operations]]\n"
+        'include-path-regex = "^/api/v1/(count|queues/.*/pause|tasks/purge|tasks/bulk/.*|limits/.*/.*)$"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 409]\n'
         # Nor that chains and groups emit nothing. The stream of a task that no worker runs never ends.
         '[[operations]]\ninclude-name = "GET /api/v1/tasks/{task_id}/emitted"\n'

@@ -11,9 +11,9 @@ from tests.integration.broker.api.serving import ProtocolClient, Serving, servin
 from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.errors import TqError
-from tq.ids import new_id
 from tq.messages import Done, GetTask, Ping, Register, Submit
-from tq.task import TaskSpec
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec
 
 PEERS = 60
 LIMITS = Limits(

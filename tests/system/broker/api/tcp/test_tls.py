@@ -12,9 +12,9 @@ import pytest
 from tests.integration.broker.api.serving import serving
 from tq.broker.admission.limits import Limits
 from tq.errors import BrokerUnavailable
-from tq.ids import new_id
 from tq.messages import Done, GetTask, Ping, Submit
-from tq.task import TaskSpec, TaskView
+from tq.model.ids import new_id
+from tq.model.task import TaskSpec, TaskView
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from tq.integrations.celery.endpoint import endpoint_of
 from tq.integrations.celery.messages.lookup import UNFINISHED
 from tq.integrations.celery.messages.revocations import RECENT_KEY, RECENT_SECONDS, Revocations
 from tq.integrations.celery.results.recorder import EndingRecorder
-from tq.task import CRASH_LIMIT
+from tq.model.task import CRASH_LIMIT
 
 DAY_MS = 86_400_000
 

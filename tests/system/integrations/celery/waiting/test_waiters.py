@@ -11,7 +11,7 @@ from lab.processes import TCP_ONLY, broker_address
 from tests.support.brokers import start_broker, start_cluster
 from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.celery.waiting import orders
-from tq.client.transport.sync_stream import Watch
+from tq.client.sync.watches import Watch
 from tq.integrations.celery.endpoint import endpoint_of
 
 

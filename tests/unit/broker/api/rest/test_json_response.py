@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from tq.broker.api.rest.errors import json_response
 from tq.json_views.tasks import TASK_PAGE
 from tq.messages import TaskPage
-from tq.retry import STRATEGIES, RetryPolicy
-from tq.task import STATUS_OF_STATE, Attempt, Cause, Counters, TaskView
+from tq.model.retry import STRATEGIES, RetryPolicy
+from tq.model.task import STATUS_OF_STATE, Attempt, Cause, Counters, TaskView
 
 COUNT = st.integers(0, 2**31)
 TIMESTAMP = st.just(0) | st.integers(1, 2**44) | st.integers(0, 2**63)

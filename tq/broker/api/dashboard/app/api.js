@@ -48,20 +48,53 @@ export function setAskToSignIn(prompt) {
   askToSignIn = prompt;
 }
 
+let onUnknownOutcome = () => {};
+
+/** Set what happens when a write may or may not have been applied. @param {() => void} react */
+export function setOnUnknownOutcome(react) {
+  onUnknownOutcome = react;
+}
+
+/** @param {unknown} error */
+export function isUnknownOutcome(error) {
+  return error instanceof ApiError && error.outcome === 'unknown';
+}
+
 /**
  * @typedef {Object<string, string|number|boolean|null|undefined>} Query null, undefined and empty values are
  *   omitted
  */
 
 /**
+ * @typedef {object} Options
+ * @property {Query} [query]
+ * @property {unknown} [body]
+ * @property {AbortSignal|undefined} [signal]
+ * @property {number[]} [accept] error statuses to treat as success
+ * @property {boolean} [neverPrompts] fail instead of asking for a key
+ * @property {boolean} [isRead] it changes nothing, whatever its method
+ */
+
+/**
  * Send a request and return its JSON body. Throws ApiError, or the abort reason of `signal`.
  * @param {'GET'|'POST'|'PUT'|'PATCH'|'DELETE'} method
  * @param {string} path
- * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined, accept?: number[], neverPrompts?: boolean}} [options]
- *   accept: error statuses to treat as success; neverPrompts: fail instead of asking for a key
+ * @param {Options} [options]
  * @returns {Promise<any>}
  */
 export async function call(method, path, options = {}) {
+  try {
+    return await callWithKey(method, path, options);
+  } catch (error) {
+    if (!(error instanceof ApiError && isUnknownOutcome(error))) throw error;
+    if (method === 'GET' || options.isRead) error.outcome = 'unavailable';
+    else onUnknownOutcome();
+    throw error;
+  }
+}
+
+/** @param {string} method @param {string} path @param {Options} options */
+async function callWithKey(method, path, options) {
   for (;;) {
     const used = key();
     const response = await send(method, path, options);
@@ -69,7 +102,7 @@ export async function call(method, path, options = {}) {
       askToSignIn();
       throw new ApiError('Your sign-in has expired.', { status: 401, outcome: 'rejected' });
     }
-    if (response.status !== 401 || options.neverPrompts) return parseResponse(response, method, options);
+    if (response.status !== 401 || options.neverPrompts) return parseResponse(response, options);
     // Another request may already have prompted for a newer key.
     if (key() === used) {
       pendingPrompt ??= askForKey(used !== '').finally(() => (pendingPrompt = null));
@@ -97,7 +130,7 @@ async function needsSignIn(response) {
 /**
  * @param {string} method
  * @param {string} path
- * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined}} options
+ * @param {Options} options
  */
 async function send(method, path, options) {
   /** @type {Record<string, string>} */
@@ -117,18 +150,13 @@ async function send(method, path, options) {
     });
   } catch (error) {
     options.signal?.throwIfAborted();
-    throw notResponding(method);
+    throw notResponding();
   }
 }
 
-/**
- * A write may have reached the broker before the connection failed.
- * @param {string} method
- */
-function notResponding(method) {
-  return new ApiError('The broker is not responding.', {
-    outcome: method === 'GET' ? 'unavailable' : 'unknown',
-  });
+/** The request may have reached the broker before the connection failed. */
+function notResponding() {
+  return new ApiError('The broker is not responding.', { outcome: 'unknown' });
 }
 
 /** @param {Query} query */
@@ -143,10 +171,9 @@ function search(query) {
 
 /**
  * @param {Response} response
- * @param {string} method
- * @param {{signal?: AbortSignal|undefined, accept?: number[]}} options
+ * @param {Options} options
  */
-async function parseResponse(response, method, options) {
+async function parseResponse(response, options) {
   if (response.status === 204) return null;
   const document = await response
     .text()
@@ -154,11 +181,12 @@ async function parseResponse(response, method, options) {
     .catch(() => null);
   if (document !== null && (response.ok || options.accept?.includes(response.status))) return document;
   options.signal?.throwIfAborted();
-  if (response.ok) throw notResponding(method);
+  if (response.ok) throw notResponding();
   throw new ApiError(document?.error ?? `The broker returned status ${response.status}.`, {
     status: response.status,
     code: document?.code,
-    outcome: document?.outcome,
+    // A proxy's own error does not tell whether the broker got the request.
+    outcome: document?.outcome ?? (response.status >= 500 ? 'unknown' : 'rejected'),
     retryAfterMs: 1000 * Number(response.headers.get('Retry-After') ?? 0),
   });
 }
@@ -167,7 +195,7 @@ const ERROR_FIELD = /(error|reason)$/;
 const ENCRYPTED_TEXT = /(\[encrypted:[\w-]{32,}\]\n\n)?\[encrypted:[\w-]{32,}[\]…]?/g;
 
 /**
- * Shortens the ciphertext in errors, as `without_ciphertext` in tq/payloads.py does.
+ * Shortens the ciphertext in errors, as `without_ciphertext` in tq/model/payloads.py does.
  * @param {string} json
  */
 function parseJson(json) {

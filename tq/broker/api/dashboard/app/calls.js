@@ -62,7 +62,7 @@ export const queues = async (signal) => (await call('GET', `${API}/queues`, { si
 
 /**
  * A page of tasks without their results.
- * @param {import('./types.js').ListFilter & {worker_id?: string, order?: string, limit?: number, cursor?: string, with_arguments?: boolean}} query
+ * @param {TaskFilter & {worker_id?: string, order?: string, limit?: number, cursor?: string, with_arguments?: boolean}} query
  * @param {Signal} [signal]
  * @returns {Promise<import('./schemas.js').TaskList>}
  */
@@ -131,7 +131,7 @@ export const restart = (id) => call('POST', `${API}/tasks/${part(id)}/retry`, { 
 /**
  * The tree below a task, depth first.
  * @param {string} id
- * @param {{offset: number, members: number}} query
+ * @param {{offset: number, members: number, failed: 'first'|'only'}} query
  * @param {Signal} [signal]
  * @returns {Promise<import('./schemas.js').WorkflowNodeShown[]>}
  */
@@ -177,6 +177,23 @@ export const sendSignal = (id, body) => call('POST', `${API}/tasks/${part(id)}/s
 export const bulk = (action, body, signal) => call('POST', `${API}/tasks/bulk/${action}`, { body, signal });
 
 /**
+ * One step of the count of what a bulk action would touch.
+ * @param {object} body
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./schemas.js').CountedTasks>}
+ */
+export const bulkCount = (body, signal) =>
+  call('POST', `${API}/tasks/bulk/count`, { body, signal, isRead: true });
+
+/**
+ * One step of a count by a field.
+ * @param {import('./api.js').Query} query
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./schemas.js').CountedTasks>}
+ */
+export const count = (query, signal) => call('GET', `${API}/count`, { query, signal });
+
+/**
  * Delete tasks with one status.
  * @param {object} body
  * @param {Signal} [signal]
@@ -206,9 +223,13 @@ export const resume = (queue) => call('POST', `${API}/queues/${part(queue)}/resu
  */
 export const schedules = (start, signal) => call('GET', `${API}/schedules`, { query: { start }, signal });
 
-/** @param {string} name @param {'pause'|'resume'|'trigger'} action */
+/** @param {string} name @param {'pause'|'resume'} action */
 export const changeSchedule = (name, action) =>
   call('POST', `${API}/schedules/${part(name)}/${action}`, { body: {} });
+
+/** Repeating it with the same id starts no second run. @param {string} name @param {string} taskId */
+export const runSchedule = (name, taskId) =>
+  call('POST', `${API}/schedules/${part(name)}/trigger`, { body: { task_id: taskId } });
 
 /** @param {string} sessionId */
 export const drain = (sessionId) => call('POST', `${API}/workers/${part(sessionId)}/drain`, { body: {} });

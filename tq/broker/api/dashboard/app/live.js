@@ -19,6 +19,7 @@ const SILENCE_MS_MAX = 6_000;
 const RETRY_MS_MIN = 500;
 const RETRY_MS_MAX = 15_000;
 const POLL_MS = 4_000;
+const FIRST_POLL_MS = 2_000;
 const HIDDEN_MS_MAX = 60_000;
 const KEY_REVOKED = 4001;
 
@@ -62,7 +63,11 @@ export class Live {
   connect() {
     this.close();
     clearTimeout(this.retryTimer);
-    if (this.store.value.live === 'off') this.store.set({ live: 'connecting' });
+    if (this.store.value.live === 'off') {
+      this.store.set({ live: 'connecting' });
+      // The StackDuck backend accepts the socket, but sends no stats.
+      this.pollTimer = setTimeout(() => void this.poll(), FIRST_POLL_MS);
+    }
     const socket = eventSocket('?types=stats,worker_update');
     this.socket = socket;
     this.expectMessage();

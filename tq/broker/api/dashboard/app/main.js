@@ -5,7 +5,7 @@ import { startAges } from '../components/time.js';
 import { toastError } from '../components/toast.js';
 import { missing } from '../pages/missing.js';
 import { noAccess, unreachable } from '../pages/unreachable.js';
-import { setAskForKey, setAskToSignIn } from './api.js';
+import { setAskForKey, setAskToSignIn, setOnUnknownOutcome } from './api.js';
 import * as calls from './calls.js';
 import { byId } from './dom.js';
 import { Live } from './live.js';
@@ -78,16 +78,22 @@ function start() {
     void showPage(obstacle(store.value) ?? find, route, options);
   });
   const go = (/** @type {string} */ address) => router.go(address);
+  const remount = () => router.follow({ isNew: true });
   store.listen((now, before) => {
     noteUser(now.me);
     redrawShell();
     if (now.me !== null && now.me !== before.me) showNamespace(now.me);
-    if (now.unreachable !== before.unreachable) router.follow({ isNew: true });
+    if (now.unreachable !== before.unreachable) remount();
     // The counts widen the links.
     if (before.stats === null && now.stats !== null) revealCurrentLink();
   });
   setInterval(() => store.value.live === 'stale' && redrawShell(), STALE_MARK_MS);
-  setAskForKey(askForKey);
+  setAskForKey(async (wasWrong) => {
+    await askForKey(wasWrong);
+    // The new key may have another name, other permissions and another namespace.
+    if (store.value.me !== null) void signIn(store, live, remount).then(remount);
+  });
+  setOnUnknownOutcome(() => void screen.shown?.reload());
   setAskToSignIn(askToSignIn);
   setUpSearch(go);
   setUpTheme();
@@ -100,7 +106,7 @@ function start() {
   window.addEventListener('unhandledrejection', (event) => toastError(event.reason));
   router.follow();
   void watchHealth(store);
-  void signIn(store, live, () => router.follow({ isNew: true }));
+  void signIn(store, live, remount);
   setTimeout(() => requestIdleCallback(fetchOthers), FETCH_OTHERS_MS);
 }
 

@@ -5,7 +5,7 @@
 
 const DEPTH_MAX = 64;
 const SHA256_BYTES = 32;
-/** Extension codes, as in `tq/payloads.py`. A compound value is `[tag, contents]`; a scalar holds its text. */
+/** Extension codes, as in `tq/model/payloads.py`. A compound value is `[tag, contents]`; a scalar holds its text. */
 const [TAG_MIN, TAG_MAX, SCALAR_MAX, TIMEDELTA] = [96, 99, 116, 103];
 const ENCRYPTED_PREFIX = prefixOf('tq:Encrypted');
 const OFFLOADED_PREFIX = prefixOf('tq:Offloaded');

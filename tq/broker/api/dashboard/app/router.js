@@ -19,7 +19,12 @@ export class Router {
     this.missing = missing;
     this.show = show;
     this.shownPath = '';
-    window.addEventListener('popstate', (event) => this.follow({ place: event.state?.place ?? null }));
+    this.shownQuery = '';
+    window.addEventListener('popstate', (event) => {
+      // The page that was left must not stay in view while the other one loads.
+      const isNew = location.search === this.shownQuery ? {} : { isNew: true };
+      this.follow({ ...isNew, place: event.state?.place ?? null });
+    });
     document.addEventListener('click', (event) => this.clicked(event));
   }
 
@@ -31,6 +36,7 @@ export class Router {
     const { find, route } = this.resolve(currentPath(), new URLSearchParams(location.search));
     const isNew = options.isNew ?? route.path !== this.shownPath;
     this.shownPath = route.path;
+    this.shownQuery = location.search;
     this.show(find, route, { isNew, place: options.place ?? null });
   }
 

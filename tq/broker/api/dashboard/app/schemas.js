@@ -46,6 +46,7 @@
  * @property {number} skipped
  * @property {string|null} next_cursor
  * @property {string} [reason] Why one of the tasks was skipped. Default: `""`.
+ * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
  */
 
 /**
@@ -60,6 +61,34 @@
  * @property {string} key
  * @property {string} name
  * @property {boolean} ordered
+ */
+
+/**
+ * @typedef {object} CountedGroup
+ * @property {string} value
+ * @property {number} count
+ */
+
+/**
+ * A workflow with `tasks` tasks in all, of which this step counted `matched`.
+ * @typedef {object} CountedRun
+ * @property {string} run_id
+ * @property {number} matched
+ * @property {number} tasks
+ * @property {number} incomplete
+ */
+
+/**
+ * One step of a count. Add up the steps until `next_cursor` is null.
+ * @typedef {object} CountedTasks
+ * @property {number} total
+ * @property {Array<CountedGroup>} groups
+ * @property {number} unreadable
+ * @property {string} as_of Pass it on in later steps, and in an action's filter.
+ * @property {string|null} next_cursor
+ * @property {number} scanned
+ * @property {number} candidates How many tasks all steps will scan.
+ * @property {Array<CountedRun>} [runs] Default: `[]`.
  */
 
 /**
@@ -87,6 +116,7 @@
  * @property {string} sample_task_id
  * @property {string} [run_id] The run that the sample is part of.
  * @property {string} [run_type] Default: `""`.
+ * @property {Array<GroupMessageShown>} [messages] The most frequent, if they differ. Default: `[]`.
  */
 
 /**
@@ -170,6 +200,13 @@
  */
 
 /**
+ * @typedef {object} GroupMessageShown
+ * @property {string} fingerprint
+ * @property {string} error
+ * @property {number} count
+ */
+
+/**
  * @typedef {object} HealthShown
  * @property {'healthy'|'degraded'} status
  * @property {boolean} is_leader
@@ -191,6 +228,7 @@
  * @property {number|null} concurrency
  * @property {string|null} rate
  * @property {number|null} burst
+ * @property {number} [weight] A fairness key's starts per turn. Default: `1`.
  * @property {number} running
  * @property {number} waiting
  * @property {boolean} holding
@@ -293,9 +331,12 @@
  * @typedef {object} OverrideShown
  * @property {'queue'|'type'|'limit'} scope
  * @property {string} name
+ * @property {string} [key] Absent if it applies to all keys. Default: `""`.
  * @property {number|null} concurrency
  * @property {string|null} rate
  * @property {number|null} burst
+ * @property {number} [weight] A fairness key's starts per turn. Default: `1`.
+ * @property {boolean} [unused] No task uses this target now. Default: `false`.
  */
 
 /**
@@ -342,6 +383,7 @@
  * @typedef {object} PurgedTasks
  * @property {number} purged
  * @property {boolean} more
+ * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
  */
 
 /**
@@ -431,6 +473,13 @@
  */
 
 /**
+ * The result is the data of all its pages, joined. `next_cursor` is null on the last page.
+ * @typedef {object} ResultPage
+ * @property {string|null} data_base64
+ * @property {string|null} next_cursor
+ */
+
+/**
  * @typedef {object} RetryPolicyShown
  * @property {'exponential'|'fixed'|'linear'|'custom'} strategy
  * @property {number} base_seconds
@@ -506,6 +555,7 @@
  * @property {number} scanned
  * @property {string|null} next_cursor
  * @property {Array<SearchMatchShown>} [matches] One for each task, if `text` was given. Default: `[]`.
+ * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
  */
 
 /**
@@ -643,6 +693,7 @@
  * @property {number} offset
  * @property {string|null} next_cursor
  * @property {boolean} [total_is_partial] Default: `false`.
+ * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
  */
 
 /**
@@ -656,6 +707,8 @@
  * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
  * status
  * @property {string} state_reason
+ * @property {'sleeping'|'waiting'|'parked'|'running'|'stopping'} [activity] What it is doing, in a word for
+ * people. Absent if `status` says that.
  * @property {number} priority
  * @property {string|null} created_at
  * @property {string|null} updated_at
@@ -669,6 +722,8 @@
  * @property {RetryPolicyShown} retry
  * @property {string|null} worker_id
  * @property {string|null} result
+ * @property {string} [result_error] Why `result` is null although the task has completed. Otherwise absent.
+ * Default: `""`.
  * @property {string|null} error
  * @property {Progress|null} progress
  * @property {Array<AttemptShown>} attempts
@@ -810,7 +865,8 @@
 
 /**
  * A task, chain or group. The members of a task are the children of its calls. `members` counts them, listed
- * or not. `done` and `total` count the tasks in a chain or group at any depth.
+ * or not. `done`, `failed` and `total` count the tasks in it at any depth. `failed` ones ended without a
+ * result. `failed_members` counts the members that have such a task.
  * @typedef {object} WorkflowNodeShown
  * @property {string} task_id
  * @property {string|null} parent_id
@@ -821,9 +877,13 @@
  * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
  * status
  * @property {string} state_reason
+ * @property {'sleeping'|'waiting'|'parked'|'running'|'stopping'} [activity] What it is doing, in a word for
+ * people. Absent if `status` says that.
  * @property {number} members
  * @property {number} done
  * @property {number} total
+ * @property {number} failed
+ * @property {number} failed_members
  * @property {string|null} failed_task_id
  * @property {number} steps
  * @property {string|null} step_name

@@ -217,6 +217,9 @@ class MountedPage {
       shared: store.value,
       signal,
       redraw: () => this.redraw(),
+      showMeanwhile: (nodes) => {
+        if (!this.isFresh && !signal.aborted) this.put(nodes);
+      },
       reload: () => this.reload(),
       setQuery: (changes, options) => this.setQuery(changes, options ?? {}),
       may: (permission) => may(store.value.me, permission),

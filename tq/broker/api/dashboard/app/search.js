@@ -1,9 +1,9 @@
 /**
  * @file The search box. The broker looks up full ids only, so partial ids match tasks on the current page.
- * Other text goes to the search page.
+ * A text that is no task's id goes to the search page.
  */
 
-import { toastError } from '../components/toast.js';
+import * as calls from './calls.js';
 import { byId } from './dom.js';
 import { unescapeName } from './format.js';
 
@@ -15,28 +15,31 @@ const PART = /^([0-9a-f-]*)(?:…|\.\.\.)([0-9a-f]+)$|^([0-9a-f]{8}-[0-9a-f-]*|0
 export function setUpSearch(go) {
   const form = /** @type {HTMLFormElement} */ (byId('search'));
   const field = /** @type {HTMLInputElement} */ (form.elements.namedItem('q'));
-  form.onsubmit = (event) => {
+  form.onsubmit = async (event) => {
     event.preventDefault();
     const text = field.value.trim();
     if (text === '') return;
-    const address = addressOf(text);
-    if (address === null) {
-      toastError(new Error('That looks like a partial task id. Enter all 36 characters.'));
-      return;
-    }
     field.value = '';
     field.blur();
-    go(address);
+    const from = location.href;
+    const id = await idOf(text.toLowerCase());
+    if (location.href === from)
+      go(id === null ? `/search?text=${encodeURIComponent(unescapeName(text))}` : `/tasks/${id}`);
   };
 }
 
-/** The URL for a search, or null if a partial id has no unique match on this page. @param {string} text */
-function addressOf(text) {
-  if (UUID.test(text)) return `/tasks/${text.toLowerCase()}`;
-  const part = PART.exec(text.toLowerCase());
-  if (part === null) return `/search?text=${encodeURIComponent(unescapeName(text))}`;
+/** The id of the one task that a text names, or null. @param {string} text */
+async function idOf(text) {
+  // The task's page shows any other error.
+  if (UUID.test(text))
+    return calls.task(text, {}).then(
+      () => text,
+      (error) => (error.status === 404 ? null : text),
+    );
+  const part = PART.exec(text);
+  if (part === null) return null;
   const [begin, end] = [part[1] ?? part[3] ?? '', part[2] ?? ''];
   const ids = [...document.querySelectorAll('main a.id')].map((link) => link.getAttribute('title') ?? '');
   const found = [...new Set(ids)].filter((id) => id.startsWith(begin) && id.endsWith(end));
-  return found.length === 1 ? `/tasks/${found[0]}` : null;
+  return found.length === 1 ? (found[0] ?? null) : null;
 }

@@ -160,7 +160,15 @@ export async function askForKey(wasWrong) {
       'The key is stored in this tab only, until you close it.',
     ),
     fields: [{ name: 'key', label: 'API key', type: 'password', required: true }],
-    act: async (values) => setKey((values['key'] ?? '').trim()),
+    act: async (values) => {
+      const text = (values['key'] ?? '').trim();
+      // Browsers refuse to send most other characters in a header.
+      if (!/^[ -~]+$/.test(text))
+        throw new Error(
+          'That key is malformed: it has a curly quote, an invisible character or the like. Copy it again.',
+        );
+      setKey(text);
+    },
   });
 }
 

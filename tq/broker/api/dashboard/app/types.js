@@ -22,8 +22,11 @@
  */
 
 /** @typedef {(number|null)[]} Points one value per step; null = unknown */
-/** @typedef {{status?: string, task_type?: string, queue?: string, fingerprint?: string}} TaskFilter */
-/** @typedef {TaskFilter & {top_level?: string, awaited_signal?: string, parked?: boolean}} ListFilter */
+/**
+ * @typedef {{status?: string, task_type?: string, queue?: string, key?: string, argument?: string, metadata?: string,
+ *   published?: string, release?: string, since?: string, until?: string, fingerprint?: string,
+ *   awaited_signal?: string, top_level?: boolean, parked?: boolean}} TaskFilter
+ */
 /** @typedef {'cancel'|'retry'|'delete'} BulkAction */
 /** @typedef {'off'|'connecting'|'live'|'polling'|'stale'} LiveState */
 
@@ -52,6 +55,7 @@
  * @property {Shared} shared
  * @property {AbortSignal} signal aborted when the page is left
  * @property {() => void} redraw render without fetching
+ * @property {(nodes: Node[]) => void} showMeanwhile render these until a new query has loaded
  * @property {() => Promise<void>} reload fetch, then render
  * @property {(changes: Object<string, string|null>, options?: {replace?: boolean}) => void} setQuery null removes
  *   a parameter

@@ -16,22 +16,42 @@ const OUTCOME_KINDS = /** @type {Record<string, string>} */ ({
   snoozed: 'scheduled',
 });
 
+/** The badge style of each activity. */
+const ACTIVITY_KINDS = {
+  sleeping: 'scheduled',
+  waiting: 'blocked',
+  parked: 'failed',
+  running: 'in_progress',
+  stopping: 'in_progress',
+};
+
 /** @param {string} status a task's, a worker's or a node's */
 export function badge(status) {
   return h('span', { class: 'badge', 'data-kind': status, 'data-status': status }, statusLabel(status));
 }
 
 /** @param {import('../app/schemas.js').TaskShown} task */
-export const isParked = (task) => task.ended_at === null && task.state_reason.startsWith('parked:');
+export const isParked = (task) => task.activity === 'parked';
 
 /** Whether only a retry resumes it. @param {import('../app/schemas.js').TaskShown} task */
 export const isExhausted = (task) =>
   isParked(task) && /; next try: only after a retry; run `[^`]*`$/.test(task.state_reason);
 
-/** A task's status, or that it is parked. @param {import('../app/schemas.js').TaskShown} task */
-export function taskBadge(task) {
-  if (!isParked(task)) return badge(task.status);
-  return h('span', { class: 'badge', 'data-kind': 'failed', 'data-status': task.status }, 'parked');
+/** What a task is doing. @param {Pick<import('../app/schemas.js').TaskShown, 'status'|'activity'>} task */
+export function taskBadge({ status, activity }) {
+  if (!activity) return badge(status);
+  return h(
+    'span',
+    { class: 'badge', 'data-kind': ACTIVITY_KINDS[activity], 'data-status': status },
+    activity,
+  );
+}
+
+/** The same, with the API's word, which filters take. @param {import('../app/schemas.js').TaskShown} task */
+export function fullTaskBadge(task) {
+  const shown = taskBadge(task);
+  if (task.activity) shown.textContent = `${task.activity} (${task.status})`;
+  return shown;
 }
 
 /** @param {string|null} outcome of an attempt; null = it runs */

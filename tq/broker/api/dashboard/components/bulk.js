@@ -3,7 +3,7 @@
  * across page navigation.
  */
 
-import { ApiError } from '../app/api.js';
+import { ApiError, isUnknownOutcome } from '../app/api.js';
 import { byId, h, patch } from '../app/dom.js';
 import { count, escapeText } from '../app/format.js';
 import { icon } from './icon.js';
@@ -19,7 +19,7 @@ export const STEP_TASKS = 500;
  * @typedef {object} Job
  * @property {string} title e.g. `Retrying 1,204 dead letters`
  * @property {string} done past participle, e.g. `retried`
- * @property {number} total initial count; more tasks may match later
+ * @property {number} total the tasks that were confirmed; those that are not changed count as skipped
  * @property {number|null} perSecond null = unlimited
  * @property {(limit: number, signal: AbortSignal) => Promise<{done: number, skipped: number, reason?: string,
  *   isOver: boolean}>} step processes at most `limit` tasks. Must be idempotent: it is retried after
@@ -37,6 +37,7 @@ class Run {
     this.done = 0;
     this.skipped = 0;
     this.skipReason = '';
+    this.hasLostReply = false;
     /** @type {RunState} */
     this.state = 'running';
     this.problem = '';
@@ -73,6 +74,7 @@ async function go(run) {
       if (job.perSecond !== null && !isOver)
         await pause((limit / job.perSecond) * SECOND_MS - (performance.now() - began), stop.signal);
     }
+    run.skipped = Math.max(run.skipped, job.total - run.done);
     run.state = 'done';
   } catch (error) {
     run.state = stop.signal.aborted ? 'stopped' : 'failed';
@@ -96,6 +98,7 @@ async function withRetries(step, run) {
       run.problem = '';
       return result;
     } catch (error) {
+      run.hasLostReply ||= isUnknownOutcome(error);
       const isTransient = error instanceof ApiError && (error.outcome !== 'rejected' || error.status === 429);
       if (!isTransient || tries >= TRIES_MAX) throw error;
       run.problem = `${error.message} Retrying.`;
@@ -176,20 +179,26 @@ function panel(run) {
       summary(run, all),
       run.problem === '' ? null : h('span', { class: 'problem' }, ` ${run.problem}`),
     ),
-    run.skipReason === ''
-      ? null
-      : h(
-          'p',
-          { class: 'faint', 'data-test': 'skip-reason' },
-          `${run.skipped === 1 ? 'Skipped' : 'For example'}: ${escapeText(run.skipReason)}`,
-        ),
+    run.skipped === 0 ? null : h('p', { class: 'faint', 'data-test': 'skip-reason' }, whySkipped(run)),
   );
+}
+
+/** @param {Run} run */
+function whySkipped({ hasLostReply, skipReason, skipped, job }) {
+  if (hasLostReply)
+    return `A reply was lost, so these were ${job.done} or had changed. None was ${job.done} twice.`;
+  if (skipReason === '')
+    return 'A task is skipped if it has started or changed since you selected it, or the action does not apply to it.';
+  return `${skipped === 1 ? 'Skipped' : 'For example'}: ${escapeText(skipReason)}`;
 }
 
 /** @param {Run} run @param {number} all */
 function summary(run, all) {
   const done = `${count(run.done)}${run.state === 'running' ? ` of ${count(all)}` : ''} ${run.job.done}`;
-  const skipped = run.skipped === 0 ? '' : `, ${count(run.skipped)} skipped`;
+  const skipped =
+    run.skipped === 0
+      ? ''
+      : `, ${count(run.skipped)} ${run.hasLostReply ? 'with an unknown outcome' : 'skipped'}`;
   const rate =
     run.state === 'running' && run.job.perSecond !== null ? `, ${run.job.perSecond} per second` : '';
   const end = run.state === 'stopped' ? ', then stopped' : run.state === 'failed' ? ', then failed.' : '';

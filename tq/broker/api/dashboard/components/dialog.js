@@ -1,5 +1,6 @@
 /** @file Modal dialogs for confirmations and small forms. */
 
+import { isUnknownOutcome } from '../app/api.js';
 import { h } from '../app/dom.js';
 import { shownNamespace } from '../app/namespace.js';
 import { escapeText, escapeName } from '../app/format.js';
@@ -21,6 +22,7 @@ import { errorMessage } from './notice.js';
  * @property {number} [min]
  * @property {number} [max]
  * @property {boolean} [half] half width
+ * @property {(values: Values) => boolean} [showsIf] a field that is not shown has no value
  */
 
 /**
@@ -28,10 +30,11 @@ import { errorMessage } from './notice.js';
  * @property {string} title
  * @property {Children} [body]
  * @property {Field[]} [fields]
- * @property {string} confirm button label naming the action
+ * @property {string} [confirm] button label naming the action; without one there is no button
  * @property {boolean} [isDanger]
  * @property {string} [typed] text to type before the button is enabled
  * @property {string} [test]
+ * @property {boolean} [isOnce] a repeat could act twice, so an unknown outcome leaves the button disabled
  * @property {boolean} [isRequired] it cannot be dismissed
  * @property {AbortSignal} [until] closes the dialog when aborted
  * @property {(values: Values) => Promise<void>} [act] the action; if it throws, the dialog stays open with
@@ -58,6 +61,10 @@ export function showDialog(spec) {
     };
     const dialog = build(spec, finish);
     const leave = () => finish(null);
+    // Browsers let a second Escape close any dialog.
+    dialog.addEventListener('close', () => (spec.isRequired ? dialog.showModal() : leave()), {
+      signal: over.signal,
+    });
     if (!spec.isRequired) window.addEventListener('popstate', leave, { signal: over.signal });
     spec.until?.addEventListener('abort', leave, { signal: over.signal });
     document.body.append(dialog);
@@ -104,13 +111,15 @@ function build(spec, finish) {
       spec.isRequired
         ? null
         : h('button', { type: 'button', 'data-test': 'dismiss', onclick: () => finish(null) }, 'Back'),
-      confirm,
+      spec.confirm === undefined ? null : confirm,
     ),
   );
   form.onsubmit = (event) => {
     event.preventDefault();
     if (form.reportValidity() && !confirm.disabled) void run(spec, form, confirm, problem, finish);
   };
+  form.oninput = () => showFields(spec, form);
+  showFields(spec, form);
   if (spec.typed !== undefined) guard(form, confirm, spec.typed);
   const dialog = h('dialog', { 'aria-labelledby': 'dialog-title', 'data-test': spec.test ?? null }, form);
   dialog.oncancel = (event) => {
@@ -128,9 +137,7 @@ function build(spec, finish) {
  * @param {(values: Values) => void} finish
  */
 async function run(spec, form, confirm, problem, finish) {
-  /** @type {Values} */
-  const values = {};
-  for (const [name, value] of new FormData(form)) values[name] = String(value);
+  const values = valuesOf(form);
   confirm.disabled = true;
   problem.textContent = '';
   try {
@@ -139,7 +146,21 @@ async function run(spec, form, confirm, problem, finish) {
   } catch (error) {
     problem.textContent = escapeText(errorMessage(error));
     problem.scrollIntoView({ block: 'nearest' });
-    confirm.disabled = false;
+    confirm.disabled = Boolean(spec.isOnce) && isUnknownOutcome(error);
+  }
+}
+
+/** @param {HTMLFormElement} form @returns {Values} */
+function valuesOf(form) {
+  return Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value)]));
+}
+
+/** @param {DialogSpec} spec @param {HTMLFormElement} form */
+function showFields({ fields = [] }, form) {
+  for (const { name, showsIf } of fields) {
+    if (showsIf === undefined) continue;
+    const input = /** @type {HTMLInputElement} */ (form.elements.namedItem(name));
+    input.disabled = !showsIf(valuesOf(form));
   }
 }
 

@@ -23,7 +23,7 @@ export function errorMessage(error) {
     return error instanceof Error ? error.message : `Something went wrong in this page: ${error}`;
   if (error.status === 403) return `Permission denied: ${error.message}.`;
   if (error.outcome === 'unknown')
-    return `${error.message} The request may have been applied; check before you retry.`;
+    return `${error.message} The outcome is unknown: the request may have been applied.`;
   return error.message;
 }
 

@@ -12,11 +12,13 @@ import { icon } from './icon.js';
  * @property {(row: R) => Children} cell
  * @property {string} [sort] sort key, if sortable
  * @property {boolean} [number] right-aligned
- * @property {string} [unit] follows the value in a row that folds on a phone, where there are no titles
+ * @property {string} [unit] follows the value in a row that folds on a phone, where there are no titles. Such a
+ *   row shows the column whatever its `minScreen`.
  * @property {'wide'|'wider'|'widest'|'huge'} [minScreen] smallest screen that shows it: tablet, laptop, desktop or
  *   large monitor
  * @property {boolean} [grows] fills the remaining width and truncates
  * @property {boolean} [isHead] row header
+ * @property {boolean} [isOwnLine] in a row that folds
  * @property {boolean} [isHidden] left out
  * @property {boolean} [isSticky] stays visible when scrolling sideways
  */
@@ -94,6 +96,7 @@ function classes(column) {
       column.minScreen ?? '',
       column.grows ? 'grows' : '',
       column.isSticky ? 'sticks' : '',
+      column.isOwnLine ? 'own-line' : '',
     ]
       .filter(Boolean)
       .join(' ') || null

@@ -6,7 +6,7 @@ import { outcomeBadge } from '../components/badge.js';
 import { icon } from '../components/icon.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
-import { actOnTasks } from './bulk_tasks.js';
+import { actionButtons, groupActions } from './dead_actions.js';
 import { runLink, taskLink } from './links.js';
 import { argumentSummary } from './task_table.js';
 
@@ -23,6 +23,7 @@ const LINE_CHARS_MAX = 140;
  * @param {{trail: string[]}} state
  */
 export function deadList(view, fingerprint, group, list, state) {
+  const chosen = group?.messages?.find((message) => message.fingerprint === fingerprint) ?? group;
   return h(
     'section',
     { class: 'detail', key: `group-${fingerprint}`, 'aria-labelledby': 'group-title', 'data-test': 'group' },
@@ -30,8 +31,9 @@ export function deadList(view, fingerprint, group, list, state) {
       'header',
       null,
       h('h2', { id: 'group-title' }, escapeName(group?.task_type ?? 'Group')),
-      h('span', { class: 'faint' }, pluralize(group?.count ?? list.tasks.length, 'task')),
+      h('span', { class: 'faint' }, pluralize(chosen?.count ?? list.tasks.length, 'task')),
       h('span', { class: 'space' }),
+      group && chosen ? groupActions(view, group, chosen) : null,
       h(
         'button',
         {
@@ -48,7 +50,7 @@ export function deadList(view, fingerprint, group, list, state) {
       : h(
           'pre',
           { class: 'error' },
-          group.location ? `${group.error}\nraised at ${group.location}` : group.error,
+          group.location ? `${chosen?.error}\nraised at ${group.location}` : chosen?.error,
         ),
     dataTable({
       name: 'dead',
@@ -71,7 +73,7 @@ function columns(view, hasRuns) {
   return [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
     { title: 'Run', isHidden: !hasRuns, cell: (task) => runLink(task.run_id) },
-    { title: 'Arguments', grows: true, minScreen: 'wide', cell: argumentSummary },
+    { title: 'Arguments', grows: true, cell: argumentSummary },
     { title: 'Dead-lettered', cell: (task) => ago(task.ended_at) },
     { title: 'Attempts', number: true, minScreen: 'wide', cell: (task) => task.attempts.length },
     { title: 'Error history', grows: true, cell: history },
@@ -79,7 +81,7 @@ function columns(view, hasRuns) {
       title: 'Actions',
       isSticky: true,
       isHidden: !view.may('submit_tasks') && !view.may('admin'),
-      cell: (task) => actions(view, task),
+      cell: (task) => actionButtons(view, { ticked: new Map([[task.task_id, task.status]]), filter: {} }),
     },
   ];
 }
@@ -114,27 +116,6 @@ function history(task) {
         ),
       ),
     ),
-  );
-}
-
-/** @param {View} view @param {Task} task */
-function actions(view, task) {
-  const targets = { ids: [task.task_id], filter: {}, total: 1, noun: 'dead letter', isByCause: true };
-  const act = (/** @type {'retry'|'delete'} */ action) => () =>
-    void actOnTasks(action, targets, () => void view.reload());
-  return h(
-    'span',
-    { class: 'actions' },
-    view.may('submit_tasks')
-      ? h('button', { type: 'button', class: 'small', 'data-test': 'retry', onclick: act('retry') }, 'Retry')
-      : null,
-    view.may('admin')
-      ? h(
-          'button',
-          { type: 'button', class: 'small danger-quiet', 'data-test': 'delete', onclick: act('delete') },
-          'Delete',
-        )
-      : null,
   );
 }
 

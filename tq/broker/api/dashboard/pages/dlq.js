@@ -6,20 +6,19 @@ import { h } from '../app/dom.js';
 import { count, pluralize, escapeName } from '../app/format.js';
 import { address } from '../app/router.js';
 import { validName, matching, oneOf } from '../components/query_validation.js';
-import { icon } from '../components/icon.js';
 import { emptyState, notice } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { ago } from '../components/time.js';
-import { actOnTasks } from './bulk_tasks.js';
+import { actionButtons, groupActions, messageList } from './dead_actions.js';
 import { deadList } from './dead_list.js';
-import { deadLetterFilterBar } from './filters.js';
+import { deadLetterFilterBar, filterOf } from './filters.js';
 import { queueLink, runLink, typeLink } from './links.js';
 
 /** @typedef {import('../app/schemas.js').DeadLetterGroupShown} DeadGroup */
 /** @typedef {import('../app/schemas.js').DeadLetterGroups} DeadGroups */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{found: DeadGroups|null, tasks: import('../app/schemas.js').TaskList|null}} Data */
-/** @typedef {{trail: string[]}} State */
+/** @typedef {{trail: string[], revealed: string|null}} State */
 
 const REFRESH_MS = 5_000;
 /** Refresh interval while the broker is still grouping. */
@@ -49,7 +48,7 @@ export const dlq = {
   parameters: PARAMETERS,
   filters: deadLetterFilterBar,
   title: () => 'Dead letters',
-  state: () => ({ trail: [] }),
+  state: () => ({ trail: [], revealed: null }),
   refreshMs: (data) => (data?.found?.complete === false ? PARTIAL_REFRESH_MS : REFRESH_MS),
   load: async ({ route: { query }, signal }) => {
     const group = query.get('group');
@@ -89,7 +88,13 @@ function draw(view, { found, tasks }, state) {
   }
   const order = orderOf(view.route.query.get('sort'), '-count');
   const chosen = view.route.query.get('group');
-  const group = found.groups.find((one) => one.fingerprint === chosen);
+  const group = found.groups.find((one) =>
+    [one, ...(one.messages ?? [])].some((each) => each.fingerprint === chosen),
+  );
+  if (state.revealed !== chosen) {
+    state.revealed = chosen;
+    queueMicrotask(() => document.querySelector('main .detail')?.scrollIntoView({ block: 'nearest' }));
+  }
   return [
     h(
       'header',
@@ -100,7 +105,7 @@ function draw(view, { found, tasks }, state) {
         { class: 'faint', 'data-test': 'match-count' },
         `${pluralize(found.total, 'task')} in ${pluralize(found.groups.length, 'group')}`,
       ),
-      found.total === 0 ? null : allActions(view, found),
+      found.total === 0 ? null : allActions(view),
     ),
     deadLetterFilterBar(view),
     found.complete
@@ -121,7 +126,7 @@ function draw(view, { found, tasks }, state) {
       rows: sorted(found.groups, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
-      rowClass: (one) => (one.fingerprint === chosen ? 'folds shown' : 'folds'),
+      rowClass: (one) => (one === group ? 'folds shown' : 'folds'),
       empty: emptyState('No dead letters', 'Tasks that fail permanently or run out of retries appear here.'),
       columns: columns(
         view,
@@ -146,7 +151,12 @@ function propagatedNote({ route: { query } }, total) {
 function columns(view, hasRuns) {
   return [
     { title: 'Tasks', sort: 'count', number: true, unit: 'in all', cell: (group) => count(group.count) },
-    { title: 'Error', grows: true, isHead: true, cell: (group) => groupLink(view, group) },
+    {
+      title: 'Error',
+      grows: true,
+      isHead: true,
+      cell: (group) => errors(view, group),
+    },
     { title: 'Type', sort: 'type', cell: (group) => typeLink(group.task_type) },
     {
       title: 'Part of',
@@ -167,7 +177,7 @@ function columns(view, hasRuns) {
       title: 'Actions',
       isSticky: true,
       isHidden: !view.may('submit_tasks') && !view.may('admin'),
-      cell: (group) => groupActions(view, group),
+      cell: (group) => groupActions(view, group, group),
     },
   ];
 }
@@ -180,6 +190,13 @@ function location(group) {
 }
 
 /** @param {View} view @param {DeadGroup} group */
+function errors(view, group) {
+  const messages = messageList(group, (message) => groupLink(view, message));
+  if (messages === null) return groupLink(view, group);
+  return [messages, groupLink(view, { ...group, error: 'All messages' })];
+}
+
+/** @param {View} view @param {{fingerprint: string, error: string}} group or one of its messages */
 function groupLink(view, group) {
   const { query } = view.route;
   const href = address('/dlq', {
@@ -195,75 +212,8 @@ function groupLink(view, group) {
   );
 }
 
-/** @param {View} view @param {DeadGroup} group */
-function groupActions(view, group) {
-  const targets = {
-    ids: null,
-    filter: {
-      status: 'dead_letter',
-      task_type: group.task_type,
-      queue: group.queue,
-      fingerprint: group.fingerprint,
-    },
-    total: group.count,
-    noun: 'dead letter',
-    isByCause: true,
-    where: ` of ${escapeName(group.task_type)}`,
-  };
-  return actionButtons(view, targets, 'small', { retry: 'retry', delete: 'delete' });
-}
-
-/** @param {View} view @param {DeadGroups} found */
-function allActions(view, found) {
-  const { query } = view.route;
-  const filter = {
-    status: 'dead_letter',
-    queue: query.get('queue') ?? '',
-    task_type: query.get('task_type') ?? '',
-  };
-  return actionButtons(
-    view,
-    { ids: null, filter, total: found.total, noun: 'dead letter', isByCause: true },
-    '',
-    {
-      retry: 'retry-all',
-      delete: 'delete-all',
-    },
-  );
-}
-
-/**
- * @param {View} view
- * @param {import('./bulk_tasks.js').Targets} targets
- * @param {string} size
- * @param {{retry: string, delete: string}} tests
- */
-function actionButtons(view, targets, size, tests) {
-  const act = (/** @type {'retry'|'delete'} */ action) => () =>
-    void actOnTasks(action, targets, () => void view.reload());
-  const isAll = size === '';
-  return h(
-    'span',
-    { class: 'actions' },
-    view.may('submit_tasks')
-      ? h(
-          'button',
-          { type: 'button', class: size || 'primary', 'data-test': tests.retry, onclick: act('retry') },
-          icon('retry'),
-          isAll ? 'Retry all' : 'Retry',
-        )
-      : null,
-    view.may('admin')
-      ? h(
-          'button',
-          {
-            type: 'button',
-            class: `${size} danger-quiet`,
-            'data-test': tests.delete,
-            onclick: act('delete'),
-          },
-          isAll ? 'Delete all' : 'Delete',
-        )
-      : null,
-  );
+/** @param {View} view */
+function allActions(view) {
+  const filter = { ...filterOf(view.route.query), status: 'dead_letter' };
+  return actionButtons(view, { ticked: null, filter }, true);
 }

@@ -2,6 +2,7 @@
 
 import { h } from '../app/dom.js';
 import { unescapeName, escapeName, statusLabel } from '../app/format.js';
+import { GROUPINGS, NAMED_GROUPINGS } from './task_counts.js';
 import { taskOrder } from './task_list.js';
 
 /** @typedef {import('../app/types.js').View} View */
@@ -25,10 +26,16 @@ const ORDERS = /** @type {[string, string][]} */ ([
   ['-priority', 'highest priority first'],
 ]);
 const NAMES = /** @type {const} */ (['status', 'task_type', 'queue']);
-export const SEARCH_FILTERS = [...NAMES, 'text', 'argument', 'metadata', 'since', 'until'];
-/** Filters of the task list that bulk actions and searches do not take. */
-export const WORKFLOW_FILTERS = ['top_level', 'awaited_signal'];
-const FILTERS = [...SEARCH_FILTERS, ...WORKFLOW_FILTERS];
+export const SEARCH_FILTERS = [...NAMES, 'text', 'argument', 'metadata', 'key', 'since', 'until'];
+const FLAGS = ['top_level', 'parked'];
+/** The task list shows these on request. */
+const MORE_FILTERS = ['metadata', 'published', 'release', 'awaited_signal', 'since', 'until', ...FLAGS];
+const LIST_FILTERS = [...NAMES, 'key', 'argument', ...MORE_FILTERS];
+const FILTERS = [...LIST_FILTERS, 'text'];
+const PARKED = /** @type {[string, string][]} */ ([
+  ['', 'any'],
+  ['true', 'parked only'],
+]);
 const LEVELS = /** @type {[string, string][]} */ ([
   ['', 'all tasks'],
   ['true', 'top-level only'],
@@ -37,18 +44,50 @@ const OPTIONS_MAX = 200;
 /** Parameters to reset when a filter changes. */
 const RESET_PAGING = { cursor: null, group: null };
 
+/** The filters that the URL sets. @param {URLSearchParams} query @returns {import('../app/types.js').TaskFilter} */
+export function filterOf(query) {
+  const given = LIST_FILTERS.filter((name) => query.get(name));
+  return Object.fromEntries(given.map((name) => [name, FLAGS.includes(name) || query.get(name)]));
+}
+
 /** @param {View} view */
 export function filterBar(view) {
   const { query } = view.route;
+  const by = query.get('by') ?? '';
+  const groupings = GROUPINGS.map((name) => /** @type {[string, string]} */ ([name, name]));
+  const more = MORE_FILTERS.filter((name) => query.get(name)).length;
   return h(
     'div',
     { class: 'filters', role: 'search', 'aria-label': 'Filter tasks', key: 'filters' },
     statusChoice(view),
     ...typeAndQueueFields(view),
-    field(view, 'awaited_signal', 'Awaits signal', null),
-    choice(view, 'top_level', 'Show', LEVELS),
-    choice(view, 'sort', 'Order', orders(taskOrder(query))),
+    field(view, 'key', 'Key', null),
+    field(view, 'argument', 'Argument name=value', null),
+    choice(view, 'by', 'Count by', [['', 'nothing'], ...groupings]),
+    NAMED_GROUPINGS.includes(by) ? field(view, 'by_name', `Name of the ${by}`, null) : null,
     clearButton(view),
+    h(
+      'details',
+      { key: 'more', open: more > 0 || query.has('sort') },
+      h(
+        'summary',
+        { 'data-test': 'more-filters' },
+        `More filters and order${more > 0 ? ` (${more} set)` : ''}`,
+      ),
+      h(
+        'div',
+        { class: 'filters' },
+        field(view, 'metadata', 'Metadata key or key=value', null),
+        field(view, 'published', 'Published name=value', null),
+        field(view, 'release', 'Failed in release', null),
+        field(view, 'awaited_signal', 'Awaits signal', null),
+        timeField(view, 'since', 'Created from'),
+        timeField(view, 'until', 'Created before'),
+        choice(view, 'top_level', 'Show', LEVELS),
+        choice(view, 'parked', 'Parked', PARKED),
+        choice(view, 'sort', 'Order', orders(taskOrder(query))),
+      ),
+    ),
   );
 }
 
@@ -76,6 +115,7 @@ export function searchFilterBar(view) {
     field(view, 'text', 'Anywhere', null),
     field(view, 'argument', 'Arguments contain', null),
     field(view, 'metadata', 'Metadata key or key=value', null),
+    field(view, 'key', 'Key', null),
     ...typeAndQueueFields(view, 'Type contains'),
     statusChoice(view),
     timeField(view, 'since', 'Created from'),
@@ -99,8 +139,8 @@ function timeField(view, name, text) {
     const input = /** @type {HTMLInputElement} */ (event.target);
     const chosen = new Date(input.value);
     // The event also fires for each digit of a year that is being typed.
-    if (chosen.getTime() > 0) view.setQuery({ [name]: chosen.toISOString() });
-    else if (input.value === '' && !input.validity.badInput) view.setQuery({ [name]: null });
+    if (chosen.getTime() > 0) view.setQuery({ [name]: chosen.toISOString(), ...RESET_PAGING });
+    else if (input.value === '' && !input.validity.badInput) view.setQuery({ [name]: null, ...RESET_PAGING });
   };
   return h(
     'label',

@@ -15,6 +15,8 @@ import { unserved } from './unserved.js';
 
 const OLD_MS = 60_000;
 const LINES_MAX = 8;
+/** How the broker's problem begins if one tenant has filled it. */
+const TENANT_PROBLEM = 'sends are refused: ';
 
 /**
  * @param {{health: Health, cluster: Cluster, workers: Worker[]|null, releases: Releases|null}} data null = unknown
@@ -29,15 +31,17 @@ export function healthLines({ health, cluster, workers, releases }, stats, isSil
     ),
     ...unreachable.map((member) => `Node ${member.node_id} is unreachable.`),
   ];
-  const errors = [...problems, ...releaseWarnings(releases)].map((text) =>
-    h('li', { class: 'bad' }, icon('alert'), h('span', null, text)),
+  const stops = [...problems, ...drainedQueues(workers ?? [])];
+  const errors = [...stops.map(withRemedy), ...releaseWarnings(releases)].map((content) =>
+    h('li', { class: 'bad' }, icon('alert'), h('span', null, content)),
   );
   const warningContents = stats === null || workers === null ? [] : warningsFor(stats, workers.length);
   const warnings = warningContents.map((content) => h('li', null, icon('info'), h('span', null, content)));
   const lines = [...errors, ...warnings];
   const isHealthy = !isSilent && health.status === 'healthy' && unreachable.length === 0;
   // The status is the broker's, and must not read as a verdict on the problems below it.
-  const healthy = lines.length === 0 ? 'Healthy' : 'Healthy broker';
+  const healthy =
+    lines.length === 0 ? 'Healthy' : stops.length === 0 ? 'Healthy broker' : 'Serving, with problems';
   return h(
     'section',
     {
@@ -83,10 +87,34 @@ function sentence(health, cluster, workers) {
 /** @param {Worker[]|null} workers */
 function served(workers) {
   if (workers === null) return 'workers unknown';
-  const slots = workers.reduce((sum, worker) => sum + worker.capacity, 0);
+  const staying = workers.filter((worker) => worker.status !== 'draining');
+  const slots = staying.reduce((sum, worker) => sum + worker.capacity, 0);
+  const draining = staying.length === workers.length ? '' : ` (${workers.length - staying.length} draining)`;
   return workers.length === 0
     ? 'no workers'
-    : `${pluralize(workers.length, 'worker')} with ${pluralize(slots, 'slot')}`;
+    : `${pluralize(workers.length, 'worker')}${draining} with ${pluralize(slots, 'slot')}`;
+}
+
+/** Put a link in place of the command that a problem advises. @param {string} text */
+function withRemedy(text) {
+  if (!text.startsWith(TENANT_PROBLEM)) return text;
+  return [text.replace(/; see `[^`]*`$/, '. '), link('/tasks?by=key', 'Count by key')];
+}
+
+/** A problem for each queue whose workers are all draining. @param {Worker[]} workers */
+function drainedQueues(workers) {
+  const queuesOf = (/** @type {boolean} */ isDraining) =>
+    new Set(
+      workers
+        .filter((worker) => (worker.status === 'draining') === isDraining)
+        .flatMap((worker) => worker.queues),
+    );
+  const staying = queuesOf(false);
+  return [...queuesOf(true)]
+    .filter((queue) => !staying.has(queue))
+    .map(
+      (queue) => `Every worker of queue ${escapeName(queue)} is draining, so none of its tasks can start.`,
+    );
 }
 
 /** Explain the missing leader: no quorum, or an election in progress. @param {Cluster} cluster */

@@ -3,11 +3,13 @@
 import { call } from '../app/api.js';
 import { h } from '../app/dom.js';
 import { count, escapeName, pluralize } from '../app/format.js';
+import { address } from '../app/router.js';
 import { showDialog } from '../components/dialog.js';
 import { emptyState } from '../components/notice.js';
 import { dataTable } from '../components/table.js';
 import { timestamp } from '../components/time.js';
 import { toast } from '../components/toast.js';
+import { changeLimit, clearOverride, LIMITS, setOverride } from './limit_forms.js';
 import { errorLink } from './links.js';
 
 /** @typedef {import('../app/types.js').View} View */
@@ -16,8 +18,6 @@ import { errorLink } from './links.js';
 /** @typedef {import('../app/schemas.js').LimitList} Limits */
 
 const REFRESH_MS = 2_000;
-const LIMITS = '/api/v1/limits';
-const SCOPES = ['queue', 'type', 'limit'];
 
 /** @type {import('../app/types.js').Page<Limits, null>} */
 export const limits = {
@@ -40,7 +40,9 @@ function draw(view, data) {
       { class: 'page-head', key: 'head' },
       h('h1', null, 'Limits'),
       h('p', { class: 'faint' }, summary),
-      view.may('admin') ? button('set-override', 'Set an override', () => setOverride(view)) : null,
+      view.may('admin')
+        ? button('set-override', 'Set an override', () => setOverride(view, data.keys))
+        : null,
     ),
     breakerSection(data.keys.filter((key) => key.closed === 'broken' && key.last_task_id)),
     h('h2', { key: 'overrides-title' }, 'Overrides'),
@@ -82,18 +84,32 @@ function overrideTable(view, rows) {
   return dataTable({
     name: 'overrides',
     caption: 'Overrides',
-    id: (row) => `${row.scope}/${row.name}`,
+    id: (row) => JSON.stringify([row.scope, row.name, row.key]),
+    rowClass: () => 'folds',
     rows,
     empty: h('p', { class: 'faint' }, 'No overrides. The limits that tasks declare apply.'),
     columns: [
       { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
       { title: 'Scope', cell: (row) => row.scope },
-      { title: 'Limit', cell: size },
+      { title: 'Key', cell: (row) => (row.key ? escapeName(row.key) : 'all keys') },
+      {
+        title: 'Limit',
+        cell: (row) => [
+          size(row),
+          row.unused ? h('b', { class: 'bad-text', 'data-test': 'unused' }, ' matches nothing yet') : null,
+        ],
+      },
       {
         title: 'Actions',
         isSticky: true,
         isHidden: !view.may('admin'),
-        cell: (row) => button('clear-override', 'Clear', () => clearOverride(view, row)),
+        cell: (row) =>
+          h(
+            'span',
+            { class: 'actions' },
+            changeButton(view, row),
+            button('clear-override', 'Clear', () => clearOverride(view, row)),
+          ),
       },
     ],
   });
@@ -113,7 +129,7 @@ function keyTable(view, rows) {
     ),
     columns: [
       { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
-      { title: 'Key', cell: (row) => (row.key === '' ? '–' : escapeName(row.key)) },
+      { title: 'Key', cell: (row) => (row.key === '' ? '–' : keyLink(row.key)) },
       { title: 'Role', cell: (row) => row.role },
       { title: 'Limit', cell: (row) => (row.role === 'breaker' ? failures(row) : size(row)) },
       { title: 'State', cell: keyState },
@@ -122,12 +138,24 @@ function keyTable(view, rows) {
       {
         title: 'Actions',
         isSticky: true,
-        isHidden: !view.may('admin') || !rows.some((row) => row.closed),
-        cell: (row) => (row.closed ? button('reopen-key', 'Reopen', () => reopenKey(view, row)) : ''),
+        isHidden: !view.may('admin'),
+        cell: (row) =>
+          h(
+            'span',
+            { class: 'actions' },
+            row.role === 'breaker' ? null : changeButton(view, row),
+            row.closed ? button('reopen-key', 'Reopen', () => reopenKey(view, row)) : null,
+          ),
       },
     ],
   });
 }
+
+/** @param {string} key */
+const keyLink = (key) => h('a', { href: address('/tasks', { key }), 'data-link': true }, escapeName(key));
+
+/** @param {View} view @param {Key|Override} row */
+const changeButton = (view, row) => button('change-limit', 'Change', () => changeLimit(view, row));
 
 /** @param {Key} key */
 function keyState({ closed, closed_until, holding }) {
@@ -140,41 +168,17 @@ function keyState({ closed, closed_until, holding }) {
 const failures = (key) => `${count(key.failures ?? 0)} failed in a row`;
 
 /** @param {Key|Override} limit */
-function size({ concurrency, rate, burst }) {
+function size({ concurrency, rate, burst, weight }) {
   const parts = concurrency === null ? [] : [`${count(concurrency)} at once`];
-  if (rate !== null) parts.push(burst === 1 ? rate : `${rate} (burst ${burst})`);
+  if (rate !== null) parts.push((burst ?? 1) === 1 ? rate : `${rate} (burst ${burst})`);
+  else if (burst !== null) parts.push(`burst ${burst}`);
+  if (weight !== undefined) parts.push(`weight ${weight}`);
   return parts.join(', ') || '–';
 }
 
 /** @param {string} test @param {string} label @param {() => Promise<void>} act */
 function button(test, label, act) {
   return h('button', { type: 'button', class: 'small', 'data-test': test, onclick: () => void act() }, label);
-}
-
-/** @param {string} scope @param {string} name */
-const pathOf = (scope, name) => `${LIMITS}/${encodeURIComponent(scope)}/${encodeURIComponent(name)}`;
-
-/** @param {View} view */
-async function setOverride(view) {
-  const values = await showDialog({
-    title: 'Set an override',
-    confirm: 'Set the override',
-    body: h('p', null, 'It applies to waiting tasks at once and lasts until it is cleared.'),
-    fields: [
-      { name: 'scope', label: 'Scope', hint: SCOPES.join(', ') },
-      { name: 'name', label: 'Name', hint: 'The queue, the task type or the name of the limit' },
-      { name: 'concurrency', label: 'Concurrency', hint: 'Most tasks running at once' },
-      { name: 'rate', label: 'Rate', hint: 'Most starts, such as 10/s or 100/m' },
-    ],
-    act: async ({ scope = '', name = '', concurrency = '', rate = '' }) => {
-      // The broker explains what is wrong with text that is not a number.
-      const most = /^\s*\d+\s*$/.test(concurrency) ? Number(concurrency) : concurrency || null;
-      await call('PUT', pathOf(scope.trim(), name), { body: { concurrency: most, rate: rate || null } });
-    },
-  });
-  if (values === null) return;
-  toast('The override is set');
-  void view.reload();
 }
 
 /** @param {View} view @param {Key} key */
@@ -187,18 +191,5 @@ async function reopenKey(view, { name, key }) {
   });
   if (values === null) return;
   toast('The key is open');
-  void view.reload();
-}
-
-/** @param {View} view @param {Override} override */
-async function clearOverride(view, { scope, name }) {
-  const values = await showDialog({
-    title: `Clear the override of ${escapeName(name)}?`,
-    confirm: 'Clear the override',
-    body: h('p', null, 'Tasks that it holds back may start at once.'),
-    act: async () => void (await call('DELETE', pathOf(scope, name), {})),
-  });
-  if (values === null) return;
-  toast('The override is cleared');
   void view.reload();
 }

@@ -9,7 +9,7 @@ import { emptyState, notice } from '../components/notice.js';
 import { validName } from '../components/query_validation.js';
 import { dataTable } from '../components/table.js';
 import { retryParked } from './bulk_tasks.js';
-import { parkedFilterBar } from './filters.js';
+import { filterOf, parkedFilterBar } from './filters.js';
 import { taskLink, typeLink } from './links.js';
 
 /** @typedef {import('../app/schemas.js').TaskList} TaskList */
@@ -117,9 +117,7 @@ function draw(view, page) {
 /** @param {View} view @param {number} listed the tasks on the page that wait for a retry */
 function retryAdvice(view, listed) {
   if (listed === 0) return h('span', { key: 'no-retry-advice' });
-  const { query } = view.route;
-  const filter = { task_type: query.get('task_type') ?? '', queue: query.get('queue') ?? '' };
-  const onclick = () => void retryParked(filter, listed, () => void view.reload());
+  const onclick = () => void retryParked(filterOf(view.route.query), () => void view.reload());
   return notice(
     'warn',
     'retry-advice',

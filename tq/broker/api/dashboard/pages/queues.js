@@ -7,11 +7,14 @@ import { address } from '../app/router.js';
 import { oneOf } from '../components/query_validation.js';
 import { badge } from '../components/badge.js';
 import { startBulk } from '../components/bulk.js';
+import { actionButton } from '../components/button.js';
 import { showDialog } from '../components/dialog.js';
 import { icon } from '../components/icon.js';
 import { emptyState, notice } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { toast } from '../components/toast.js';
+import { countNotes, countParts, partsByStatus } from './bulk_selection.js';
+import { ACTIONS, WAITING } from './bulk_tasks.js';
 import { queueLink } from './links.js';
 import { unserved } from './unserved.js';
 
@@ -20,8 +23,6 @@ import { unserved } from './unserved.js';
 
 const REFRESH_MS = 2_000;
 const MINUTE_MS = 60_000;
-/** The statuses that a purge deletes. Running and finished tasks are kept. */
-const WAITING = /** @type {const} */ (['pending', 'scheduled', 'blocked', 'failed']);
 
 const ORDERS = /** @type {Record<string, (queue: Queue) => string|number>} */ ({
   queue: (queue) => queue.queue,
@@ -66,7 +67,7 @@ function draw(view, data) {
       rows: sorted(data, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
-      rowClass: (queue) => (queue.paused ? 'paused' : null),
+      rowClass: (queue) => (queue.paused ? 'folds paused' : 'folds'),
       empty: emptyState('No queues', 'A queue is created when its first task is submitted.'),
       columns: columns(view),
     }),
@@ -86,27 +87,44 @@ function columns(view) {
       title: 'Queue',
       sort: 'queue',
       isHead: true,
+      isOwnLine: true,
       cell: (queue) => [queueLink(queue.queue), ...(queue.paused ? pausedMark(queue) : [])],
     },
-    { title: 'Pending', sort: 'pending', number: true, cell: depth('pending', 'pending') },
-    { title: 'Running', sort: 'running', number: true, cell: depth('in_progress', 'in_progress') },
+    { title: 'Pending', unit: 'pending', sort: 'pending', number: true, cell: depth('pending', 'pending') },
+    {
+      title: 'Running',
+      unit: 'running',
+      sort: 'running',
+      number: true,
+      cell: depth('in_progress', 'in_progress'),
+    },
     {
       title: 'Scheduled',
+      unit: 'scheduled',
       sort: 'scheduled',
       number: true,
-      minScreen: 'widest',
+      minScreen: 'wider',
       cell: depth('scheduled', 'scheduled'),
     },
     {
       title: 'Blocked',
+      unit: 'blocked',
       sort: 'blocked',
       number: true,
-      minScreen: 'widest',
+      minScreen: 'wider',
       cell: depth('blocked', 'blocked'),
     },
-    { title: 'Retrying', sort: 'failed', number: true, minScreen: 'wide', cell: depth('retrying', 'failed') },
+    {
+      title: 'Retrying',
+      unit: 'retrying',
+      sort: 'failed',
+      number: true,
+      minScreen: 'wide',
+      cell: depth('retrying', 'failed'),
+    },
     {
       title: 'Dead-lettered',
+      unit: 'dead-lettered',
       sort: 'dead',
       number: true,
       minScreen: 'wide',
@@ -114,13 +132,22 @@ function columns(view) {
     },
     {
       title: 'Oldest',
+      unit: 'oldest',
       sort: 'oldest',
       number: true,
       cell: (queue) => (queue.pending === 0 ? '–' : duration(queue.oldest_pending_age_ms)),
     },
-    { title: 'In', sort: 'in', number: true, minScreen: 'wide', cell: (queue) => rate(queue.in_per_minute) },
+    {
+      title: 'In',
+      unit: 'in',
+      sort: 'in',
+      number: true,
+      minScreen: 'wide',
+      cell: (queue) => rate(queue.in_per_minute),
+    },
     {
       title: 'Out',
+      unit: 'out',
       sort: 'out',
       number: true,
       minScreen: 'wide',
@@ -174,24 +201,13 @@ function drainTime(queue) {
 /** @param {View} view @param {Queue} queue */
 function actions(view, queue) {
   const waiting = waitingOf(queue);
-  const pause = () =>
-    h(
-      'button',
-      { type: 'button', class: 'small', 'data-test': 'pause', onclick: () => void pauseQueue(view, queue) },
-      icon('pause'),
-      'Pause',
-    );
-  const resume = () =>
-    h(
-      'button',
-      { type: 'button', class: 'small', 'data-test': 'resume', onclick: () => void resumeQueue(view, queue) },
-      icon('play'),
-      'Resume',
-    );
+  const key = `queue ${queue.queue}`;
   return h(
     'span',
     { class: 'actions' },
-    queue.paused ? resume() : pause(),
+    queue.paused
+      ? actionButton(view, { key, test: 'resume', act: () => resumeQueue(queue) }, icon('play'), 'Resume')
+      : actionButton(view, { key, test: 'pause', act: () => pauseQueue(queue) }, icon('pause'), 'Pause'),
     h(
       'button',
       {
@@ -212,8 +228,8 @@ function waitingOf(queue) {
   return queue.pending + queue.scheduled + queue.blocked + queue.retrying;
 }
 
-/** @param {View} view @param {Queue} queue */
-async function pauseQueue(view, { queue }) {
+/** @param {Queue} queue */
+async function pauseQueue({ queue }) {
   const values = await showDialog({
     title: `Pause ${escapeName(queue)}?`,
     confirm: 'Pause the queue',
@@ -227,29 +243,32 @@ async function pauseQueue(view, { queue }) {
   });
   if (values === null) return;
   toast(`${escapeName(queue)} is paused`);
-  void view.reload();
 }
 
-/** @param {View} view @param {Queue} queue */
-async function resumeQueue(view, { queue }) {
+/** @param {Queue} queue */
+async function resumeQueue({ queue }) {
   await calls.resume(queue);
   toast(`Resumed ${escapeName(queue)}`);
-  void view.reload();
 }
 
 /** @param {View} view @param {Queue} queue */
 async function purgeQueue(view, queue) {
-  const total = waitingOf(queue);
+  const tally = await countParts(() => partsByStatus(null, { queue: queue.queue }, WAITING));
+  if (tally === null) return;
+  const { total, asOf } = tally;
   const values = await showDialog({
     title: `Purge ${escapeName(queue.queue)}?`,
     confirm: `Purge ${pluralize(total, 'task')}`,
     isDanger: true,
     typed: queue.queue,
-    body: h(
-      'p',
-      null,
-      `This cancels and deletes ${pluralize(total, 'waiting task')}, including payloads. Running tasks continue. This cannot be undone.`,
-    ),
+    body: [
+      h(
+        'p',
+        null,
+        `This cancels and deletes ${pluralize(total, 'waiting task')}, including payloads. Running tasks continue. This cannot be undone.`,
+      ),
+      ...countNotes(tally, ACTIONS.cancel.inRuns, tally.reach('incomplete')),
+    ],
   });
   if (values === null) return;
   let at = 0;
@@ -260,7 +279,10 @@ async function purgeQueue(view, queue) {
     perSecond: null,
     after: () => void view.reload(),
     step: async (limit, signal) => {
-      const { purged, more } = await calls.purge({ status: WAITING[at], queue: queue.queue, limit }, signal);
+      const { purged, more } = await calls.purge(
+        { status: WAITING[at], queue: queue.queue, as_of: asOf, limit },
+        signal,
+      );
       if (!more) at += 1;
       return { done: purged, skipped: 0, isOver: at >= WAITING.length };
     },

@@ -1,15 +1,18 @@
 /** @file Schedules page: next runs and latest outcomes, with run now and pause. */
 
+import { isUnknownOutcome } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { duration, escapeName, pluralize } from '../app/format.js';
 import { badge, mono } from '../components/badge.js';
+import { actionButton } from '../components/button.js';
 import { showDialog } from '../components/dialog.js';
 import { emptyState } from '../components/notice.js';
 import { validName } from '../components/query_validation.js';
 import { dataTable } from '../components/table.js';
+import { newId } from '../components/task_form.js';
 import { ago, full } from '../components/time.js';
-import { toast, toastError } from '../components/toast.js';
+import { toast } from '../components/toast.js';
 import { typeName } from './links.js';
 
 /** @typedef {import('../app/schemas.js').ScheduleShown} Schedule */
@@ -18,6 +21,8 @@ import { typeName } from './links.js';
 
 const REFRESH_MS = 2_000;
 const RUNS_SHOWN = 3;
+/** The task id of each schedule's *Run now* that got no reply. @type {Map<string, string>} */
+const unanswered = new Map();
 
 /** @type {import('../app/types.js').Page<Data, null>} */
 export const schedules = {
@@ -88,10 +93,20 @@ function columns(view) {
       isSticky: true,
       isHidden: !view.may('submit_tasks') && !view.may('cancel_tasks'),
       cell: (each) => [
-        view.may('submit_tasks') ? button('trigger', 'Run now', () => runNow(view, each)) : null,
+        view.may('submit_tasks')
+          ? actionButton(
+              view,
+              { key: `run ${each.name}`, test: 'trigger', act: () => runNow(each) },
+              'Run now',
+            )
+          : null,
         ' ',
         view.may('cancel_tasks')
-          ? button('toggle', each.paused ? 'Resume' : 'Pause', () => toggle(view, each))
+          ? actionButton(
+              view,
+              { key: `schedule ${each.name}`, test: 'toggle', act: () => toggle(each) },
+              each.paused ? 'Resume' : 'Pause',
+            )
           : null,
       ],
     },
@@ -110,28 +125,29 @@ function outcome({ task_id, due_at, status }) {
   return [h('a', { href: `/tasks/${task_id}`, 'data-link': true, title: full(due_at) }, badge(status)), ' '];
 }
 
-/** @param {string} test @param {string} label @param {() => Promise<void>} act */
-function button(test, label, act) {
-  const onclick = () => void act().catch(toastError);
-  return h('button', { type: 'button', class: 'small', 'data-test': test, onclick }, label);
-}
-
-/** @param {View} view @param {Schedule} schedule */
-async function runNow(view, { name, task_type }) {
+/** @param {Schedule} schedule */
+async function runNow({ name, task_type }) {
+  const id = unanswered.get(name) ?? newId();
+  const text = unanswered.has(name)
+    ? 'The outcome of your last request is unknown. This repeats it, and starts no second run.'
+    : `This submits one ${escapeName(task_type)} task. The next due time stays the same.`;
   const values = await showDialog({
     title: `Run ${escapeName(name)} now?`,
     confirm: 'Run now',
-    body: h('p', null, `This submits one ${escapeName(task_type)} task. The next due time stays the same.`),
-    act: () => calls.changeSchedule(name, 'trigger'),
+    body: h('p', null, text),
+    act: () =>
+      calls.runSchedule(name, id).catch((error) => {
+        if (isUnknownOutcome(error)) unanswered.set(name, id);
+        throw error;
+      }),
   });
   if (values === null) return;
+  unanswered.delete(name);
   toast(`Submitted a run of ${escapeName(name)}`);
-  await view.reload();
 }
 
-/** @param {View} view @param {Schedule} schedule */
-async function toggle(view, { name, paused }) {
+/** @param {Schedule} schedule */
+async function toggle({ name, paused }) {
   await calls.changeSchedule(name, paused ? 'resume' : 'pause');
   toast(`${paused ? 'Resumed' : 'Paused'} ${escapeName(name)}`);
-  await view.reload();
 }

@@ -37,6 +37,7 @@ export const search = {
     task_type: validName,
     argument: validName,
     metadata: validName,
+    key: validName,
     status: oneOf(STATUSES),
     queue: validName,
     since: validTime,
@@ -109,7 +110,6 @@ function draw(view, scan) {
       name: 'found',
       caption: 'Matching tasks',
       rows: scan.tasks,
-      rowClass: () => (text ? 'folds' : null),
       without: ['Priority', 'Updated', ...(text ? ['Reason', 'Worker'] : [])],
       more: text
         ? [{ title: 'Match', grows: true, cell: (task) => match(scan.matches.get(task.task_id), text) }]

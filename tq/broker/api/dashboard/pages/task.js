@@ -5,7 +5,7 @@ import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { escapeName, truncate } from '../app/format.js';
 import { eventSocket } from '../app/live.js';
-import { isExhausted, isParked, taskBadge } from '../components/badge.js';
+import { fullTaskBadge, isExhausted, isParked } from '../components/badge.js';
 import { icon } from '../components/icon.js';
 import { emptyState } from '../components/notice.js';
 import { fromBase64, payloadView, SMALL_BYTES } from '../components/payload.js';
@@ -51,8 +51,8 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
  */
 /**
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
- *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[], hasTimelines: boolean,
- *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string,
+ *   graph: import('./workflow_graph.js').Choices, stepOffsets: number[], hasTimelines: boolean,
+ *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string, resultError?: string|undefined,
  *   output: import('./task_output.js').Output, messages: import('./task_conversation.js').WholeMessages,
  *   stack: import('./task_stack.js').StackState} &
  *   import('./task_actions.js').DialogState} State
@@ -76,7 +76,7 @@ export const task = {
     socket: null,
     dialog: null,
     hasWorkflows: true,
-    pages: new Map(),
+    graph: { pages: new Map(), isFiltered: false },
     stepOffsets: [],
     hasTimelines: true,
     unfolded: new Set(),
@@ -159,7 +159,7 @@ async function loadTimeline(view, state) {
 /** @param {View} view @param {State} state */
 async function loadWorkflow(view, state) {
   try {
-    const tree = state.hasWorkflows ? await loadTree(idOf(view), state.pages, view.signal) : null;
+    const tree = state.hasWorkflows ? await loadTree(idOf(view), state.graph, view.signal) : null;
     const offset = state.stepOffsets.at(-1) ?? 0;
     const steps = tree?.node.steps ? await calls.steps(idOf(view), { offset }, view.signal) : null;
     if (steps !== null) await loadWholeMessages(idOf(view), steps, offset, state.messages, view.signal);
@@ -177,6 +177,7 @@ async function fetchParts(view, state, parts) {
   const found = await calls.task(idOf(view), parts, view.signal);
   if (parts.with_payload && found.payload !== null) state.payload.data = fromBase64(found.payload);
   if (parts.with_payload) state.named = found.named_arguments;
+  if (parts.with_result) state.resultError = found.result_error;
   if (parts.with_result && found.result !== null) state.result.data = fromBase64(found.result);
 }
 
@@ -203,7 +204,7 @@ function draw(view, loaded, state) {
     ...[outputSection(state.output)].filter((node) => node !== null),
     ...stackSection(view, found, state.stack),
     ...(isComposite(tree) ? [] : [timeline(found, shown, state.unfolded, view.redraw)]),
-    ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
+    ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.graph)]),
     h(
       'div',
       { class: 'columns', key: 'columns' },
@@ -231,7 +232,7 @@ function head(view, loaded, state) {
       'div',
       { class: 'titles' },
       h('h1', { title: escapeName(found.task_type) }, escapeName(found.task_type)),
-      taskBadge(found),
+      fullTaskBadge(found),
       h('p', { class: 'faint' }, h('code', { 'data-test': 'task-id' }, found.task_id)),
       call === '' ? null : h('p', { class: 'arguments', title: call, 'data-test': 'call' }, call),
     ),
@@ -296,16 +297,21 @@ function reason({ found, tree, steps }, progress) {
   // A completed task has a reason only if it left signals unread.
   const isPlain = steps === null || found.state_reason === 'completed';
   if (found.status === 'completed' && isPlain) return h('span', { key: 'no-why' });
-  const title = ENDED.has(found.status)
-    ? 'Outcome'
-    : found.status === 'in_progress' || isComposite(tree)
-      ? 'Progress'
-      : 'Why it is not running';
+  const isStopping = found.activity === 'stopping';
+  const title =
+    ENDED.has(found.status) && !isStopping
+      ? 'Outcome'
+      : found.status === 'in_progress' || isStopping || isComposite(tree)
+        ? 'Progress'
+        : 'Why it is not running';
   return h(
     'section',
     { class: 'why', 'data-kind': found.status, 'aria-label': title, key: 'why' },
     h('strong', null, title),
     h('p', { 'data-test': 'why' }, withLinks(found.state_reason)),
+    isStopping
+      ? h('p', { 'data-test': 'stopping' }, 'Its code has been told to stop, and still runs.')
+      : null,
     found.cause_id
       ? h('p', { class: 'faint', 'data-test': 'cause' }, 'Root cause: ', taskLink(found.cause_id))
       : null,
@@ -350,7 +356,9 @@ function parts(view, { found, tree }, state) {
           'section',
           { 'aria-labelledby': 'result-title', key: 'result' },
           h('h2', { id: 'result-title' }, 'Result'),
-          shown('result', found.result_bytes ?? 0),
+          state.resultError
+            ? h('p', { 'data-test': 'result' }, state.resultError)
+            : shown('result', found.result_bytes ?? 0),
         )
       : null,
   ].filter((node) => node !== null);

@@ -1,6 +1,6 @@
 /** @file Actions on a single task, each with a confirmation dialog. */
 
-import { ApiError } from '../app/api.js';
+import { ApiError, isUnknownOutcome } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { escapeName, statusLabel, unescapeName } from '../app/format.js';
@@ -43,7 +43,7 @@ export const ENDED = new Set(['completed', 'dead_letter', 'cancelled', 'expired'
 
 /**
  * An open dialog, and the task statuses in which it still applies.
- * @typedef {{appliesTo: (status: string) => boolean, controller: AbortController}} OpenDialog
+ * @typedef {{appliesTo: (status: string) => boolean, controller: AbortController, mayHaveActed?: boolean}} OpenDialog
  * @typedef {{dialog: OpenDialog|null}} DialogState
  */
 
@@ -56,6 +56,7 @@ export const ENDED = new Set(['completed', 'dead_letter', 'cancelled', 'expired'
 async function showDialogWhile(state, appliesTo, spec) {
   const controller = new AbortController();
   state.dialog = { appliesTo, controller };
+  let mayHaveActed = false;
   /** @param {import('../components/dialog.js').Values} input */
   const act = async (input) => {
     // The action's own status change may arrive before its response, and must not dismiss the dialog.
@@ -63,7 +64,8 @@ async function showDialogWhile(state, appliesTo, spec) {
     try {
       await spec.act?.(input);
     } catch (error) {
-      state.dialog ??= { appliesTo, controller };
+      mayHaveActed ||= isUnknownOutcome(error);
+      state.dialog ??= { appliesTo, controller, mayHaveActed };
       throw error;
     }
   };
@@ -80,7 +82,7 @@ async function showDialogWhile(state, appliesTo, spec) {
 export function closeObsoleteDialog({ dialog }, { status }) {
   if (dialog === null || dialog.appliesTo(status)) return;
   dialog.controller.abort();
-  toast(`The task is now ${statusLabel(status)}; no action was taken`);
+  toast(`The task is now ${statusLabel(status)}${dialog.mayHaveActed ? '' : '; no action was taken'}`);
 }
 
 /** @param {string} status */
@@ -99,6 +101,7 @@ export async function runNow(view, task, state) {
   const values = await showDialogWhile(state, canRunNow, {
     title: 'Run this task now?',
     confirm: 'Run now',
+    isOnce: true,
     body: h('p', null, 'The task skips its remaining delay and joins its queue.'),
     act: () => calls.update(task.task_id, { run_now: true }),
   });
@@ -152,7 +155,7 @@ export async function cancel(view, task, state, hasSteps) {
     null,
     runs
       ? 'The task is running. Its handler will be told to stop; side effects are not rolled back.'
-      : 'The task will not run, or will be stopped if it has started. A cancelled task can be retried.',
+      : 'The task will not run. A cancelled task can be retried.',
   );
   /** @type {DialogSpec} */
   const spec = {
@@ -161,9 +164,10 @@ export async function cancel(view, task, state, hasSteps) {
     isDanger: true,
     body,
     fields: hasSteps ? [COMPENSATIONS] : [],
-    act: (input) => calls.cancel(task.task_id, true, input['compensations'] !== 'skip'),
+    act: (input) => calls.cancel(task.task_id, runs, input['compensations'] !== 'skip'),
   };
-  if ((await showDialogWhile(state, canCancel, spec)) === null) return;
+  const appliesTo = (/** @type {string} */ status) => canCancel(status) && (runs || status !== 'in_progress');
+  if ((await showDialogWhile(state, appliesTo, spec)) === null) return;
   toast('Cancelled');
   void view.reload();
 }
@@ -211,7 +215,7 @@ async function retryOrRestart(view, task, state, done, spec) {
       refusal = error.message;
     });
   const appliesTo = isExhausted(task) ? (/** @type {string} */ status) => status === 'blocked' : canRetry;
-  if ((await showDialogWhile(state, appliesTo, { ...spec, act })) === null) return;
+  if ((await showDialogWhile(state, appliesTo, { ...spec, act, isOnce: true })) === null) return;
   if (refusal === '') {
     toast(done);
     void view.reload();
@@ -242,7 +246,7 @@ export function restartWorkflow(view, task, state) {
  */
 async function confirmRestart(view, id, state, title, body) {
   const act = () => calls.restart(id);
-  const spec = { title, confirm: 'Restart', isDanger: true, test: 'restart-form', body, act };
+  const spec = { title, confirm: 'Restart', isDanger: true, isOnce: true, test: 'restart-form', body, act };
   if ((await showDialogWhile(state, canRetry, spec)) === null) return;
   toast('Restarted');
   void view.reload();

@@ -39,7 +39,7 @@ export function facts(task, node) {
     ['Updated', timestamp(task.updated_at)],
     ['Due', task.schedule_at === null ? null : timestamp(task.schedule_at)],
     ['Started', task.started_at === null ? null : timestamp(task.started_at)],
-    ['Ended', task.ended_at === null ? null : timestamp(task.ended_at)],
+    ['Ended', task.ended_at === null || task.activity === 'stopping' ? null : timestamp(task.ended_at)],
     ['Expires', task.expires_at === null ? null : timestamp(task.expires_at)],
     ['Timeout', duration(task.timeout_seconds * 1000)],
     // The count of a parked task includes its last failure, which was not retried.
@@ -49,16 +49,18 @@ export function facts(task, node) {
     ['Payload', bytes(task.payload_bytes ?? 0)],
     ['Unique key', task.unique_key === null ? null : h('code', null, escapeName(task.unique_key))],
     ['Depends on', dependencies.length === 0 ? null : dependencyList(dependencies)],
-    ...Object.entries(metadata).map(([name, value]) => [
-      escapeName(name),
-      h('code', null, escapeName(value)),
-    ]),
   ]);
   return h(
     'dl',
     { class: 'facts', 'data-test': 'facts' },
     rows
       .filter(([name, value]) => value !== null && (!isComposite || COMPOSITE_FACTS.has(name)))
+      .concat(
+        Object.entries(metadata).map(([name, value]) => [
+          escapeName(name),
+          h('code', null, escapeName(value)),
+        ]),
+      )
       .map(([name, value]) => [h('dt', null, name), h('dd', null, value)])
       .flat(),
   );

@@ -10,7 +10,7 @@ import { orderOf, ordersOf, sorted } from '../components/table.js';
 import { runMs } from './task_table.js';
 
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
-/** @typedef {import('../app/types.js').ListFilter} ListFilter */
+/** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
 /** @typedef {import('../components/table.js').Order} Order */
 
 const PAGE_TASKS = 50;
@@ -40,6 +40,7 @@ const ORDERS = /** @type {Record<string, (task: Task) => string|number>} */ ({
  * @property {Task[]} tasks
  * @property {number} total how many match
  * @property {boolean} isPartial more tasks than `total` may match
+ * @property {number} [unreadable] tasks left out because their arguments cannot be read
  * @property {string|null} next the cursor of the page after it
  * @property {'broker'|'all'|'page'} sortScope
  */
@@ -57,7 +58,7 @@ export function taskOrder(query) {
 
 /**
  * @param {URLSearchParams} query
- * @param {ListFilter} filter
+ * @param {TaskFilter} filter
  * @param {AbortSignal} signal
  * @returns {Promise<Rows>}
  */
@@ -90,7 +91,7 @@ export async function readRows(query, filter, signal) {
   return pageOf(all, order, isOwn ? Number(cursor.slice(FROM.length)) || 0 : 0);
 }
 
-/** @param {ListFilter & {order: string, cursor: string}} query @param {AbortSignal} signal */
+/** @param {TaskFilter & {order: string, cursor: string}} query @param {AbortSignal} signal */
 async function fillPage(query, signal) {
   const page = await calls.tasksWithArguments({ ...query, limit: PAGE_TASKS }, signal);
   for (let requests = 1; requests < REQUESTS_MAX; requests += 1) {
@@ -99,6 +100,7 @@ async function fillPage(query, signal) {
     const more = await calls.tasksWithArguments({ ...query, limit, cursor: page.next_cursor }, signal);
     page.tasks.push(...more.tasks);
     page.total += more.total;
+    page.unreadable = (page.unreadable ?? 0) + (more.unreadable ?? 0);
     page.next_cursor = more.next_cursor;
     page.total_is_partial = query.cursor !== '' || more.next_cursor !== null;
   }

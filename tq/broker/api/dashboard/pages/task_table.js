@@ -27,8 +27,14 @@ export function taskTable({ without = [], more = [], ...table }) {
   const columns = [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
     { title: 'Type', sort: 'type', cell: (task) => typeLink(task.task_type) },
-    { title: 'Arguments', grows: true, minScreen: 'wide', cell: argumentSummary },
-    { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (task) => queueLink(task.queue) },
+    { title: 'Arguments', grows: true, cell: argumentSummary },
+    {
+      title: 'Queue',
+      sort: 'queue',
+      unit: 'queue',
+      minScreen: 'wide',
+      cell: (task) => queueLink(task.queue),
+    },
     { title: 'Status', sort: 'status', cell: taskBadge },
     { title: 'Reason', grows: true, minScreen: 'wider', cell: reason },
     {
@@ -45,7 +51,7 @@ export function taskTable({ without = [], more = [], ...table }) {
       minScreen: 'wide',
       cell: (task) => duration(runMs(task)),
     },
-    { title: 'Created', sort: 'created', minScreen: 'wide', cell: (task) => ago(task.created_at) },
+    { title: 'Created', sort: 'created', unit: '', minScreen: 'wide', cell: (task) => ago(task.created_at) },
     {
       title: 'Updated',
       sort: 'updated',
@@ -55,6 +61,7 @@ export function taskTable({ without = [], more = [], ...table }) {
     { title: 'Worker', sort: 'worker', minScreen: 'widest', cell: (task) => workerLink(task.worker_id) },
   ];
   return dataTable({
+    rowClass: () => 'folds',
     ...table,
     id: (task) => task.task_id,
     label: (task) => `${escapeName(task.task_type)} ${task.task_id}`,

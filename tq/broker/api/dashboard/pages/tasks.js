@@ -1,32 +1,46 @@
-/** @file Tasks page: a filtered, paginated list with bulk actions. */
+/** @file Tasks page: a filtered, paginated list or its counts by a field, with bulk actions. */
 
 import * as calls from '../app/calls.js';
+import { Tally } from '../app/counting.js';
 import { h } from '../app/dom.js';
 import { count, pluralize, escapeName, statusLabel } from '../app/format.js';
 import { address } from '../app/router.js';
 import { statsKey } from '../app/watch.js';
-import { validName, matching, oneOf } from '../components/query_validation.js';
-import { emptyState } from '../components/notice.js';
+import { validName, validTime, matching, oneOf } from '../components/query_validation.js';
+import { emptyState, notice } from '../components/notice.js';
 import { nextOrder } from '../components/table.js';
 import { submitTask } from '../components/task_form.js';
 import { icon } from '../components/icon.js';
-import { actOnTasks, PERMISSIONS } from './bulk_tasks.js';
-import { filterBar, STATUSES, WORKFLOW_FILTERS } from './filters.js';
+import { unreadableNote } from './bulk_selection.js';
+import { ACTIONS, actOnTasks, PERMISSIONS } from './bulk_tasks.js';
+import { filterBar, filterOf, STATUSES } from './filters.js';
+import { countTable, groupingOf, GROUPINGS, readCounts } from './task_counts.js';
 import { refreshMs, sortNote, readRows, SORTS, taskOrder } from './task_list.js';
 import { taskTable } from './task_table.js';
 
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('./task_list.js').Rows} Rows */
-/** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
 /** @typedef {import('../app/types.js').BulkAction} BulkAction */
 
 const FORM = 'submit';
+/** A count may read every task that matches. */
+const COUNT_REFRESH_MS = 30_000;
 const PARAMETERS = {
   status: oneOf(STATUSES),
   task_type: validName,
   queue: validName,
+  key: validName,
+  argument: matching(/^[^=]+=/, 'name=value'),
+  metadata: validName,
+  published: validName,
+  release: validName,
+  since: validTime,
+  until: validTime,
+  parked: oneOf(['true']),
   top_level: oneOf(['true']),
   awaited_signal: validName,
+  by: oneOf(GROUPINGS),
+  by_name: validName,
   sort: oneOf(SORTS),
   cursor: matching(/^([1-9]\d{0,17}|from-\d{1,4})$/, 'cursor'),
   [FORM]: () => null,
@@ -34,13 +48,15 @@ const PARAMETERS = {
 
 /**
  * @typedef {object} State
- * @property {Set<string>} ids that are selected
- * @property {boolean} isAll everything that matches is selected
- * @property {string[]} trail cursors of the earlier pages visited
+ * @property {import('./bulk_selection.js').Ticked} ticked
+ * @property {Set<string>|null} except if set, everything that matches is selected but these
  * @property {string} filterShown the current filter; changing it clears the selection
  */
 
-/** @type {import('../app/types.js').Page<Rows, State>} */
+/** Cursors of the earlier pages visited. They outlast a visit to a task. @type {string[]} */
+let trail = [];
+
+/** @type {import('../app/types.js').Page<Rows|Tally, State>} */
 export const tasks = {
   name: 'tasks',
   heading: 'Tasks',
@@ -50,43 +66,41 @@ export const tasks = {
     ['Tasks', statusLabel(query.get('status') ?? ''), escapeName(query.get('task_type') ?? '')]
       .filter(Boolean)
       .join(' · '),
-  state: () => ({ ids: new Set(), isAll: false, trail: [], filterShown: '' }),
-  refreshMs,
+  state: () => ({ ticked: new Map(), except: null, filterShown: '' }),
+  refreshMs: (data) => (data instanceof Tally ? COUNT_REFRESH_MS : refreshMs(data)),
   changeKey: statsKey,
   load,
   draw,
 };
 
-/** @param {URLSearchParams} query @returns {TaskFilter} */
-function filterOf(query) {
-  return {
-    status: query.get('status') ?? '',
-    task_type: query.get('task_type') ?? '',
-    queue: query.get('queue') ?? '',
-  };
-}
-
-/** @param {View} view @param {State} state @returns {Promise<Rows>} */
+/** @param {View} view @param {State} state @returns {Promise<Rows|Tally>} */
 async function load(view, state) {
   const { query } = view.route;
   if (query.get(FORM) !== null) queueMicrotask(() => openForm(view));
-  const more = Object.fromEntries(WORKFLOW_FILTERS.map((name) => [name, query.get(name) ?? '']));
-  const filter = { ...filterOf(query), ...more };
+  const filter = filterOf(query);
   const shown = JSON.stringify(filter);
   if (state.filterShown !== shown) {
     state.filterShown = shown;
     deselect(state);
   }
   // "Back" may lead to a page that is on the trail.
-  const at = state.trail.indexOf(query.get('cursor') ?? '');
-  if (at !== -1) state.trail = state.trail.slice(0, at);
-  return readRows(query, filter, view.signal);
+  const at = trail.indexOf(query.get('cursor') ?? '');
+  if (at !== -1) trail = trail.slice(0, at);
+  const by = groupingOf(query);
+  if (by === '') return readRows(query, filter, view.signal);
+  return readCounts(filter, by, view.signal, (progress) =>
+    view.showMeanwhile([
+      h('header', { class: 'page-head', key: 'head' }, h('h1', null, 'Tasks')),
+      filterBar(view),
+      progress,
+    ]),
+  );
 }
 
 /** @param {State} state */
 function deselect(state) {
-  state.ids = new Set();
-  state.isAll = false;
+  state.ticked = new Map();
+  state.except = null;
 }
 
 /** Open the form for `?submit`. @param {View} view */
@@ -103,11 +117,10 @@ async function submit(view) {
   if ((await submitTask({ suggestions: { types, queues } })) !== null) void view.reload();
 }
 
-/** @param {View} view @param {Rows} page @param {State} state */
-function draw(view, page, state) {
-  const order = taskOrder(view.route.query);
-  const sortScope = sortNote(page, order);
-  const canAct = view.may('cancel_tasks') || view.may('submit_tasks');
+/** @param {View} view @param {Rows|Tally} data @param {State} state */
+function draw(view, data, state) {
+  const isCount = data instanceof Tally;
+  const noun = isCount && !view.route.query.get('status') ? 'unfinished task' : 'task';
   return [
     h(
       'header',
@@ -116,8 +129,10 @@ function draw(view, page, state) {
       h(
         'p',
         { class: 'faint', 'data-test': 'match-count' },
-        `${page.isPartial ? 'at least ' : ''}${pluralize(page.total, 'task')}`,
+        `${!isCount && data.isPartial ? 'at least ' : ''}${pluralize(data.total, noun)}`,
       ),
+      allButton(view, 'cancel'),
+      allButton(view, 'retry'),
       view.may('submit_tasks')
         ? h(
             'button',
@@ -128,6 +143,31 @@ function draw(view, page, state) {
         : null,
     ),
     filterBar(view),
+    data.unreadable
+      ? notice('warn', 'unreadable', unreadableNote(data.unreadable))
+      : h('span', { key: 'readable' }),
+    ...(isCount ? countTable(view, data) : list(view, data, state)),
+  ];
+}
+
+/** Acts on all matches, and so is offered only with a filter. @param {View} view @param {BulkAction} name */
+function allButton(view, name) {
+  const filter = filterOf(view.route.query);
+  const { verb, statuses } = ACTIONS[name];
+  const applies = filter.status === undefined || statuses.includes(filter.status);
+  if (!view.may(PERMISSIONS[name]) || !applies || Object.keys(filter).length === 0) return null;
+  const onclick = () =>
+    void actOnTasks(name, { ticked: null, filter, noun: 'task' }, () => void view.reload());
+  const kind = name === 'retry' ? null : 'danger-quiet';
+  return h('button', { type: 'button', class: kind, 'data-test': `${name}-all`, onclick }, `${verb} all`);
+}
+
+/** @param {View} view @param {Rows} page @param {State} state */
+function list(view, page, state) {
+  const order = taskOrder(view.route.query);
+  const sortScope = sortNote(page, order);
+  const canAct = view.may('cancel_tasks') || view.may('submit_tasks');
+  return [
     selectionBar(view, page, state),
     sortScope === null
       ? h('span', { key: 'no-note' })
@@ -144,15 +184,19 @@ function draw(view, page, state) {
           ? emptyState('No match among the tasks examined so far', 'Next continues with the others.')
           : emptyState('No task matches', noMatchHint(view)),
     }),
-    pager(view, page, state),
+    pager(view, page),
   ];
 }
 
 /** @param {View} view */
 function noMatchHint(view) {
-  const filter = filterOf(view.route.query);
-  if (!filter.task_type) return 'Remove a filter or submit a task.';
-  const link = h('a', { href: address('/search', filter), 'data-link': true }, 'Search for part of a type');
+  const { task_type, status, queue } = filterOf(view.route.query);
+  if (!task_type) return 'Remove a filter or submit a task.';
+  const link = h(
+    'a',
+    { href: address('/search', { task_type, status, queue }), 'data-link': true },
+    'Search for part of a type',
+  );
   return ['The type must be exact here. ', link];
 }
 
@@ -163,10 +207,15 @@ function noMatchHint(view) {
  * @returns {import('../components/table.js').Selection}
  */
 function selectionOf(view, page, state) {
-  const ids = state.isAll ? new Set(page.tasks.map((task) => task.task_id)) : state.ids;
+  const { ticked, except } = state;
+  const shown = page.tasks.map((task) => task.task_id);
+  const ids = new Set(shown.filter((id) => (except === null ? ticked.has(id) : !except.has(id))));
   const changed = () => {
-    state.ids = ids;
-    state.isAll = false;
+    for (const { task_id: id, status } of page.tasks) {
+      if (except !== null) ids.has(id) ? except.delete(id) : except.add(id);
+      else if (!ids.has(id)) ticked.delete(id);
+      else if (!ticked.has(id)) ticked.set(id, status);
+    }
     view.redraw();
   };
   return { ids, changed };
@@ -174,13 +223,16 @@ function selectionOf(view, page, state) {
 
 /** @param {View} view @param {Rows} page @param {State} state */
 function selectionBar(view, page, state) {
-  const chosen = state.isAll ? page.total : state.ids.size;
-  if (chosen === 0) return h('span', { key: 'no-selection' });
+  const { ticked, except } = state;
+  if (except === null && ticked.size === 0) return h('span', { key: 'no-selection' });
   const canExtend =
-    !WORKFLOW_FILTERS.some((name) => view.route.query.get(name)) &&
-    !state.isAll &&
-    page.total > state.ids.size &&
-    page.tasks.every((task) => state.ids.has(task.task_id));
+    except === null &&
+    (page.isPartial || page.total > ticked.size) &&
+    page.tasks.every((task) => ticked.has(task.task_id));
+  const all = page.isPartial ? 'that match' : `${count(page.total)} that match`;
+  const chosen = page.isPartial
+    ? `All that match but ${except?.size}`
+    : `${count(page.total - (except?.size ?? 0))} selected`;
   return h(
     'div',
     {
@@ -193,7 +245,7 @@ function selectionBar(view, page, state) {
     h(
       'strong',
       { role: 'status' },
-      state.isAll ? `All ${count(page.total)} that match` : `${count(chosen)} selected`,
+      except === null ? `${count(ticked.size)} selected` : except.size === 0 ? `All ${all}` : chosen,
     ),
     canExtend
       ? h(
@@ -202,15 +254,15 @@ function selectionBar(view, page, state) {
             type: 'button',
             class: 'link',
             'data-test': 'select-all',
-            onclick: () => ((state.isAll = true), view.redraw()),
+            onclick: () => ((state.except = new Set()), view.redraw()),
           },
-          `Select all ${count(page.total)} that match`,
+          `Select all ${all}`,
         )
       : null,
     h('span', { class: 'space' }),
-    action(view, page, state, 'cancel', 'Cancel'),
-    action(view, page, state, 'retry', 'Retry'),
-    action(view, page, state, 'delete', 'Delete'),
+    action(view, state, 'cancel'),
+    action(view, state, 'retry'),
+    action(view, state, 'delete'),
     h(
       'button',
       {
@@ -224,22 +276,15 @@ function selectionBar(view, page, state) {
   );
 }
 
-/**
- * @param {View} view
- * @param {Rows} page
- * @param {State} state
- * @param {BulkAction} name
- * @param {string} text
- */
-function action(view, page, state, name, text) {
+/** @param {View} view @param {State} state @param {BulkAction} name */
+function action(view, state, name) {
   if (!view.may(PERMISSIONS[name])) return null;
   const act = async () => {
-    const filter = filterOf(view.route.query);
+    const { ticked, except } = state;
     const targets = {
-      ids: state.isAll ? null : [...state.ids],
-      filter,
-      total: state.isAll ? page.total : state.ids.size,
+      filter: filterOf(view.route.query),
       noun: 'task',
+      ...(except === null ? { ticked } : { ticked: null, except }),
     };
     if (await actOnTasks(name, targets, () => void view.reload())) {
       deselect(state);
@@ -254,16 +299,16 @@ function action(view, page, state, name, text) {
       'data-test': name,
       onclick: () => void act(),
     },
-    text,
+    ACTIONS[name].verb,
   );
 }
 
-/** @param {View} view @param {Rows} page @param {State} state */
-function pager(view, page, state) {
+/** @param {View} view @param {Rows} page */
+function pager(view, page) {
   const cursor = view.route.query.get('cursor');
   const { next } = page;
   const ahead = () => {
-    state.trail.push(cursor ?? '');
+    trail.push(cursor ?? '');
     view.setQuery({ cursor: next });
   };
   return h(
@@ -275,7 +320,7 @@ function pager(view, page, state) {
         type: 'button',
         disabled: cursor === null,
         'data-test': 'first',
-        onclick: () => ((state.trail = []), view.setQuery({ cursor: null })),
+        onclick: () => ((trail = []), view.setQuery({ cursor: null })),
       },
       'First',
     ),
@@ -283,9 +328,9 @@ function pager(view, page, state) {
       'button',
       {
         type: 'button',
-        disabled: cursor === null || state.trail.length === 0,
+        disabled: cursor === null || trail.length === 0,
         'data-test': 'previous',
-        onclick: () => view.setQuery({ cursor: state.trail.pop() ?? null }),
+        onclick: () => view.setQuery({ cursor: trail.pop() ?? null }),
       },
       'Previous',
     ),

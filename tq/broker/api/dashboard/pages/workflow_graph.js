@@ -3,32 +3,38 @@
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { count, duration, escapeName, pluralize } from '../app/format.js';
-import { badge } from '../components/badge.js';
+import { taskBadge } from '../components/badge.js';
 import { taskLink, typeName } from './links.js';
 
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('../app/schemas.js').WorkflowNodeShown} WorkflowNode */
 /** @typedef {{node: WorkflowNode, listed: Branch[], offset: number}} Branch `listed` starts at `offset` */
-/** @typedef {Map<string, number>} Pages the offset of each node that the user has opened or paged */
+/**
+ * @typedef {{pages: Map<string, number>, isFiltered: boolean}} Choices pages: the offset of each node that the
+ *   user has opened or paged; isFiltered: only members with a failed task are listed
+ */
 
 const PAGE_MEMBERS = 20;
 const EXPANDED_MEMBERS_MAX = 8;
+/** The failed members that a collapsed group still shows. */
+const FAILED_SHOWN_MAX = 10;
 /** Each open page is one more request per refresh. */
 const OPEN_PAGES_MAX = 8;
 
 /**
  * Load the tree below a task, with the open pages in place.
  * @param {string} id
- * @param {Pages} pages
+ * @param {Choices} choices
  * @param {AbortSignal} signal
  * @returns {Promise<Branch>}
  */
-export async function loadTree(id, pages, signal) {
+export async function loadTree(id, { pages, isFiltered }, signal) {
+  const failed = isFiltered ? 'only' : 'first';
   const ids = [...new Set([id, ...pages.keys()])];
   const roots = await Promise.all(
     ids.map(async (each) => {
       const offset = pages.get(each) ?? 0;
-      return nest(await calls.workflow(each, { offset, members: PAGE_MEMBERS }, signal), offset);
+      return nest(await calls.workflow(each, { offset, members: PAGE_MEMBERS, failed }, signal), offset);
     }),
   );
   /** @type {(branch: Branch) => Branch} */
@@ -51,8 +57,14 @@ function nest(nodes, offset) {
   return /** @type {Branch} */ (path[0]);
 }
 
-/** @param {View} view @param {Branch} root @param {Pages} pages */
-export function workflowGraph(view, root, pages) {
+/** @param {View} view @param {Branch} root @param {Choices} choices */
+export function workflowGraph(view, root, choices) {
+  const { pages, isFiltered } = choices;
+  const onchange = () => {
+    choices.isFiltered = !choices.isFiltered;
+    pages.clear();
+    void view.reload();
+  };
   /** @type {(id: string, offset: number|null) => void} */
   const turn = (id, offset) => {
     pages.delete(id);
@@ -64,28 +76,40 @@ export function workflowGraph(view, root, pages) {
     'section',
     { 'aria-labelledby': 'workflow-title', key: 'workflow' },
     h('h2', { id: 'workflow-title' }, root.node.role === 'task' ? 'Children' : 'Workflow'),
+    root.node.failed_members > 0 || isFiltered
+      ? h(
+          'label',
+          { key: 'filter' },
+          h('input', { type: 'checkbox', 'data-test': 'only-failed', checked: isFiltered, onchange }),
+          ' Only failed',
+        )
+      : null,
     h(
       'div',
       { class: 'graph', 'data-test': 'graph', role: 'group', 'aria-label': 'Graph', tabindex: '0' },
-      draw(root, { pages, turn }),
+      draw(root, { pages, isFiltered, turn }),
     ),
   );
 }
 
-/** @typedef {{pages: Pages, turn: (id: string, offset: number|null) => void}} Paging */
+/** @typedef {Choices & {turn: (id: string, offset: number|null) => void}} Paging */
 
 /** @param {Branch} branch @param {Paging} paging @returns {HTMLElement} */
 function draw(branch, paging) {
   const { node } = branch;
-  const isCollapsible = node.role !== 'chain' && node.members > EXPANDED_MEMBERS_MAX;
+  const members = paging.isFiltered ? node.failed_members : node.members;
+  const isCollapsible = !paging.isFiltered && node.role !== 'chain' && members > EXPANDED_MEMBERS_MAX;
   const isCollapsed = isCollapsible && !paging.pages.has(node.task_id);
-  const listed = isCollapsed ? [] : branch.listed;
+  const listed = isCollapsed
+    ? branch.listed.filter((member) => member.node.failed > 0).slice(0, FAILED_SHOWN_MAX)
+    : branch.listed;
+  const showsFailure = listed.some((member) => member.node.failed > 0);
   return h(
     'div',
     { class: 'node', 'data-role': node.role, 'data-kind': node.status, 'data-id': node.task_id },
     heading(node),
     node.role === 'task' ? null : progress(node),
-    node.failed_task_id === null || listed.length === node.members
+    node.failed_task_id === null || node.failed_task_id === node.task_id || showsFailure
       ? null
       : h('p', { class: 'bad-text', 'data-test': 'failed' }, 'Failed: ', taskLink(node.failed_task_id)),
     listed.length === 0
@@ -95,15 +119,13 @@ function draw(branch, paging) {
           { class: node.role === 'chain' ? 'in-order' : 'in-parallel' },
           listed.map((member) => h('li', { key: member.node.task_id }, draw(member, paging))),
         ),
-    isCollapsible || listed.length < node.members ? pager(branch, paging, isCollapsible) : null,
+    isCollapsible || listed.length < members ? pager(branch, members, paging, isCollapsible) : null,
   );
 }
 
 /** @param {WorkflowNode} node */
 function heading(node) {
   const name = node.role === 'task' ? typeName(node.task_type) : node.role;
-  // A chain or group is blocked for as long as it runs, so its progress says more.
-  const hasBadge = node.role === 'task' || node.status !== 'blocked';
   const link = taskLink(node.task_id);
   link.className = 'node-name';
   link.replaceChildren(node.step_name === null ? '' : `${escapeName(node.step_name)}: `, name);
@@ -111,18 +133,15 @@ function heading(node) {
     'div',
     { class: 'node-head', title: node.state_reason },
     link,
-    h(
-      'span',
-      { class: 'node-status' },
-      hasBadge ? badge(node.status) : null,
-      h('span', { class: 'faint' }, detail(node)),
-    ),
+    h('span', { class: 'node-status' }, taskBadge(node), h('span', { class: 'faint' }, detail(node))),
   );
 }
 
 /** @param {WorkflowNode} node */
 function detail(node) {
-  if (node.role !== 'task') return `${count(node.done)} of ${count(node.total)} done`;
+  const failed = node.failed > 0 ? `, ${count(node.failed)} failed` : '';
+  if (node.role !== 'task' || node.total > 1)
+    return `${count(node.done)} of ${count(node.total)} done${failed}`;
   if (node.steps > 0) return pluralize(node.steps, 'step');
   if (node.started_at === null || node.ended_at === null) return '';
   return duration(Date.parse(node.ended_at) - Date.parse(node.started_at));
@@ -133,20 +152,20 @@ function progress({ done, total }) {
   return done < total ? h('progress', { max: total, value: done, 'aria-label': 'Completed tasks' }) : null;
 }
 
-/** @param {Branch} branch @param {Paging} paging @param {boolean} isCollapsible */
-function pager({ node, listed, offset }, { pages, turn }, isCollapsible) {
+/** @param {Branch} branch @param {number} members @param {Paging} paging @param {boolean} isCollapsible */
+function pager({ node, listed, offset }, members, { pages, turn }, isCollapsible) {
   /** @type {(label: string, to: number|null, disabled?: boolean) => HTMLElement} */
   const button = (label, to, disabled = false) =>
     h('button', { type: 'button', class: 'small', disabled, onclick: () => turn(node.task_id, to) }, label);
   if (!pages.has(node.task_id) && (isCollapsible || listed.length === 0))
-    return h('div', { class: 'pager' }, button(`Show ${pluralize(node.members, 'member')}`, 0));
+    return h('div', { class: 'pager' }, button(`Show ${pluralize(members, 'member')}`, 0));
   const end = offset + listed.length;
   return h(
     'div',
     { class: 'pager' },
     isCollapsible ? button('Collapse', null) : null,
     button('Previous', Math.max(0, offset - PAGE_MEMBERS), offset === 0),
-    button('Next', end, end >= node.members),
-    h('span', { class: 'faint' }, `${count(offset + 1)}–${count(end)} of ${count(node.members)}`),
+    button('Next', end, end >= members),
+    h('span', { class: 'faint' }, `${count(offset + 1)}–${count(end)} of ${count(members)}`),
   );
 }

@@ -20,7 +20,7 @@ from tq.broker.api.grpc.runtime.response_limit import LARGE_BYTES
 from tq.broker.output.budget import OutputBudget
 from tq.broker.service import Caller, Service
 from tq.errors import BadRequest, TqError, Unsupported
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.model.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("grpc")

@@ -9,17 +9,17 @@ from typing import Any
 
 from pydantic_core import from_json
 
-from tq.bounds import OptionKind
 from tq.broker.api.omitted_options import completed_spec
 from tq.broker.api.rest.bodies import M, parse_body
 from tq.broker.api.rest.models.flow import flow_of
 from tq.broker.api.rest.models.precheck import precheck_body
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX, NewTask, NewTasks, RetryPolicyBody
 from tq.errors import BadRequest
+from tq.model.bounds import OptionKind
+from tq.model.options import OPTIONS, RULES
+from tq.model.retry import CUSTOM, DEFAULT_CAP_MS, STRATEGIES, RetryPolicy
+from tq.model.task import TaskSpec
 from tq.protocol.validate import ERRORS_SHOWN_MAX, check_tasks
-from tq.retry import CUSTOM, DEFAULT_CAP_MS, STRATEGIES, RetryPolicy
-from tq.task import TaskSpec
-from tq.task_options import OPTIONS, RULES
 
 BODY_NAMES = {
     option.name: option.seconds_name if option.seconds_name in NewTask.model_fields else option.name

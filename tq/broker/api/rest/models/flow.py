@@ -10,8 +10,17 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 
 from tq.broker.api.rest.models.types import OR_NULL, LimitSize, Name, NameOrEmpty, Timeout
 from tq.errors import BadRequest
-from tq.parsing import cost_permille, parse_rate
-from tq.task import COST_MAX, LIMITS_MAX, BreakerSpec, ConcurrencySpec, FlowSpec, RateSpec, limits_problem
+from tq.messages.flow import WEIGHT_MAX
+from tq.model.parsing import cost_permille, parse_rate
+from tq.model.task import (
+    COST_MAX,
+    LIMITS_MAX,
+    BreakerSpec,
+    ConcurrencySpec,
+    FlowSpec,
+    RateSpec,
+    limits_problem,
+)
 
 
 def _check_rate(text: str) -> str:
@@ -120,20 +129,14 @@ class DebounceBody(_Body):
 
 
 class OverrideBody(_Body):
-    """Set `concurrency`, `rate` or both."""
+    """The values to change. One that is omitted stays, and null returns one to what the tasks declare."""
 
-    model_config = ConfigDict(
-        json_schema_extra={
-            "anyOf": [
-                {"required": ["concurrency"], "properties": {"concurrency": {"type": "integer"}}},
-                {"required": ["rate"], "properties": {"rate": {"type": "string"}}},
-            ]
-        }
-    )
+    model_config = ConfigDict(json_schema_extra={"minProperties": 1})
 
     concurrency: LimitSize | None = None
     rate: RateText | None = None
-    burst: Annotated[LimitSize, OR_NULL] = 1
+    burst: LimitSize | None = None
+    weight: Annotated[int, Field(ge=1, le=WEIGHT_MAX, description="Needs a queue and a key.")] | None = None
 
 
 _read_flow = itemgetter(

@@ -11,13 +11,19 @@ from fastapi import Path, Query
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema
 from starlette.requests import HTTPConnection
 
-from tq import ids
-from tq.broker.api.rest.models.requests import Status
-from tq.broker.api.rest.models.types import Fingerprint, Name, NameOrEmpty
+from tq.broker.api.rest.models.filters import Filters
+from tq.broker.api.rest.models.types import Name, NameOrEmpty
 from tq.errors import BadRequest
-from tq.limits import FAILURES_MAX, HISTORY_MINUTES_MAX, PAGE_OFFSET_MAX, PAGE_TASKS_MAX, RELEASE_CHARS_MAX
 from tq.messages import LEADER, LINEARIZABLE, LOCAL
-from tq.parsing import parse_bool
+from tq.model import ids
+from tq.model.limits import (
+    FAILURES_MAX,
+    HISTORY_MINUTES_MAX,
+    PAGE_OFFSET_MAX,
+    PAGE_TASKS_MAX,
+    RELEASE_CHARS_MAX,
+)
+from tq.model.parsing import parse_bool
 
 WAIT_S_MAX = 60
 """Kept short so that proxies do not time out first."""
@@ -110,10 +116,13 @@ class PublishedQuery(ReadQuery):
     ] = 0
 
 
-class TaskListQuery(ReadQuery):
-    status: Annotated[Status | None, Field(description="Only tasks of this status.")] = None
-    task_type: Annotated[NameOrEmpty, Field(description="Filter by task type.")] = ""
-    queue: Annotated[NameOrEmpty, Field(description="Filter by queue.")] = ""
+class FilterQuery(Filters, NoQuery):
+    parked: Annotated[Flag, Field(description="Only parked tasks.")] = False
+    top_level: Annotated[Flag, Field(description="Leave out members and children.")] = False
+
+
+class TaskListQuery(FilterQuery, ReadQuery):
+    awaited_signal: Annotated[NameOrEmpty, Field(description="Only tasks that wait for this signal.")] = ""
     limit: Annotated[int, Field(ge=1, le=PAGE_TASKS_MAX), DIGITS] = 100
     offset: Annotated[
         int,
@@ -129,25 +138,11 @@ class TaskListQuery(ReadQuery):
     ] = None
 
     worker_id: Annotated[NameOrEmpty, Field(description="Only tasks running on this worker.")] = ""
-    fingerprint: Annotated[
-        Fingerprint,
-        Field(description="Filter by dead-letter group. A short page may still have a next_cursor."),
-    ] = ""
     order: Annotated[
         Literal["newest", "oldest"], Field(description="Submission order. Ignored with fingerprint.")
     ] = "newest"
     with_result: Annotated[Flag, Field(description="Show results.")] = True
     with_arguments: Annotated[Flag, Field(description="Add a one-line summary of each payload.")] = False
-    top_level: Annotated[
-        Flag, Field(description="Leave out members and children. An empty page may have a next_cursor.")
-    ] = False
-    awaited_signal: Annotated[
-        NameOrEmpty,
-        Field(description="Only tasks that wait for this signal. An empty page may have a next_cursor."),
-    ] = ""
-    parked: Annotated[
-        Flag, Field(description="Only parked tasks. Of the other filters, it takes task_type and queue.")
-    ] = False
 
 
 Minutes: TypeAlias = Annotated[

@@ -24,8 +24,8 @@ from tq.broker.api.rest.models.requests import (
     RetryPolicyBody,
 )
 from tq.errors import BadRequest
-from tq.retry import CUSTOM_DELAYS_MAX
-from tq.task import DEPENDENCIES_MAX, LIMITS_MAX
+from tq.model.retry import CUSTOM_DELAYS_MAX
+from tq.model.task import DEPENDENCIES_MAX, LIMITS_MAX
 
 _LENGTHS_MAX = {
     "tasks": BATCH_TASKS_MAX,

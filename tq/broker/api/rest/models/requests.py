@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal, TypeAlias, get_args
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, FailFast, Field
 
+from tq.broker.api.rest.models.filters import TaskFilter
 from tq.broker.api.rest.models.flow import (
     BreakerBody,
     ConcurrencyBodies,
@@ -25,7 +26,6 @@ from tq.broker.api.rest.models.types import (
     Cursor,
     Delay,
     Factor,
-    Fingerprint,
     Jitter,
     Name,
     NameOrEmpty,
@@ -40,10 +40,9 @@ from tq.broker.api.rest.models.types import (
     UniqueKey,
     canonical_status,
 )
-from tq.json_views.values import StatusName
-from tq.limits import CHANGE_TASKS_MAX
-from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY
-from tq.task import (
+from tq.model.limits import CHANGE_TASKS_MAX
+from tq.model.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY
+from tq.model.task import (
     DEFAULT_MAX_RETRIES,
     DEFAULT_PRIORITY,
     DEFAULT_QUEUE,
@@ -55,7 +54,6 @@ BATCH_TASKS_MAX = 1_000
 """The TCP protocol allows ten times as many."""
 METADATA_MAX = 1_000
 
-Status: TypeAlias = Annotated[StatusName, BeforeValidator(canonical_status)]
 Strategy: TypeAlias = Literal["exponential", "fixed", "linear", "custom"]
 
 
@@ -257,7 +255,7 @@ class TransferBody(StrictBody):
     ] = ""
 
 
-class PurgeBody(StrictBody):
+class PurgeBody(TaskFilter):
     """Tasks to delete. Waiting tasks are cancelled first; running tasks cannot be purged."""
 
     status: Annotated[
@@ -269,31 +267,24 @@ class PurgeBody(StrictBody):
     older_than_seconds: Annotated[
         Delay, Field(description="Only tasks last updated at least this long ago.")
     ] = 0
-    queue: NameOrEmpty = ""
-    task_type: NameOrEmpty = ""
     limit: Annotated[PurgeLimit, Field(description="Maximum tasks per request.")] = 1_000
 
 
-class TaskFilter(StrictBody):
-    """Omitted fields match every task. `fingerprint` selects a dead-letter group."""
-
-    status: Status | None = None
-    task_type: NameOrEmpty = ""
-    queue: NameOrEmpty = ""
-    fingerprint: Fingerprint = ""
-
-
 def _many_rules(schema: dict[str, Any]) -> None:
-    """Require exactly one of `task_ids` and `filter`."""
-    schema["oneOf"] = [
-        {"required": ["task_ids"], "properties": {"task_ids": {"minItems": 1}, "filter": {"type": "null"}}},
-        {"required": ["filter"], "properties": {"task_ids": {"maxItems": 0}, "filter": {"type": "object"}}},
+    """Require `task_ids` or `filter`."""
+    schema["anyOf"] = [
+        {"required": ["task_ids"], "properties": {"task_ids": {"minItems": 1}}},
+        {
+            "required": ["filter"],
+            "properties": {"filter": {"type": "object"}},
+            "not": {"required": ["task_ids"]},
+        },
     ]
     schema["example"] = {"filter": {"status": "dead_letter", "task_type": "send_email"}, "limit": 500}
 
 
 class ManyBody(StrictBody):
-    """One step of a bulk operation: `task_ids`, or the next `limit` matches after `cursor`, newest first."""
+    """One step of a bulk operation: the next `limit` matches after `cursor`, or the matches in `task_ids`."""
 
     model_config = ConfigDict(json_schema_extra=_many_rules)
 
@@ -301,6 +292,12 @@ class ManyBody(StrictBody):
     filter: TaskFilter | None = None
     limit: Annotated[BulkLimit, Field(description="Maximum tasks per request.")] = 500
     cursor: Annotated[Cursor | None, Field(description="The previous next_cursor.")] = None
+
+
+class CountManyBody(ManyBody):
+    root_causes: Annotated[
+        bool, Field(description="Leave out the dead letters that only passed on a failure."), OR_NULL
+    ] = False
 
 
 class CancelManyBody(ManyBody):

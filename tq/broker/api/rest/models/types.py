@@ -25,8 +25,8 @@ from pydantic_core import PydanticUseDefault
 from pydantic_core.core_schema import CoreSchema, no_info_before_validator_function
 
 from tq.errors import BadRequest
-from tq.ids import from_text, to_text
-from tq.limits import (
+from tq.model.ids import from_text, to_text
+from tq.model.limits import (
     CHANGE_TASKS_MAX,
     FINGERPRINT_CHARS_MAX,
     NAMESPACE_QUOTA_MAX,
@@ -34,10 +34,10 @@ from tq.limits import (
     PURGE_TASKS_MAX,
     TIME_MS_MAX,
 )
-from tq.namespaces import NAME_PATTERN, NAME_RULE, name_error
-from tq.parsing import parse_priority, parse_status, parse_timestamp
-from tq.retry import DELAY_MS_MAX
-from tq.task import (
+from tq.model.namespaces import NAME_PATTERN, NAME_RULE, name_error
+from tq.model.parsing import parse_priority, parse_status, parse_timestamp
+from tq.model.retry import DELAY_MS_MAX
+from tq.model.task import (
     LIMIT_SIZE_MAX,
     NAME_CHARS_MAX,
     PRIORITY_MAX,
@@ -84,7 +84,8 @@ def _base64(value: object) -> bytes | None:
         return None
     try:
         if isinstance(value, str):
-            return b64decode(value.replace("\r", "").replace("\n", ""), validate=True)
+            has_lines = "\n" in value or "\r" in value  # far quicker than a `replace` that finds nothing
+            return b64decode(value.replace("\r", "").replace("\n", "") if has_lines else value, validate=True)
     except (binascii.Error, ValueError):
         pass
     raise ValueError("should be base64 with padding; or send payload_json")

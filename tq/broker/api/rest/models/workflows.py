@@ -22,10 +22,10 @@ from tq.broker.api.rest.models.requests import NewTask, StrictBody
 from tq.broker.api.rest.models.types import NO_ID, OR_NULL, Delay, NewId
 from tq.broker.api.workflows import PlannedWorkflow, derived_ids, plan_workflow
 from tq.errors import BadRequest, TqError
-from tq.limits import GROUP_MEMBERS_MAX, SCHEDULE_NODES_MAX, WORKFLOW_DEPTH_MAX, WORKFLOW_NODES_MAX
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
+from tq.model.limits import GROUP_MEMBERS_MAX, SCHEDULE_NODES_MAX, WORKFLOW_DEPTH_MAX, WORKFLOW_NODES_MAX
 from tq.schedules.templates import too_many_nodes_error
-from tq.workflow import Call, Composite, Node, too_deep_error, too_large_error, too_wide_error
+from tq.workflows.tree import Call, Composite, Node, too_deep_error, too_large_error, too_wide_error
 
 _INPUT_MODES = {"argument": AS_ARGUMENT, "payload": AS_PAYLOAD, "none": NO_INPUT}
 _ROLES = {"chain": CHAIN, "group": GROUP}

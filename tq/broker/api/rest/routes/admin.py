@@ -40,8 +40,8 @@ from tq.messages import (
     Purge,
     ResumeQueue,
 )
+from tq.messages.filters import with_filter
 from tq.protocol.validate import check_request
-from tq.task import STATE_OF_STATUS
 from tq.version import VERSION
 
 
@@ -88,8 +88,8 @@ def add_admin_routes(api: Router) -> None:
     @api.translate("POST /tasks/purge", PURGED, "Number of tasks deleted")
     def purge_tasks(body: PurgeBody) -> Purge:
         """Delete tasks of one status, cancelling waiting ones first. Repeat while `more` is true."""
-        state = STATE_OF_STATUS[body.status]
-        return Purge(state, body.older_than_seconds, body.queue, body.task_type, body.limit)
+        wanted = body.task_filter()
+        return with_filter(Purge(wanted.state, body.older_than_seconds, limit=body.limit), wanted)
 
 
 def add_overview_routes(api: Router, node_id: str) -> None:

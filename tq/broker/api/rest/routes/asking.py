@@ -30,11 +30,11 @@ from tq.errors import (
     TaskNotFound,
     TooManyConnections,
 )
-from tq.ids import to_text
 from tq.json_views.workflows import ANSWER
-from tq.limits import MESSAGE_KEY_CHARS_MAX
 from tq.messages.answers import REPLIED
-from tq.payloads import pack_value
+from tq.model.ids import to_text
+from tq.model.limits import MESSAGE_KEY_CHARS_MAX
+from tq.model.payloads import pack_value
 from tq.protocol.operations import REPLY_OF
 
 

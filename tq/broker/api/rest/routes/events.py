@@ -16,10 +16,10 @@ from weakref import WeakKeyDictionary
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from tq import ids, json_views
+from tq import json_views
 from tq.broker.api.rest.dispatch import RestDispatcher, service_of
 from tq.broker.api.rest.errors import ErrorResponder, validation_error
-from tq.broker.api.rest.models.requests import Status
+from tq.broker.api.rest.models.filters import Status
 from tq.broker.api.rest.models.types import Name, TaskIdText
 from tq.broker.api.rest.origins import check_origin
 from tq.broker.api.rest.router import Router
@@ -29,8 +29,9 @@ from tq.broker.events import BrokerEvent, EventBus, Subscription
 from tq.broker.garbage import drop_tracebacks
 from tq.broker.service import Caller
 from tq.errors import AuthenticationFailed, BadRequest, TqError
-from tq.limits import INT_MAX
 from tq.messages import Watch
+from tq.model import ids
+from tq.model.limits import INT_MAX
 
 CACHE_CHARS_MAX = 1_000_000
 """Size of the cache of encoded events. Subscribers that keep up share its entries."""

@@ -70,7 +70,7 @@ def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetri
 async def _health_for(dispatcher: RestDispatcher, request: Request) -> Health:
     if named_namespace(request.scope):
         return await dispatcher.call(request, GetHealth(), Health)
-    if "authorization" in request.headers:
+    if "authorization" in request.headers or not dispatcher.asks_for_keys:
         # A probe must not fail because it sends a stale key, or because key checks are backed up.
         with suppress(AuthenticationFailed, BrokerUnavailable):
             return await dispatcher.call(request, GetHealth(), Health)

@@ -10,12 +10,12 @@ from pydantic import Field
 from tq.broker.api.rest.models.flow import OverrideBody, ReopenBody, Scope
 from tq.broker.api.rest.models.parameters import NoQuery
 from tq.broker.api.rest.models.types import Name
-from tq.broker.api.rest.router import Router, request_only
+from tq.broker.api.rest.router import Router
 from tq.errors import BadRequest
 from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
 from tq.messages import ListLimits, ReopenLimit, SetLimit
-from tq.messages.flow import KEYS_SHOWN_MAX
-from tq.parsing import parse_rate
+from tq.messages.flow import KEYS_SHOWN_MAX, override_of
+from tq.model.parsing import parse_rate
 from tq.protocol.validate import check_request
 
 ScopePath = Annotated[Scope, Path(description="What the name refers to.")]
@@ -24,6 +24,12 @@ NamePath = Annotated[Name, Path(description="The queue, the task type or the lim
 
 class LimitsQuery(NoQuery):
     limit: Annotated[int, Field(ge=0, le=KEYS_SHOWN_MAX, description="The most keys to list.")] = 100
+
+
+class OverrideQuery(NoQuery):
+    key: Annotated[
+        Name | None, Field(description="One key of the limit, or one fairness key of the queue.")
+    ] = None
 
 
 def add_limit_routes(api: Router) -> None:
@@ -38,15 +44,19 @@ def add_limit_routes(api: Router) -> None:
         """End a pause and reset a breaker. It is no error if the key is neither paused nor tripped."""
         return check_request(ReopenLimit(body.name, body.key))
 
-    @api.translate("PUT /limits/{scope}/{name:path}", OVERRIDE, "The override", source=request_only)
-    def set_limit(scope: ScopePath, name: NamePath, body: OverrideBody) -> SetLimit:
-        """Set or replace an override."""
-        if body.concurrency is None and body.rate is None:
-            raise BadRequest('set concurrency, rate or both, as in {"concurrency": 5, "rate": "10/s"}')
+    @api.translate("PUT /limits/{scope}/{name:path}", OVERRIDE, "The whole override", source=override_of)
+    def set_limit(scope: ScopePath, name: NamePath, query: OverrideQuery, body: OverrideBody) -> SetLimit:
+        """Set or change an override."""
+        given = body.model_dump(exclude_unset=True)
+        if not given:
+            raise BadRequest(
+                'set concurrency, rate, burst or weight, as in {"concurrency": 5, "rate": "10/s"}'
+            )
         count, period_ms = (0, 1_000) if body.rate is None else parse_rate(body.rate)
-        return check_request(SetLimit(scope, name, body.concurrency or 0, count, period_ms, body.burst))
+        values = {field: count if field == "rate" else value or 0 for field, value in given.items()}
+        return check_request(SetLimit(scope, name, key=query.key or "").with_values(values, period_ms))
 
-    @api.translate("DELETE /limits/{scope}/{name:path}", OVERRIDE, "Cleared", source=request_only)
-    def clear_limit(scope: ScopePath, name: NamePath) -> SetLimit:
+    @api.translate("DELETE /limits/{scope}/{name:path}", OVERRIDE, "Cleared", source=override_of)
+    def clear_limit(scope: ScopePath, name: NamePath, query: OverrideQuery) -> SetLimit:
         """Clear an override. A missing one is not an error."""
-        return check_request(SetLimit(scope, name))
+        return check_request(SetLimit(scope, name, key=query.key or ""))

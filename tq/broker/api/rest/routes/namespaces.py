@@ -14,7 +14,6 @@ from tq.broker.api.rest.models.types import NamespaceName, Quota, Retention
 from tq.broker.api.rest.router import Router
 from tq.errors import BadRequest
 from tq.json_views.namespaces import NAMESPACE, NAMESPACES
-from tq.limits import NAMESPACE_RATE_PERIOD_MS_MAX
 from tq.messages import (
     BROKER_RETENTION,
     CreateNamespace,
@@ -23,7 +22,8 @@ from tq.messages import (
     NamespaceSettings,
     UpdateNamespace,
 )
-from tq.parsing import parse_rate
+from tq.model.limits import NAMESPACE_RATE_PERIOD_MS_MAX
+from tq.model.parsing import parse_rate
 
 NamespacePath: TypeAlias = Annotated[NamespaceName, Path(description="The namespace.")]
 _RetentionOrBrokers: TypeAlias = Annotated[

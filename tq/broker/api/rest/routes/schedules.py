@@ -19,7 +19,6 @@ from tq.broker.api.workflows import scheduled_template
 from tq.errors import BadRequest, QueueFull, ScheduleNotFound
 from tq.json_views.schedules import SCHEDULE, SCHEDULE_PAGE
 from tq.json_views.tasks import TASK_REF
-from tq.limits import PAGE_SCHEDULES_MAX
 from tq.messages import (
     DeleteSchedule,
     ListSchedules,
@@ -28,9 +27,10 @@ from tq.messages import (
     SetSchedule,
     TriggerSchedule,
 )
+from tq.model.limits import PAGE_SCHEDULES_MAX
+from tq.model.task import NAME_CHARS_MAX, TaskSpec
 from tq.protocol.validate import check_request
 from tq.schedules.templates import Nodes
-from tq.task import NAME_CHARS_MAX, TaskSpec
 
 SchedulePath: TypeAlias = Annotated[Name, Path(description="The schedule's name.")]
 Overlap: TypeAlias = Literal["allow", "skip"]

@@ -24,9 +24,9 @@ from tq.broker.api.stream_peer import StreamPeer
 from tq.errors import BadRequest, Outcome, TaskNotFound, TooManyConnections, TqError
 from tq.json_views.streams import STREAM_ITEMS, restart_item
 from tq.json_views.tasks import PROGRESS
-from tq.limits import INT_MAX
 from tq.messages import GetTask, ReadStream, StreamPage
-from tq.task import COMPLETED, TaskView
+from tq.model.limits import INT_MAX
+from tq.model.task import COMPLETED, TaskView
 
 POLL_MS = 500
 """How soon a stream notices new progress, a client that has left, a revoked key or a shutdown."""

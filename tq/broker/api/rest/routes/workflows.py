@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 from starlette.requests import Request
@@ -22,12 +22,13 @@ from tq.broker.api.rest.router import Router
 from tq.broker.api.rest.routes.asking import SignalBody
 from tq.broker.api.workflows import INLINE_BYTES_MAX, send_parts
 from tq.errors import InvalidStatus, QueueFull, TaskNotFound
-from tq.ids import to_text
 from tq.json_views.tasks import TASK_REF
 from tq.json_views.timeline import TIMELINE
-from tq.json_views.workflows import STEP_PAGE, WORKFLOW, decodable_steps
-from tq.limits import GROUP_MEMBERS_MAX, PAGE_NODES_MAX, SIGNALS_MAX, STEP_BYTES_MAX, STEPS_MAX
-from tq.messages import GetTimeline, GetWorkflow, ListSteps, Signal, SubmitWorkflow, TaskRef
+from tq.json_views.workflows import RESULT_PAGE, STEP_PAGE, WORKFLOW, decodable_steps
+from tq.messages import GetTimeline, GetWorkflow, ListSteps, ReadResults, Signal, SubmitWorkflow, TaskRef
+from tq.messages.results import CURSOR_CHARS_MAX
+from tq.model.ids import to_text
+from tq.model.limits import GROUP_MEMBERS_MAX, PAGE_NODES_MAX, SIGNALS_MAX, STEP_BYTES_MAX, STEPS_MAX
 from tq.protocol.validate import check_request
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 
@@ -42,6 +43,18 @@ class WorkflowQuery(ReadQuery):
     ] = 0
     members: Annotated[int, Field(ge=0, le=PAGE_NODES_MAX, description="Members per task."), DIGITS] = 20
     limit: Annotated[int, Field(ge=1, le=PAGE_NODES_MAX, description="Nodes in total."), DIGITS] = 200
+    failed: Annotated[
+        Literal["in_order", "first", "only"], Field(description="How to list members with a failed task.")
+    ] = "in_order"
+
+
+class ResultQuery(NoParameters):
+    cursor: Annotated[
+        str,
+        Field(
+            max_length=CURSOR_CHARS_MAX, pattern=r"^[ -~]*$", description="The previous page's `next_cursor`."
+        ),
+    ] = ""
 
 
 class StepsQuery(ReadQuery):
@@ -76,7 +89,13 @@ def add_workflow_routes(api: Router, parser: ParserProcess, new_id: Callable[[],
     @api.translate("GET /workflows/{task_id}", WORKFLOW, "The tree", errors=[TaskNotFound])
     def get_workflow(task_id: bytes, query: WorkflowQuery) -> GetWorkflow:
         """Get the tree below a chain, a group or any task."""
-        return GetWorkflow(task_id, query.offset, query.members, query.limit, query.level)
+        read = GetWorkflow(task_id, query.offset, query.members, query.limit, query.level, counts_calls=True)
+        return read._replace(failed_first=query.failed == "first", failed_only=query.failed == "only")
+
+    @api.translate("GET /tasks/{task_id}/result", RESULT_PAGE, "A page", errors=[TaskNotFound, InvalidStatus])
+    def read_result(task_id: bytes, query: ResultQuery) -> ReadResults:
+        """Get a completed task's result in pages, as that of a large group requires."""
+        return check_request(ReadResults(task_id, query.cursor))
 
     @api.translate(
         "GET /tasks/{task_id}/steps",

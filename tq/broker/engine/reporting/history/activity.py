@@ -9,7 +9,7 @@ import msgpack
 
 from tq.broker.engine.reporting.history.durations import Durations
 from tq.broker.metrics.samples import LABELS_MAX, OTHER
-from tq.limits import RELEASES_MAX
+from tq.model.limits import RELEASES_MAX
 
 ROW_BYTES_MAX = 32 * 1024
 COUNTED_TYPES_MAX = 1_000

@@ -16,8 +16,8 @@ from dataclasses import astuple, dataclass
 
 import msgpack
 
-from tq.limits import DEPLOYS_MAX, RELEASES_MAX
 from tq.messages import Deploy
+from tq.model.limits import DEPLOYS_MAX, RELEASES_MAX
 
 RESTART_MS = 5 * 60_000
 """A release whose workers return sooner may only have restarted."""

@@ -33,7 +33,7 @@ from tq.broker.stackduck.stores.availability import StoreRefused
 from tq.broker.stackduck.stores.batching import batches, weight_of
 from tq.broker.stackduck.stores.postgres import Change
 from tq.broker.stackduck.stores.redis_queue import Finish, Lease, RedisQueue, id_of
-from tq.task import Cause
+from tq.model.task import Cause
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("stackduck")

@@ -1,0 +1,236 @@
+"""An action touches only what was confirmed, and only once, even if its reply is lost."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.support.waiting import wait_until
+from tests.system.broker.api.dashboard.site import finished, lose_reply, working
+from tq import Task
+
+
+def submit(site, queue, total, task_type="unserved", **options):
+    return list(site.client.submit_tasks([Task(task_type, queue=queue, **options) for _ in range(total)]))
+
+
+def dead_letters(site, queue, *messages):
+    ids = [site.client.submit_task("fail", text.encode(), max_retries=0, queue=queue) for text in messages]
+    with working(site, f"{queue}-worker", "--queues", queue):
+        site.wait_for_status("dead_letter", *ids)
+    return ids
+
+
+def dialog(tab):
+    found = tab.page.locator("dialog[open]:has([data-test=confirm])")
+    found.wait_for()
+    return found
+
+
+def tick(tab, *task_ids):
+    for task_id in task_ids:
+        tab.row("tasks", task_id).locator("input[type=checkbox]").click()
+
+
+def test_a_purge_leaves_the_tasks_that_arrive_while_its_dialog_is_open(tab, site):
+    submit(site, "purged", 3)
+    tab.open("/queues", "queues")
+    tab.row("queues", "purged").locator("[data-test=purge]").click()
+    assert "Purge 3 tasks" in dialog(tab).inner_text()
+
+    late = submit(site, "purged", 2)
+    tab.confirm(typed="purged")
+
+    assert finished(tab) == 3
+    assert {task.task_id for task in site.client.list_tasks(queue="purged").tasks} == set(late)
+
+
+def test_a_deletion_leaves_the_tasks_that_finish_while_its_dialog_is_open(tab, site):
+    late, *ended = submit(site, "finishing", 56)
+    site.call("POST", "/tasks/bulk/cancel", {"task_ids": ended})
+    tab.open("/tasks?queue=finishing&status=cancelled", "tasks")
+    tab.find("select-page").check()
+    tab.find("select-all").click()
+    tab.find("bulk-bar").locator("[data-test=delete]").click()
+    assert "Delete 55 tasks" in dialog(tab).inner_text()
+
+    site.client.cancel_task(late)
+    tab.confirm(typed="55")
+
+    assert finished(tab) == 55
+    assert [task.task_id for task in site.client.list_tasks(queue="finishing").tasks] == [late]
+
+
+def test_the_dialog_of_a_workflows_dead_letter_counts_its_members(tab, site):
+    members = [{"task": {"task_type": "echo"}} for _ in range(20)]
+    members.append({"task": {"task_type": "fail", "payload_json": "member", "max_retries": 0}})
+    root = site.call("POST", "/workflows", {"group": members})["task_id"]
+    site.wait_for_status("dead_letter", root)
+    tab.open("/dlq?queue=default", "dlq")
+
+    tab.find("delete-all").click()
+
+    text = dialog(tab).inner_text()
+    assert "Delete 1 dead letter?" in text and "22 tasks are deleted in all" in text
+    tab.confirm(typed="22")
+    assert finished(tab) == 1
+    wait_until(lambda: site.client.list_tasks(queue="default").total == 0, what="members are left")
+
+
+@pytest.mark.parametrize("starts", ["before-the-dialog", "during-the-dialog"])
+def test_a_ticked_task_that_starts_is_skipped(tab, site, starts):
+    sleeper = site.client.submit_task("sleep", b"600", queue=starts)
+    waiting = submit(site, starts, 2)
+    tab.open(f"/tasks?queue={starts}", "tasks")
+    tick(tab, sleeper, *waiting)
+    cancel = tab.find("bulk-bar").locator("[data-test=cancel]")
+    if starts == "during-the-dialog":
+        cancel.click()
+        dialog(tab)
+
+    with working(site, starts, "--queues", starts):
+        site.wait_for_status("in_progress", sleeper)
+        if starts == "before-the-dialog":
+            tab.row("tasks", sleeper).locator("[data-kind=in_progress]").wait_for()
+            cancel.click()
+        tab.confirm()
+
+        assert finished(tab) == 2
+        assert "2 cancelled, 1 skipped" in tab.find("progress").inner_text()
+        assert site.status(sleeper) == "in_progress"
+
+
+def test_a_group_shows_each_message_and_either_can_be_chosen(tab, site):
+    declined, _, unknown = dead_letters(site, "causes", *["card 'declined'"] * 2, "card 'unknown'")
+    tab.open("/dlq?queue=causes", "dlq")
+    lines = tab.find("messages").locator("li")
+    assert [line.locator("b").inner_text() for line in lines.all()] == ["2", "1"]
+
+    tab.find("groups").locator("[data-test=delete]").click()
+    assert "declined" in dialog(tab).inner_text() and "unknown" in dialog(tab).inner_text()
+    tab.find("dismiss").click()
+    lines.get_by_text("unknown").click()
+    tab.find("group").locator("header [data-test=retry]").click()
+    tab.confirm()
+
+    assert finished(tab) == 1
+    assert (site.status(unknown), site.status(declined)) == ("pending", "dead_letter")
+
+
+def test_a_retry_whose_reply_is_lost_is_not_repeated_and_says_so(tab, site):
+    ids = dead_letters(site, "lost", "again", "again")
+    tab.may_fail = True
+    tab.open("/dlq?queue=lost", "dlq")
+
+    def fail_again():
+        with working(site, "lost-again", "--queues", "lost"):
+            site.wait_for_status("dead_letter", *ids)
+
+    lose_reply(tab, "**/tasks/bulk/retry", meanwhile=fail_again)
+    tab.find("groups").locator("[data-test=retry]").click()
+    tab.confirm()
+
+    assert finished(tab) == 0
+    assert "2 with an unknown outcome" in tab.find("progress").inner_text()
+    assert [site.status(task_id) for task_id in ids] == ["dead_letter"] * 2
+    assert [len(site.client.get_task(task_id).view.attempts) for task_id in ids] == [2, 2]
+
+
+def test_a_lost_reply_to_one_tasks_retry_is_not_reported_as_no_action(tab, site):
+    (task_id,) = submit(site, "single", 1)
+    site.client.cancel_task(task_id)
+    tab.may_fail = True
+    tab.open(f"/tasks/{task_id}", "task")
+    lose_reply(tab, "**/retry")
+
+    tab.find("retry").click()
+    tab.confirm()
+
+    assert "no action" not in tab.find("toast").inner_text()
+    assert site.status(task_id) == "pending"
+
+
+@pytest.mark.parametrize("again", ["confirm", "button"])
+def test_run_now_after_a_lost_reply_starts_one_run(tab, site, again):
+    site.client.schedules.set(again, Task("echo", queue=f"run-{again}"), cron="0 9 1 1 *")
+    tab.may_fail = True
+    tab.open("/schedules", "schedules")
+    lose_reply(tab, "**/trigger")
+    run_now = tab.row("schedules", again).get_by_text("Run now")
+
+    run_now.click()
+    tab.find("confirm").click()
+    tab.find("problem").get_by_text("The outcome is unknown").wait_for()
+    if again == "button":
+        tab.find("dismiss").click()
+        run_now.click()
+    tab.confirm()
+    assert site.client.list_tasks(queue=f"run-{again}").total == 1
+
+    run_now.click()
+    tab.confirm()
+    assert site.client.list_tasks(queue=f"run-{again}").total == 2
+
+
+def test_a_double_click_pauses_a_schedule_once(tab, site):
+    site.client.schedules.set("twice", Task("echo"), cron="0 9 1 1 *")
+    tab.open("/schedules", "schedules")
+    toggle = tab.row("schedules", "twice").locator("[data-test=toggle]")
+
+    toggle.click()
+    expect(toggle).to_have_text("Resume")
+    expect(toggle).to_be_enabled()
+    toggle.dispatch_event("click", {"detail": 2})
+    tab.open("/schedules", "schedules")
+
+    assert site.client.schedules.get("twice").paused
+    assert not [url for url in tab.requests if url.endswith("/resume")]
+
+
+def test_select_all_but_one_counts_and_leaves_that_one(tab, site):
+    ids = submit(site, "but-one", 60)
+    tab.open("/tasks?queue=but-one", "tasks")
+    tab.find("select-page").check()
+    tab.find("select-all").click()
+    tab.find("bulk-bar").get_by_text("All 60 that match").wait_for()
+
+    tick(tab, ids[-1])
+
+    tab.find("bulk-bar").get_by_text("59 selected").wait_for()
+    tab.find("bulk-bar").locator("[data-test=cancel]").click()
+    tab.confirm()
+    assert finished(tab) == 59
+    assert site.status(ids[-1]) == "pending"
+
+
+def test_a_count_of_several_requests_shows_its_progress(tab, site):
+    site.client.submit_tasks([Task("unserved", queue="many-keys", fair_by=str(key)) for key in range(2_500)])
+    held = []
+    tab.page.route("**/count?*cursor=*", lambda route: held.append(route), times=1)
+    tab.open("/tasks?queue=many-keys&by=key", "tasks")
+
+    assert tab.find("counted").inner_text().endswith("so far.")
+    wait_until(lambda: tab.find("counted").is_visible() and held)[0].continue_()
+    tab.find("counts").wait_for()
+    assert tab.find("match-count").inner_text() == "2,500 unfinished tasks"
+    assert tab.find("counted").count() == 0
+
+
+def test_count_by_leads_to_cancel_all_and_retry_all(tab, site):
+    submit(site, "tenants", 70, fair_by="<b>acme</b>")
+    submit(site, "tenants", 3, fair_by="<b>acme</b>2")
+    tab.open("/tasks?queue=tenants", "tasks")
+
+    tab.page.locator("select[name=by]").select_option("key")
+    assert tab.row("counts", "<b>acme</b>").locator("td").first.inner_text() == "70"
+    assert tab.rows("counts") == ["<b>acme</b>", "<b>acme</b>2"]
+    tab.row("counts", "<b>acme</b>").get_by_role("link").click()
+    tab.find("tasks").wait_for()
+    tab.find("cancel-all").click()
+    assert "key <b>acme</b>" in dialog(tab).inner_text()
+    submit(site, "tenants", 1, fair_by="<b>acme</b>")
+    tab.confirm()
+
+    assert finished(tab) == 70
+    assert site.client.count_tasks(by="key", queue="tenants").groups == {"<b>acme</b>": 1, "<b>acme</b>2": 3}
+    tab.find("retry-all").click()
+    tab.confirm()
+    assert finished(tab, 2) == 70

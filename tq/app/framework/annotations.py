@@ -1,0 +1,6 @@
+"""For an integration that converts arguments by their annotations."""
+
+from tq.app.values.classes import ValueTypes, class_hints, function_hints, signature_of, underlying
+from tq.app.values.json_arguments import JsonArguments
+
+__all__ = ["JsonArguments", "ValueTypes", "class_hints", "function_hints", "signature_of", "underlying"]

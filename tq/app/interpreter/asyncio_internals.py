@@ -1,0 +1,478 @@
+"""Everything that tq knows about asyncio's private attributes, callbacks and frames.
+
+asyncio has no API for three questions: what a task is waiting for, which timeouts would cancel it, and who
+has seen its exception. Where an internal is missing, a search ends early and raises nothing, so each worker
+runs `self_check` when it starts. That covers awaits and timeouts. `test_asyncio_internals` is the contract
+test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import gc
+import opcode
+import os
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import islice
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType, MethodType
+from typing import Any, NamedTuple
+
+from tq.app.interpreter.thread_frames import frames_of_all_threads, frames_of_thread
+
+TASKS_MAX = 200
+"""Tasks and futures followed for one stack."""
+DEPTH_MAX = 1_000
+"""Awaits followed in one task."""
+WAITERS_MAX = 64
+"""Futures above a task that are searched for timeouts."""
+
+_WRAPPERS = ("async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper")
+"""Awaitables without attributes. The first object that each refers to is the one it drives."""
+_POOL_CALLS = ("concurrent.futures.thread._WorkItem.run", "asgiref.current_thread_executor._WorkItem.run")
+_IDLE_LOOP_MODULES = ("selectors", "asyncio.runners")
+"""Where a thread is while its loop waits. uvloop has no frames of its own."""
+_MAIN_TASKS = {
+    "asyncio.runners.Runner.run": "task",
+    "asyncio.base_events.BaseEventLoop.run_until_complete": "future",
+}
+"""Functions that run a loop, and the variable that holds its main task."""
+_ASYNC_TO_SYNC = {"asgiref.sync.AsyncToSync.__call__": "loop_future"}
+"""Django runs an async task with this, on a loop in another thread."""
+_INVOKER = "tq.worker.calls.invoke"
+_RUNTIMES = ("tq.", "asyncio.", "anyio.")
+_SYNCHRONIZING_MODULES = ("asyncio.locks", "asyncio.queues")
+_WAIT_CALLBACK = "_wait.<locals>._on_completion"
+_TIMED_WAITS = ("asyncio.tasks.wait", "asyncio.tasks.wait_for")
+
+_PROBE_TIMEOUT_S = 86_400
+_TIMEOUTS_PROBLEM = (
+    "tq cannot find asyncio's timeouts, so a step that asyncio.timeout or wait_for interrupts is not saved as"
+    " timed out, and a replay may take another branch; put such timeouts inside the step's function"
+)
+_AWAITS_PROBLEM = (
+    "tq cannot follow awaits, so the stack of an async task may end before the line that is stuck"
+)
+
+
+class Frame(NamedTuple):
+    path: str
+    line: int
+    function: str
+
+    @classmethod
+    def of(cls, frame: FrameType) -> Frame:
+        return cls(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name)
+
+
+# What a task waits for. This runs outside the task's thread, which goes on meanwhile.
+
+
+def task_chains(task: asyncio.Task[Any]) -> list[list[Frame]]:
+    """Return the frames, outermost first, from the task to each place for which it waits."""
+    return list(_Walk().follow([], [task], []))
+
+
+def thread_chains(ident: int | None) -> list[list[Frame]]:
+    """The same for a thread. It has one chain, unless it waits for async code."""
+    return list(_Walk().follow(*_split_thread(frames_of_thread(ident)), []))
+
+
+class _Walk:
+    def __init__(self) -> None:
+        self._seen: set[object] = set()
+
+    def follow(
+        self, frames: list[FrameType], awaited: Iterable[object], above: list[Frame]
+    ) -> Iterator[list[Frame]]:
+        chain = [*above, *map(Frame.of, frames)]
+        is_leaf = True
+        for each in awaited:
+            if len(self._seen) < TASKS_MAX and _is_pending(each) and each not in self._seen:
+                self._seen.add(each)
+                is_leaf = False
+                yield from self.follow(*self._step(each), chain)
+        if is_leaf:
+            yield chain
+
+    def _step(self, future: object) -> tuple[list[FrameType], Iterable[object]]:
+        """Return a future's own frames, and the futures that it waits for."""
+        if isinstance(future, concurrent.futures.Future):
+            return _split_thread(self._pool_calls.get(future, []))
+        if not isinstance(future, asyncio.Task):
+            return [], _sources(future)
+        coroutine = future.get_coro()
+        if getattr(coroutine, "cr_running", False):
+            outermost = getattr(coroutine, "cr_frame", None)
+            return next(
+                (each[each.index(outermost) :] for each in self._threads if outermost in each), []
+            ), ()
+        links = list(_links(coroutine))
+        return [frame for _, frame in links], _members(links) or [getattr(future, "_fut_waiter", None)]
+
+    @cached_property
+    def _threads(self) -> list[list[Any]]:
+        return frames_of_all_threads()
+
+    @cached_property
+    def _pool_calls(self) -> dict[object, list[FrameType]]:
+        """The frames of each call that an executor's thread is running, by its future."""
+        calls = {}
+        for frames in self._threads:
+            for position, frame in enumerate(frames):
+                if _name(frame) in _POOL_CALLS:
+                    calls[getattr(frame.f_locals.get("self"), "future", None)] = frames[position + 1 :]
+        return calls
+
+
+def _split_thread(frames: list[FrameType]) -> tuple[list[FrameType], Iterable[object]]:
+    """Cut a thread's frames where it waits for async code, and return that code's future too."""
+    is_idle = bool(frames) and frames[-1].f_globals.get("__name__") in _IDLE_LOOP_MODULES
+    variables = _ASYNC_TO_SYNC | _MAIN_TASKS if is_idle else _ASYNC_TO_SYNC
+    for position, frame in enumerate(frames):
+        if (name := variables.get(_name(frame))) and _is_pending(future := frame.f_locals.get(name)):
+            return frames[: position + 1], [future]
+    return frames, ()
+
+
+def _is_pending(future: object) -> bool:
+    return isinstance(future, asyncio.Future | concurrent.futures.Future) and not future.done()
+
+
+def _members(links: list[tuple[object, FrameType]]) -> list[object]:
+    """Return the futures of an asyncio function that waits for them through a future of its own."""
+    for position, (_, frame) in enumerate(links):
+        found: Any = None
+        match _name(frame):
+            case (
+                "asyncio.taskgroups.TaskGroup.__aexit__"
+                | "anyio._backends._asyncio.TaskGroup.__aexit__"
+                | "asyncio.taskgroups.TaskGroup._aexit"
+            ):
+                found = getattr(frame.f_locals.get("self"), "_tasks", None)
+            case "asyncio.tasks._wait":
+                found = frame.f_locals.get("fs")
+            case "asyncio.tasks.wait_for":  # from Python 3.12, it awaits its argument directly
+                found = [each for each in [frame.f_locals.get("fut")] if asyncio.isfuture(each)]
+            case "asyncio.tasks._AsCompletedIterator._wait_for_one":
+                found = getattr(frame.f_locals.get("self"), "_todo", None)
+            case "asyncio.tasks.as_completed.<locals>._wait_for_one":  # before Python 3.13
+                for each in gc.get_referents(links[position - 1][0]):
+                    if isinstance(each, GeneratorType) and each.__name__ == "as_completed":
+                        found = getattr(each.gi_frame, "f_locals", {}).get("todo")
+        if found:
+            return list(found)
+    return []
+
+
+def _sources(future: object) -> Iterator[object]:
+    """Yield the futures whose results complete this one, for `gather`, `shield` and `run_in_executor`."""
+    yield from getattr(future, "_children", ())
+    for callback in _callbacks(future):
+        if getattr(callback, "__module__", None) in ("asyncio.tasks", "asyncio.futures"):
+            yield from (value for name, value in _closure(callback).items() if name in ("inner", "source"))
+
+
+# The tasks that one task has started
+
+
+class Awaiting(NamedTuple):
+    """What a suspended task awaits.
+
+    future: None if it is about to run. frames: outermost first.
+    needs_other_task: it awaits tasks, a lock, an event or a queue, so it cannot go on by itself.
+    """
+
+    future: asyncio.Future[Any] | None
+    frames: list[FrameType]
+    needs_other_task: bool
+
+    def describe(self) -> str:
+        """Name its coroutine, and the line that it is at."""
+        own = [each for each in self.frames if not _name(each).startswith(_RUNTIMES)] or self.frames
+        frame = Frame.of(own[0]) if own else Frame("", 0, "")
+        return f"{frame.function!r} ({os.path.basename(frame.path)}, line {frame.line})"
+
+
+def find_family(known: Iterable[asyncio.Task[Any]], root_id: int) -> dict[asyncio.Task[Any], Awaiting]:
+    """Return these tasks, those above them up to the root, and those that any of them awaits or holds."""
+    family: dict[asyncio.Task[Any], Awaiting] = {}
+    pending, seen = list[object](known), set[object]()
+    for each in pending:
+        if not (isinstance(each, asyncio.Future) and not each.done()) or each in seen:
+            continue
+        seen.add(each)
+        if id(each) != root_id:
+            pending += _waiters(each)
+        if not isinstance(each, asyncio.Task):
+            pending += _sources(each)
+            continue
+        links = list(_links(each.get_coro()))
+        future = getattr(each, "_fut_waiter", None)
+        awaited = _members(links) or [*_sources(future), *[future] * isinstance(future, asyncio.Task)]
+        pending += awaited
+        names = [frame.f_globals.get("__name__", "") for _, frame in links]
+        own = links[len(names) - names[::-1].index(_INVOKER) :] if _INVOKER in names else links
+        pending += _held_tasks([link for link, frame in own if not _name(frame).startswith(_RUNTIMES)])
+        needs_other_task = _is_synchronizing(links) or any(isinstance(one, asyncio.Future) for one in awaited)
+        is_ending = bool(own) and _name(own[0][1]).endswith(".afinish")  # it waits for the other branches
+        family[each] = Awaiting(future, [frame for _, frame in own], needs_other_task or is_ending)
+    return family
+
+
+def _is_synchronizing(links: list[tuple[object, FrameType]]) -> bool:
+    """Whether it awaits a lock, an event or a queue. The sockets of anyio await an event too."""
+    caller, innermost = ["", "", *(_name(frame) for _, frame in links[-2:])][-2:]
+    is_primitive = innermost.startswith(_SYNCHRONIZING_MODULES) or ".acquire" in innermost
+    return is_primitive and "Socket" not in caller
+
+
+def _held_tasks(coroutines: Iterable[object]) -> Iterator[object]:
+    """Yield the tasks in the variables of coroutines: alone, in a list or set, or in a TaskGroup."""
+    for each in gc.get_referents(*coroutines):
+        value = each.__self__ if type(each) is MethodType else each
+        if type(value).__name__ == "TaskGroup":
+            value = getattr(value, "_tasks", None)
+        items = islice(value, TASKS_MAX) if type(value) in (list, set, tuple) else (value,)  # type: ignore[arg-type]
+        yield from (item for item in items if issubclass(type(item), asyncio.Task))
+
+
+# The timeouts around a task
+
+
+def check_soon(on_found: Callable[[bool], object]) -> None:
+    """At the caller's next await, call `on_found` for each timeout around it, with whether it has expired.
+
+    The stack of a coroutine is visible only while it is suspended.
+    """
+    task = asyncio.current_task()
+    if task is not None:
+        task.get_loop().call_soon(_find_timeouts, task, on_found)
+
+
+async def has_expired() -> bool:
+    """Whether the caller has been cancelled by a timeout."""
+    found: list[bool] = []
+    check_soon(found.append)
+    await asyncio.sleep(0)
+    return any(found)
+
+
+async def is_under_timeout() -> bool:
+    """Whether a timeout in the caller's own asyncio task could cancel it, even that of a middleware."""
+    task, found = asyncio.current_task(), list[bool]()
+    assert task is not None
+    task.get_loop().call_soon(lambda: found.extend(_timeouts(task, counts_middleware=True)))
+    await asyncio.sleep(0)
+    return bool(found)
+
+
+def _find_timeouts(task: asyncio.Task[Any], on_found: Callable[[bool], object]) -> None:
+    for future in _upwards(task):
+        if isinstance(future, asyncio.Task):
+            for is_expired in _timeouts(future):
+                on_found(is_expired)
+
+
+def is_under_wait(task: asyncio.Task[Any]) -> bool:
+    """Whether `asyncio.wait` waits for this task, or for one that waits for it."""
+    callbacks = (each for future in _upwards(task) for each in _callbacks(future))
+    return any(getattr(each, "__qualname__", "") == _WAIT_CALLBACK for each in callbacks)
+
+
+def _upwards(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
+    """Yield a task, and the futures and tasks that wait for it at any distance."""
+    futures: list[asyncio.Future[Any]] = [task]
+    for future in futures:
+        yield future
+        futures += [each for each in _waiters(future) if each not in futures][: WAITERS_MAX - len(futures)]
+
+
+def _waiters(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
+    """Yield the futures and tasks that the end of this one advances."""
+    for callback in _callbacks(future):
+        owner = getattr(callback, "__self__", None)
+        candidates = [owner, getattr(owner, "_parent_task", None)]  # an awaiting task, or a TaskGroup
+        if isinstance(callback, partial):  # wait_for
+            candidates += callback.args
+        candidates += _closure(callback).values()  # gather, wait and shield
+        yield from (each for each in candidates if isinstance(each, asyncio.Future))
+
+
+def _timeouts(task: asyncio.Task[Any], *, counts_middleware: bool = False) -> list[bool]:
+    found: list[bool] = []
+    for link, frame in _links(task.get_coro()):
+        if frame.f_globals.get("__name__") == _INVOKER and not counts_middleware:
+            found.clear()  # a middleware's timeout is meant for one run
+        elif _name(frame) in _TIMED_WAITS and frame.f_locals.get("timeout") is not None:
+            # Before Python 3.12, `wait_for` has a timer of its own, and cancels when it fires.
+            is_cancelling = getattr(getattr(link, "cr_await", None), "__name__", "") == "_cancel_and_wait"
+            found.append(is_cancelling and not task.cancelling())
+        for each in gc.get_referents(link):
+            # `async with` leaves the bound `__aexit__` on the stack, or since Python 3.14 its instance.
+            timeout = each.__self__ if type(each) is MethodType else each
+            if type(timeout) is asyncio.Timeout and timeout.when() is not None:
+                found.append(timeout.expired())
+    return found
+
+
+# Who has seen an exception
+
+
+def has_unread_exception(task: object) -> bool:
+    """Whether an asyncio task has failed, and nothing has asked for its exception."""
+    return bool(getattr(task, "_log_traceback", False))
+
+
+def peek_exception(task: object) -> BaseException | None:
+    """Return the exception that has ended an asyncio task. Unlike `Task.exception`, this leaves it unread."""
+    return getattr(task, "_exception", None)
+
+
+def is_exception_returned(task: asyncio.Task[Any]) -> bool:
+    """Whether a `gather` with `return_exceptions=True` waits for the task."""
+    return any(_closure(callback).get("return_exceptions") is True for callback in _callbacks(task))
+
+
+def awaited_future(task: object) -> object:
+    """Return the future at which an asyncio task is suspended, or None."""
+    return getattr(task, "_fut_waiter", None)
+
+
+def tasks_above(task: asyncio.Task[Any], root_id: int) -> list[asyncio.Task[Any]]:
+    """Return the tasks that wait for this one, from the nearest up to the root."""
+    found = []
+    for each in islice(_upwards(task), 1, None):
+        if isinstance(each, asyncio.Task):
+            found.append(each)
+        if id(each) == root_id:
+            break
+    return found
+
+
+def exceptions_above(task: asyncio.Task[Any]) -> list[BaseException]:
+    """Return the exceptions that the code which awaits a task is handling, or has in its variables."""
+    waiters = (each for each in _upwards(task) if isinstance(each, asyncio.Task) and each is not task)
+    links = (link for each in waiters for link in _links(each.get_coro()))
+    coroutines = [link for link, frame in links if not _name(frame).startswith(_RUNTIMES)]
+    return [each for each in gc.get_referents(*coroutines) if issubclass(type(each), BaseException)]
+
+
+def was_raised_by_code(error: BaseException) -> bool:
+    """Whether the application has named it in a `raise` statement, and has not only let it pass."""
+    entry = error.__traceback__
+    while entry is not None:
+        instruction = entry.tb_frame.f_code.co_code[entry.tb_lasti]
+        if opcode.opname[instruction] == "RAISE_VARARGS" and not _name(entry.tb_frame).startswith(_RUNTIMES):
+            return True
+        entry = entry.tb_next
+    return False
+
+
+# Shared by the searches
+
+
+def _name(frame: FrameType) -> str:
+    return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
+
+
+def _links(awaited: object) -> Iterator[tuple[object, FrameType]]:
+    """Yield each suspended coroutine or generator with its frame. `Task.get_stack` gives only the first."""
+    for _ in range(DEPTH_MAX):
+        link, frame = awaited, None
+        if isinstance(link, CoroutineType):
+            frame, awaited = link.cr_frame, link.cr_await
+        elif isinstance(link, AsyncGeneratorType):
+            frame, awaited = link.ag_frame, link.ag_await
+        elif isinstance(link, GeneratorType):
+            frame, awaited = link.gi_frame, link.gi_yieldfrom
+        elif type(link).__name__ in _WRAPPERS:
+            awaited = next(iter(gc.get_referents(link)), None)
+            continue
+        if frame is None:
+            return
+        yield link, frame
+
+
+def _callbacks(future: object) -> list[object]:
+    return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+
+
+def _closure(callback: Any) -> dict[str, object]:
+    """Return the variables that a function has captured, by name."""
+    variables = {}
+    for position, cell in enumerate(getattr(callback, "__closure__", None) or ()):
+        with suppress(AttributeError, ValueError):  # the variable is not set yet
+            variables[callback.__code__.co_freevars[position]] = cell.cell_contents
+    return variables
+
+
+# The self-check
+
+
+async def self_check() -> list[str]:
+    """Try both searches on the running loop, without waiting. Return what will go wrong on this Python."""
+    problems = []
+    for probe, problem in ((_finds_timeouts, _TIMEOUTS_PROBLEM), (_finds_awaits, _AWAITS_PROBLEM)):
+        try:
+            works = await _run_apart(probe)
+        except Exception:  # noqa: BLE001  a changed internal may raise anything
+            works = False
+        if not works:
+            problems.append(problem)
+    return problems
+
+
+async def _run_apart(probe: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
+    """Wait through an event, since the search would find the timeouts of any task that awaits the probe."""
+    task, has_ended = asyncio.create_task(probe()), asyncio.Event()
+    task.add_done_callback(lambda _: has_ended.set())
+    await has_ended.wait()
+    return task.result()
+
+
+async def _finds_timeouts() -> bool:
+    found: list[bool] = []
+
+    async def look() -> None:
+        check_soon(found.append)
+        await asyncio.sleep(0)
+
+    async def look_when_cancelled() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            found.append(await has_expired())
+
+    async with asyncio.timeout(_PROBE_TIMEOUT_S):
+        await _nested(look)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await look_when_cancelled()
+    with suppress(TimeoutError):
+        await asyncio.wait_for(look_when_cancelled(), 1e-9)  # with 0, it would not start the coroutine
+    return found == [False, True, True]
+
+
+async def _finds_awaits() -> bool:
+    chains: list[list[Frame]] = []
+
+    async def look() -> None:
+        asyncio.get_running_loop().call_soon(lambda: chains.extend(task_chains(outermost)))
+        await asyncio.sleep(0)
+
+    outermost = asyncio.create_task(_nested(look))
+    await outermost
+    return any(frame.function == look.__name__ for chain in chains for frame in chain)
+
+
+async def _nested(innermost: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Await a function through a TaskGroup, `wait`, `shield`, `gather` and `wait_for`."""
+
+    async def wait() -> None:
+        await asyncio.wait([asyncio.shield(asyncio.gather(asyncio.wait_for(innermost(), None)))])
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(wait())

@@ -1,0 +1,1 @@
+"""An App's connection, and the handles of what it has sent."""

@@ -1,0 +1,24 @@
+"""Shows a durable run the sends, signals and asks that nothing deduplicates, before they are made.
+
+Each function raises Suspended if a replay would repeat the call.
+"""
+
+from __future__ import annotations
+
+from tq.app.running import RUNNING
+
+
+def note_plain_send(sent: str) -> None:
+    """Call for a task or workflow that has neither a given id nor a `unique_ttl`."""
+    if (task := RUNNING.get(None)) is not None:
+        task.note_plain_send(f"sends {sent}", "ctx.send(name, task.s(...))")
+
+
+def note_signal(name: str, key: str | None) -> None:
+    if key is None and (task := RUNNING.get(None)) is not None:
+        task.note_plain_send(f"signals {name!r:.80}", "ctx.send_signal(name, to, signal, value)")
+
+
+def note_ask(key: str | None) -> None:
+    if key is None and (task := RUNNING.get(None)) is not None:
+        task.note_plain_send("asks another task", "ctx.step(name, handle.ask, signal, value)")

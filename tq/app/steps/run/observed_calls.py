@@ -1,0 +1,46 @@
+"""Calls a step's function for an application that uses OpenTelemetry or SQLAlchemy."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from tq.app.control import Snooze
+from tq.app.session_writes import noting_writers, roll_back
+from tq.app.steps.keys import function_name
+from tq.app.steps.run.operations import AsyncOperation, Operation
+from tq.telemetry.tracing import is_run_traced, step_span
+
+UNCOMMITTED_WRITES = (
+    "its function has left writes in a SQLAlchemy session, which a wait or a failure would roll back while"
+    " the step counts as done; commit inside the function, or use once.step"
+)
+
+
+async def observed_call(
+    op: Operation, function: Callable[..., Any], args: Sequence[object], kwargs: Any, *, is_transaction: bool
+) -> Any:
+    """is_transaction: it is that of `once.step`, which checks its own writes."""
+    writers: list[Any] = []
+    mark_failed = None
+    observers = ExitStack()  # it is not told of an exception, because contextlib would assign to a frozen one
+    try:
+        if is_run_traced():
+            mark_failed = observers.enter_context(
+                step_span(function_name(function) or "<lambda>", op.key.name)
+            )
+        if "sqlalchemy.orm" in sys.modules:
+            writers = observers.enter_context(noting_writers(owns_thread=not isinstance(op, AsyncOperation)))
+        value = await op.call(function, args, kwargs)
+    except Exception as error:
+        if mark_failed is not None and not isinstance(error, Snooze):
+            mark_failed(type(error).__qualname__)
+        raise
+    finally:
+        observers.close()
+    op.has_uncommitted_writes = bool(writers) and not is_transaction
+    if op.has_uncommitted_writes:
+        roll_back(writers)  # the next task on this thread could commit them
+    return value

@@ -1,0 +1,1 @@
+"""Declares tasks and their options, and combines their calls into workflows."""

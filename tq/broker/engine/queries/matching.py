@@ -1,0 +1,288 @@
+"""Decides whether one task matches a filter. It runs on the disk thread, and reads only the rows it needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
+from tq.broker.engine.queries.arguments import (
+    DeclaredParameters,
+    UnreadableArguments,
+    find_argument,
+    read_payload,
+    searchable_text,
+    spells,
+)
+from tq.broker.engine.queries.dead_letters import DeadLetterScanner
+from tq.broker.engine.queries.error_text import excerpt
+from tq.broker.engine.queries.runs import workflow_rows
+from tq.broker.machine.exhaustion import exhaustion_of
+from tq.broker.machine.parking import is_parked
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.timeline import RESTART, RETRY, TimelineRecord, record_key
+from tq.broker.machine.workflows.inboxes import names_of
+from tq.broker.machine.workflows.rows import Durable, owner_key, pack, published_key, unpack
+from tq.broker.machine.workflows.waits import is_suspended
+from tq.broker.storage import keys
+from tq.broker.storage.store import Store
+from tq.broker.tables import KV_TABLE, Table
+from tq.messages import SearchMatch, TaskFilter
+from tq.messages.workflows import SIGNAL, WAITING
+from tq.model.limits import INT_MAX, TIMELINE_RECORDS_MAX
+from tq.model.parameters import Parameters
+from tq.model.payloads import pack_uuid, without_class
+from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, LIVE_STATES, Attempt, Cause
+
+ATTEMPTS_SEARCHED_MAX = 10
+"""A task's latest attempts whose errors and releases are searched."""
+_FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL})
+
+
+class Candidate(NamedTuple):
+    """A live or finished task."""
+
+    task_id: bytes
+    task: LiveTask | EndedRecord
+    queue_type: ReadyQueue
+    extras: TaskExtras | None
+    updated_ms: int
+
+    @property
+    def keys(self) -> list[str]:
+        """The fairness key, and then the keys of the limits."""
+        flow = None if self.extras is None else self.extras.flow
+        if flow is None:
+            return []
+        found = [flow.fair_key, flow.concurrency_key, *(each.key for each in flow.more_concurrency)]
+        found += [
+            flow.rate_key,
+            *(each.key for each in flow.more_rates),
+            flow.breaker.key if flow.breaker else "",
+        ]
+        return list(filter(None, found))
+
+
+class TaskRows:
+    """Reads what filters and counts compare."""
+
+    def __init__(self, store: Store, state: MachineState, as_of_ms: int) -> None:
+        """as_of_ms: parameter names that were declared later are ignored."""
+        self.store = store
+        self.workflows = workflow_rows(store)
+        self._state = state
+        self._declared = DeclaredParameters(store, state, as_of_ms)
+
+    def find(self, task_id: bytes, known: LiveTask | None = None) -> Candidate | None:
+        """Return None if the task was deleted. known: the task as it was in memory before this read."""
+        if (task := known or self._state.live_tasks.get(task_id)) is not None:
+            return Candidate(task_id, task, task.policy.queue_type, task.extras, task.updated_ms)
+        if (value := self.store.get(Table.ENDED, task_id)) is None:
+            return None
+        record = unpack_ended(value)
+        if (queue_type := self._state.queue_types_by_number.get(record.queue_type)) is None:
+            return None
+        return Candidate(task_id, record, queue_type, extras_from_record(record.extras), record.ended_ms)
+
+    def call(self, found: Candidate) -> tuple[bytes, tuple[Parameters, ...]]:
+        """Return the payload and its parameter names."""
+        names = self._declared.of_stored(found.task_id, found.queue_type.task_type, found.task.created_ms)
+        return read_payload(self.store, found.task.seq), names
+
+    def metadata(self, found: Candidate) -> dict[str, str]:
+        if found.extras is None or not found.extras.has_metadata:
+            return {}
+        return unpack_metadata(self.store.get(Table.EXTRA, keys.seq_key(found.task.seq)))
+
+    def attempts(self, found: Candidate) -> Iterator[Attempt]:
+        """Yield the latest attempts that did not complete the task, newest first."""
+        task = found.task
+        for number in range(task.attempts - (task.state == COMPLETED), 0, -1)[:ATTEMPTS_SEARCHED_MAX]:
+            if (row := self.store.get(Table.ATTEMPT, keys.attempt_key(task.seq, number))) is not None:
+                yield unpack_attempt(row)
+
+    def release(self, found: Candidate) -> str:
+        """Return that of the last failed attempt."""
+        return next((each.release for each in self.attempts(found) if each.cause in _FAILURES), "")
+
+    def find_text(self, found: Candidate, folded: str) -> SearchMatch | None:
+        """Return where a case-folded text is in the task."""
+        for field, text, attempt in self._texts(found):
+            if folded in text.casefold():
+                return SearchMatch(field, excerpt(text, folded), attempt)
+        return None
+
+    def _texts(self, found: Candidate) -> Iterator[tuple[str, str, int]]:
+        yield "type", found.queue_type.task_type, 0
+        for key, value in self.metadata(found).items():
+            yield "metadata", f"{key}={value}", 0
+        yield "arguments", searchable_text(*self.call(found)), 0
+        for attempt in self.attempts(found):
+            yield "error", attempt.error, attempt.number
+        if isinstance(found.task, EndedRecord) and found.task.state != COMPLETED:
+            yield "error", found.task.reason, 0
+
+
+class Matcher:
+    """One request's filter. `unreadable` counts the tasks that failed it only for unreadable arguments."""
+
+    def __init__(
+        self,
+        rows: TaskRows,
+        wanted: TaskFilter,
+        states: tuple[int, ...],
+        *,
+        now_ms: int,
+        is_count: bool,
+        warm: Container[bytes],
+        dead_letters: DeadLetterScanner,
+    ) -> None:
+        """is_count: a live task counts even if it has changed since `as_of`. warm: those in warm waits."""
+        self.unreadable = 0
+        self._rows = rows
+        self._wanted = wanted
+        self._states = states
+        self._is_count = is_count
+        self._warm = warm
+        self._dead_letters = dead_letters
+        self._as_of_ms, self._last_seq = wanted.as_of or (INT_MAX, INT_MAX)
+        self.before_ms = INT_MAX
+        """A match has not changed since this time."""
+        if wanted.older_than_ms:
+            self.before_ms = (self._as_of_ms if wanted.as_of else now_ms) - wanted.older_than_ms
+        # The cheapest come first.
+        tests: dict[str, Callable[[Candidate], bool]] = {
+            "task_type": lambda found: found.queue_type.task_type == wanted.task_type,
+            "queue": lambda found: found.queue_type.queue == wanted.queue,
+            "since_ms": lambda found: found.task.created_ms >= wanted.since_ms,
+            "until_ms": lambda found: found.task.created_ms < wanted.until_ms,
+            "older_than_ms": lambda found: found.updated_ms <= self.before_ms,
+            "key": lambda found: wanted.key in found.keys,
+            "top_level": _is_top_level,
+            "root_causes": lambda found: found.extras is None or not found.extras.cause_id,
+            "parked": _is_parked,
+            "as_of": self._was_counted,
+            "awaited_signal": self._awaits_signal,
+            "metadata": self._has_metadata,
+            "published": self._has_published,
+            "release": lambda found: rows.release(found) == wanted.release,
+            "fingerprint": self._is_in_group,
+            "argument": self._has_arguments,
+        }
+        assert wanted.given.keys() <= {"state", *tests}, "every filter has a test"
+        self._tests = [test for name, test in tests.items() if getattr(wanted, name)]
+
+    def matches(self, found: Candidate) -> bool:
+        return found.task.state in self._states and all(test(found) for test in self._tests)
+
+    def _was_counted(self, found: Candidate) -> bool:
+        """Whether a task that matches now also did at `as_of`."""
+        wanted, task = self._wanted, found.task
+        if task.seq > self._last_seq:
+            return False
+        if self._is_count and task.state < COMPLETED:
+            return True
+        if wanted.published and task.state == IN_PROGRESS:
+            return False  # a value has no time
+        if found.updated_ms <= self._as_of_ms:
+            return True
+        flow = None if found.extras is None else found.extras.flow
+        has_new_arguments = wanted.argument and flow is not None and flow.debounce_ms
+        may_differ = wanted.release or wanted.published or wanted.parked or wanted.awaited_signal
+        is_any_unfinished = self._states == LIVE_STATES and not (may_differ or has_new_arguments)
+        return is_any_unfinished and not self._was_revived(found)
+
+    def _was_revived(self, found: Candidate) -> bool:
+        """Whether a retry has made it live since `as_of`. If its timeline cannot tell, assume so."""
+        count = 0 if found.extras is None else found.extras.timeline_records
+        for number in range(count - 1, -1, -1)[:TIMELINE_RECORDS_MAX]:
+            if (row := self._rows.store.get(KV_TABLE, record_key(found.task.seq, number))) is None:
+                return True
+            entry = TimelineRecord(*unpack(row))
+            if entry.ended_ms <= self._as_of_ms:
+                return False
+            if entry.kind in (RETRY, RESTART) and entry.details[0] != BLOCKED:
+                return True
+        return count > TIMELINE_RECORDS_MAX
+
+    def _awaits_signal(self, found: Candidate) -> bool:
+        task, workflows = found.task, self._rows.workflows
+        # The store is behind memory by the entries applied since this job was queued.
+        if (
+            not isinstance(task, LiveTask)
+            or task.extras is None
+            or workflows.read(owner_key(task.seq)) is None
+        ):
+            return False
+        owner = workflows.owner(task.seq)
+        if not isinstance(owner, Durable) or not (task.task_id in self._warm or is_suspended(task, owner)):
+            return False
+        return any(
+            (step.kind, step.state) == (SIGNAL, WAITING)
+            and self._wanted.awaited_signal in names_of(step)
+            and (self._is_count or step.created_ms <= self._as_of_ms)
+            for step in (workflows.step(task.seq, number) for number in owner.waits)
+        )
+
+    def _has_metadata(self, found: Candidate) -> bool:
+        entries = self._rows.metadata(found).items()
+        return all(
+            any(wanted in (key, f"{key}={value}") for key, value in entries)
+            for wanted in self._wanted.metadata
+        )
+
+    def _has_published(self, found: Candidate) -> bool:
+        if found.extras is None or not found.extras.is_owner:
+            return False
+        for entry in self._wanted.published:
+            name, equals, text = entry.partition("=")
+            value = self._rows.store.get(KV_TABLE, published_key(found.task.seq, name))
+            if value is None or (equals and without_class(value) not in _values_spelled(text)):
+                return False
+        return True
+
+    def _is_in_group(self, found: Candidate) -> bool:
+        record = found.task
+        if not isinstance(record, EndedRecord):
+            return False
+        return self._dead_letters.row_of(found.task_id, record).is_in(self._wanted.fingerprint)
+
+    def _has_arguments(self, found: Candidate) -> bool:
+        call = self._rows.call(found)
+        for entry in self._wanted.argument:
+            name, equals, text = entry.partition("=")
+            if not equals:
+                if entry.casefold() not in searchable_text(*call).casefold():
+                    return False
+                continue
+            try:
+                if not any(spells(text, value) for value in find_argument(*call, name)):
+                    return False
+            except UnreadableArguments:
+                self.unreadable += 1
+                return False
+        return True
+
+
+def _is_top_level(found: Candidate) -> bool:
+    member = None if found.extras is None else found.extras.member
+    return member is None or not member.parent_seq
+
+
+def _is_parked(found: Candidate) -> bool:
+    task = found.task
+    return isinstance(task, LiveTask) and (is_parked(task) or exhaustion_of(task) is not None)
+
+
+def _values_spelled(text: str) -> set[bytes]:
+    """Return the msgpack of the string, and of any UUID, integer or boolean, that a text spells."""
+    values = {pack(text), pack_uuid(text)}
+    if text.lower() in ("true", "false"):
+        values.add(pack(text.lower() == "true"))
+    with suppress(ValueError, OverflowError):
+        if str(int(text)) == text:
+            values.add(pack(int(text)))
+    return values

@@ -1,0 +1,73 @@
+"""Lets the child of a call depend on a task outside its run: its outermost caller, and all below that.
+
+A task waits for the result of another through a child that is a chain without members. So the timeouts,
+cancels and retries of calls apply, and retention keeps the other task meanwhile.
+"""
+
+from __future__ import annotations
+
+from tq.broker.machine.finalize import finish_task
+from tq.broker.machine.handlers.submit import find_failed_dependency
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.references import note_copy
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.members import membership
+from tq.broker.machine.workflows.rows import Durable
+from tq.errors import BadRequest, TaskNotFound, TqError
+from tq.model.ids import to_text
+from tq.model.task import COMPLETED, DEAD_LETTER
+
+
+def check_awaited(state: MachineState, caller: Durable, task_id: bytes) -> TqError | None:
+    if task_id not in state.live_tasks and state.find_ended(task_id) is None:
+        return TaskNotFound(f"no task {to_text(task_id)}; it was never submitted, or it has been purged")
+    if may_await_run(state, task_id, caller.origin_seq):
+        return BadRequest(
+            f"task {to_text(task_id)} is part of this task's own workflow, or depends on it, so the wait"
+            " could last for ever; pass its result on with a chain or ctx.call"
+        )
+    return None
+
+
+def may_await_run(state: MachineState, task_id: bytes, origin_seq: int) -> bool:
+    """Whether a task is an unfinished part of the run with this origin, or depends directly on one."""
+    task = state.live_tasks.get(task_id)
+    dependencies = () if task is None or task.extras is None else task.extras.dependencies
+    unfinished = filter(None, (task, *map(state.live_tasks.get, dependencies)))
+    return any(_origin_seq(state, each) == origin_seq for each in unfinished)
+
+
+def _origin_seq(state: MachineState, task: LiveTask) -> int:
+    member = None if task.extras is None else task.extras.member
+    return state.workflows.owner(member.parent_seq).origin_seq if member and member.parent_seq else task.seq
+
+
+def add_dependency(state: MachineState, root: LiveTask, task_id: bytes) -> None:
+    """Call before a child starts. It may be dead-lettered at once."""
+    extras = membership(root)[0]
+    if task_id in extras.dependencies:
+        return
+    extras.dependencies += (task_id,)
+    state.count_dependencies((task_id,), 1)
+    if failure := find_failed_dependency(state, root.seq, extras):
+        finish_task(state, root, DEAD_LETTER, reason=failure)
+    elif (awaited := state.live_tasks.get(task_id)) is not None and awaited.seq < root.seq:
+        extras.missing += 1
+        root.order = state.next_sequence()
+        state.dependents.setdefault(task_id, {})[root.task_id] = root
+
+
+def take_result(state: MachineState, chain: LiveTask) -> int:
+    """End a chain without members, whose dependency has ended. Return the bytes that it has copied."""
+    (task_id,) = membership(chain)[0].dependencies
+    record = state.find_ended(task_id)
+    if record is None or record.seq > chain.seq:
+        finish_task(state, chain, DEAD_LETTER, reason=f"task {to_text(task_id)} was purged with its result")
+        return 0
+    result = state.member_results.get(record.seq) or state.archive.result(record.seq) or b""
+    state.store_member_result(chain, result)
+    run = state.workflows.run_of(record.member)  # retention deletes a member with its run
+    if run is None or run is not state.workflows.run_of(membership(chain)[1]):  # or it would keep itself
+        note_copy(state, chain.seq, task_id if run is None else run.task_id, result)
+    finish_task(state, chain, COMPLETED)
+    return len(result)

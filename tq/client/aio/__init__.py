@@ -1,0 +1,1 @@
+"""The async client. `scripts/unasync.py` generates most of `tq.client.sync` from it."""

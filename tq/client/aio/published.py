@@ -1,0 +1,66 @@
+"""`client.published`. `scripts/unasync.py` generates `sync/published.py` from this file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import cast
+from uuid import UUID
+
+from tq.client.aio.answers import POLL_SECONDS, REPLY_SECONDS, RETRY_SECONDS
+from tq.client.aio.transport import ClientTransport
+from tq.client.aio.waits import clock, pause
+from tq.errors import Outcome, TqError
+from tq.messages import LINEARIZABLE, PublishedValues, ReadPublished, Reply, Request
+from tq.messages.published import check_name
+from tq.model import ids
+from tq.model.parsing import Duration, duration_s
+
+
+class AsyncPublishedReader:
+    """Reads the values that tasks have published, as msgpack. `Handle.read` decodes them."""
+
+    def __init__(self, transport: Callable[[], ClientTransport], call_timeout_s: float) -> None:
+        self._transport = transport
+        self._call_timeout_s = call_timeout_s
+
+    async def read(self, task_id: str | UUID, name: str, timeout: Duration | None = 0) -> PublishedValues:
+        """Return the task's state and the name's value, if it has one by `timeout` or when the task ends.
+
+        The wait survives reconnects. Raises TaskNotFound, or BrokerUnavailable if an outage outlasts it.
+        """
+        timeout_s = inf if timeout is None else duration_s(timeout, "timeout")
+        return await self._wait(
+            ReadPublished(ids.from_text(task_id), check_name(name), 0, LINEARIZABLE), timeout_s
+        )
+
+    async def read_all(self, task_id: str | UUID) -> PublishedValues:
+        """Return the task's state and all its values. Raises TaskNotFound."""
+        return await self._wait(ReadPublished(ids.from_text(task_id), consistency=LINEARIZABLE), 0)
+
+    async def _try_send(self, requests: Sequence[Request], timeout_s: float) -> list[Reply | TqError]:
+        """Send a worker's requests together and once, and return the reply or error of each."""
+        return await self._transport().try_many(requests, timeout_s)
+
+    async def _wait(self, request: ReadPublished, timeout_s: float) -> PublishedValues:
+        if not timeout_s:
+            return await self._read(request, self._call_timeout_s)
+        now_s = clock()
+        deadline = now_s() + timeout_s
+        while True:
+            wait_s = min(max(0.0, deadline - now_s()), POLL_SECONDS)
+            try:
+                reply = await self._read(
+                    request._replace(wait_ms=round(wait_s * 1000)), wait_s + REPLY_SECONDS
+                )
+                if reply.is_decided or now_s() >= deadline:
+                    return reply
+            except TqError as error:
+                if error.outcome is Outcome.REJECTED:
+                    raise
+                if now_s() >= deadline:  # a poll that was resent has overrun, or the broker is down
+                    return await self._read(request, REPLY_SECONDS)
+                await pause(min(max(RETRY_SECONDS, error.retry_after_ms / 1000), deadline - now_s()))
+
+    async def _read(self, request: ReadPublished, timeout_s: float) -> PublishedValues:
+        return cast("PublishedValues", await self._transport().call(request, timeout_s))

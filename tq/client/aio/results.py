@@ -1,0 +1,78 @@
+"""Reads large results and failed members. `scripts/unasync.py` generates `sync/results.py` from this file."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from io import BytesIO
+from typing import TYPE_CHECKING, cast
+
+from tq.client.info import TaskInfo
+from tq.errors import TaskNotFound
+from tq.messages import GetWorkflow, LoadResults, ReadResults, ResultPage, WorkflowTree
+from tq.messages.workflows import TASK
+from tq.model import ids
+from tq.model.limits import PAGE_NODES_MAX
+from tq.model.task import COMPLETED
+from tq.workflows.results import Reference, reference_in
+
+if TYPE_CHECKING:
+    from tq.client.aio.client import AsyncClient
+
+
+async def result_pages(
+    client: AsyncClient, reference: Reference, lease: tuple[bytes, int] | None = None
+) -> AsyncIterator[bytes]:
+    """Yield the bytes that a reference stands for. With a lease, a worker needs no permission to read."""
+    cursor = ""
+    while True:
+        fields = reference.task_id, cursor, reference.is_input
+        read = LoadResults(lease[0], lease[1], *fields) if lease else ReadResults(*fields)
+        data, cursor = cast("ResultPage", await client.call(read))
+        yield data
+        if not cursor:
+            return
+
+
+async def whole_result(client: AsyncClient, task: TaskInfo) -> bytes:
+    """Return the result of a task that has ended. Raises TaskFailed, or TaskNotFound if it is deleted."""
+    result = task.result_or_raise()
+    if (reference := reference_in(result)) is None:
+        return result
+    whole = BytesIO()
+    async for page in result_pages(client, reference):
+        whole.write(page)
+    return whole.getvalue()
+
+
+async def failed_tasks(client: AsyncClient, task_id: str) -> list[TaskInfo]:
+    """Return the tasks that `NodeView.failed` counts, in member order. A task follows those of its calls."""
+    tasks = []
+    for failed_id in await _failed_ids(client, ids.from_text(task_id)):
+        with suppress(TaskNotFound):
+            tasks.append(await client.get_task(ids.to_text(failed_id)))
+    return [task for task in tasks if task.state > COMPLETED]  # the others have been retried meanwhile
+
+
+async def _failed_ids(client: AsyncClient, root_id: bytes) -> dict[bytes, None]:
+    first = GetWorkflow(root_id, 0, PAGE_NODES_MAX, PAGE_NODES_MAX, counts_calls=True, failed_only=True)
+    found: dict[bytes, None] = {}
+    stack: list[GetWorkflow | bytes] = [first]
+    while stack:
+        if isinstance(read := stack.pop(), bytes):
+            found[read] = None
+            continue
+        try:
+            parent, *below = cast("WorkflowTree", await client.call(read)).nodes
+        except TaskNotFound:
+            if read.task_id == root_id:
+                raise
+            continue  # its caller has discarded it
+        members = [node for node in below if node.depth == 1]
+        if members and read.offset + len(members) < parent.failed_members:
+            stack.append(read._replace(offset=read.offset + len(members)))
+        elif parent.role == TASK and parent.state > COMPLETED:
+            stack.append(parent.task_id)
+        for node in reversed(members):
+            stack.append(first._replace(task_id=node.task_id) if node.failed_members else node.task_id)
+    return found

@@ -1,0 +1,124 @@
+"""The filters of the clients' methods, and the sums of the steps of a count."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, TypedDict
+
+from tq.errors import BadRequest
+from tq.messages import AsOf, CountTasks, RunSize, TaskCounts, TaskFilter
+from tq.model.parsing import Timestamp, fit_key, parse_status, to_epoch_ms
+from tq.protocol.validate import check_request
+from tq.telemetry.logs import get_logger
+
+UNREADABLE = "encrypted, offloaded, over 64 KiB, or positional without names from a worker"
+
+_log = get_logger("client")
+
+
+class ContentFilters(TypedDict, total=False):
+    """The filters that the index of tasks does not cover. An empty text or None is an error.
+
+    argument: an exact `name=value`. Quotes are optional, so `order=7` matches 7 and "7".
+    metadata, published: an exact `name` or `name=value`. Like `argument`, each may be a list of up to 8.
+    key: the `fair_by` key, or the key of any limit.
+    release: that of the last failed attempt.
+    since, until: the range of creation times.
+    fingerprint: a group of dead letters, from `tq-admin dead-letters`.
+    parked: if true, only parked tasks.
+    top_level: if true, leave out the members of chains and groups, and the children of tasks.
+    awaited_signal: only tasks that wait for this signal.
+    """
+
+    argument: str | Sequence[str]
+    metadata: str | Sequence[str]
+    published: str | Sequence[str]
+    key: str
+    release: str
+    since: Timestamp
+    until: Timestamp
+    fingerprint: str
+    parked: bool
+    top_level: bool
+    awaited_signal: str
+
+
+class Filters(ContentFilters, total=False):
+    """Selects the tasks that match every filter. `status` is a string such as `pending` or `dead_letter`."""
+
+    status: str
+    task_type: str
+    queue: str
+
+
+class TaskCount(NamedTuple):
+    """The result of `Client.count_tasks`.
+
+    groups: the count of each value, largest first. Tasks without a value are under "".
+    unreadable: the tasks that were left out because the broker cannot read their arguments.
+    """
+
+    total: int
+    groups: dict[str, int]
+    unreadable: int
+
+
+def task_filter(given: Mapping[str, Any], *, is_search: bool = False, **optional: Any) -> TaskFilter:
+    """Convert `Filters`. Raises BadRequest, or TypeError for an unknown name.
+
+    optional: filters whose parameters have an empty default, which means no filter.
+    """
+    fields: dict[str, Any] = {}
+    for name, value in {**{name: value for name, value in optional.items() if value}, **given}.items():
+        if name not in Filters.__annotations__:
+            raise TypeError(f"{name!r} is not a filter; the filters are {', '.join(Filters.__annotations__)}")
+        if value is None or value in ("", (), []):
+            raise BadRequest(f"{name}: is empty; give a value, or leave the filter out to match every task")
+        if name == "status":
+            fields["state"] = parse_status(value)
+        elif name in ("since", "until"):
+            fields[f"{name}_ms"] = to_epoch_ms(value, name)
+        elif name in ("argument", "metadata", "published"):
+            fields[name] = tuple(value) if isinstance(value, list | tuple) else (value,)
+        elif type(value) is not type(TaskFilter._field_defaults[name]):
+            raise BadRequest(
+                f"{name}: is {value!r:.80}; give a {type(TaskFilter._field_defaults[name]).__name__}"
+            )
+        else:
+            fields[name] = fit_key(value) if name == "key" else value
+    return check_request(CountTasks(TaskFilter(**fields))).where.check(is_search=is_search)  # type: ignore[union-attr]
+
+
+def describe_unreadable(count: int) -> str:
+    tasks = "1 task was" if count == 1 else f"{count:,} tasks were"
+    return f"{tasks} left out, because the broker cannot read arguments that are {UNREADABLE}"
+
+
+def warn_of_unreadable(count: int) -> None:
+    if count:
+        _log.warning("arguments_unreadable", describe_unreadable(count), tasks=count)
+
+
+class Tally:
+    """The sum of the steps of a count. `as_of` is None until the first."""
+
+    def __init__(self) -> None:
+        self.total = self.unreadable = 0
+        self.groups: Counter[str] = Counter()
+        self.runs: dict[bytes, RunSize] = {}
+        self.as_of: AsOf | None = None
+
+    def add(self, step: TaskCounts) -> None:
+        self.total += step.total
+        self.unreadable += step.unreadable
+        self.groups.update(dict(step.groups))
+        self.as_of = step.as_of
+        for run in step.runs:
+            earlier = self.runs[run.run_id].matched if run.run_id in self.runs else 0
+            self.runs[run.run_id] = run._replace(matched=earlier + run.matched)
+
+    @property
+    def count(self) -> TaskCount:
+        groups = sorted(self.groups.items(), key=lambda group: (-group[1], group[0]))
+        return TaskCount(self.total, dict(groups), self.unreadable)

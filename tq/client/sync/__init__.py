@@ -1,0 +1,1 @@
+"""The blocking client. All but `connection` and `waits` is generated from `tq.client.aio`."""

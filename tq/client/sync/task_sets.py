@@ -1,0 +1,282 @@
+"""The blocking client's methods for sets of tasks.
+
+Generated from `tq/client/aio/task_sets.py` by `scripts/unasync.py`. Do not edit.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import zip_longest
+from typing import Any, TypeAlias, TypeVar, Unpack
+from uuid import UUID
+
+from tq import messages
+from tq.client.info import SearchResult, TaskInfo, TaskList
+from tq.client.selection import (
+    ContentFilters,
+    Filters,
+    Tally,
+    TaskCount,
+    task_filter,
+    warn_of_unreadable,
+)
+from tq.errors import BadRequest, OutcomeUnknown, PermissionDenied, TqError, Unsupported
+from tq.messages import AsOf, Changed, CountTasks, Purged, TaskCounts, TaskFilter
+from tq.messages.filters import with_filter
+from tq.model import ids
+from tq.model.parsing import Duration, Timestamp, duration_ms
+from tq.model.task import DEAD_LETTER
+
+STEP_TRIES_MAX = 3
+"""How often a step is sent while its outcome is unknown."""
+
+Call: TypeAlias = Callable[[Any], Any]
+Change: TypeAlias = messages.CancelMany | messages.RetryMany | messages.ReplayMany | messages.Purge
+_Reply = TypeVar("_Reply", bound=messages.Reply)
+
+
+class TaskSets:
+    """A part of `Client`. A method that takes several requests gives each its own `call_timeout`."""
+
+    @abstractmethod
+    def call(self, request: messages.Request, *, call_timeout: Duration | None = None) -> messages.Reply: ...
+
+    @abstractmethod
+    def _read(
+        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
+    ) -> _Reply: ...
+
+    def list_tasks(
+        self,
+        *,
+        status: str = "",
+        task_type: str = "",
+        queue: str = "",
+        limit: int = 100,
+        offset: int = 0,
+        cursor: int = 0,
+        top_level: bool = False,
+        awaited_signal: str = "",
+        parked: bool = False,
+        call_timeout: Duration | None = None,
+        **filters: Any,
+    ) -> TaskList:
+        """Get a page of up to `limit` (1-1000) tasks that match every one of the `Filters`, newest first.
+
+        With other filters than `status`, `task_type` and `queue`, a page can be empty although more follow,
+        so repeat until `next_cursor` is 0.
+
+        cursor: the previous page's `next_cursor`. Unlike `offset`, it is stable while tasks change.
+        """
+        wanted = task_filter(
+            filters, status=status, task_type=task_type, queue=queue, awaited_signal=awaited_signal
+        )
+        request = messages.ListTasks(
+            limit=limit, offset=offset, cursor=cursor, top_level=top_level, parked=parked
+        )
+        page = self._read(with_filter(request, wanted), messages.TaskPage, call_timeout)
+        warn_of_unreadable(page.unreadable)
+        return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
+
+    def search_tasks(
+        self,
+        text: str = "",
+        *,
+        task_type: str = "",
+        argument: str = "",
+        metadata: str = "",
+        published: str = "",
+        status: str = "",
+        queue: str = "",
+        since: Timestamp | None = None,
+        until: Timestamp | None = None,
+        limit: int = 50,
+        cursor: int = 0,
+        call_timeout: Duration | None = None,
+        **filters: Any,
+    ) -> SearchResult:
+        """Scan for about a second for up to `limit` (1-100) tasks that match every one of the `Filters`.
+
+        Tasks come newest first. A page can be empty although more follow, so repeat until `next_cursor` is 0.
+
+        text: part of the type, the arguments, the metadata or an error. Case is ignored.
+        task_type, argument: like `text`, but only in the type, or in the arguments. `name=value` is exact.
+        """
+        contents = {"argument": argument, "metadata": metadata, "published": published}
+        times = {name: value for name, value in (("since", since), ("until", until)) if value is not None}
+        wanted = task_filter(filters | times, is_search=True, status=status, queue=queue, **contents)
+        request = with_filter(messages.SearchTasks(text, task_type, limit=limit, cursor=cursor), wanted)
+        page = self._read(request, messages.SearchPage, call_timeout)
+        warn_of_unreadable(page.unreadable)
+        tasks = tuple(TaskInfo(view, match) for view, match in zip_longest(page.tasks, page.matches))
+        return SearchResult(tasks, page.scanned, page.next_cursor)
+
+    def count_tasks(
+        self, *, by: str = "", call_timeout: Duration | None = None, **filters: Unpack[Filters]
+    ) -> TaskCount:
+        """Count the tasks that match every filter. Without `status`, count unfinished tasks.
+
+        by: `status`, `type`, `queue`, `key`, `release`, `argument:NAME` or `metadata:NAME`.
+        """
+        request = CountTasks(task_filter(filters), by)
+        return (count_in_steps(partial(self.call, call_timeout=call_timeout), request)).count
+
+    def cancel_tasks(
+        self,
+        *,
+        force: bool = False,
+        compensate: bool = True,
+        call_timeout: Duration | None = None,
+        **filters: Unpack[Filters],
+    ) -> int:
+        """Cancel the unfinished tasks that match every filter, of which there must be one. Return the count.
+
+        Tasks that are sent during the call stay. After a failover, the count can be too low by up to 500.
+
+        force, compensate: see `cancel_task`.
+        """
+        request = messages.CancelMany(force=force, compensate=compensate)
+        return self._change(request, _required(task_filter(filters)), call_timeout)
+
+    def retry_tasks(
+        self,
+        *,
+        max_retries: int | None = None,
+        restart: bool = False,
+        call_timeout: Duration | None = None,
+        **filters: Unpack[Filters],
+    ) -> int:
+        """Requeue the tasks that match every filter, as `cancel_tasks` cancels them. Return the count.
+
+        Without `status` or `parked`, it takes dead letters. A task that fails again is not retried twice.
+
+        max_retries, restart: see `retry_task`.
+        """
+        request = messages.RetryMany(max_retries=-1 if max_retries is None else max_retries, restart=restart)
+        wanted = _required(task_filter(filters))
+        wanted = wanted if wanted.state or wanted.parked else wanted._replace(state=DEAD_LETTER)
+        return self._change(request, wanted, call_timeout)
+
+    def replay_tasks(
+        self,
+        *,
+        task_ids: Iterable[str | UUID] | None = None,
+        task_type: str = "",
+        queue: str = "",
+        call_timeout: Duration | None = None,
+        **filters: Any,
+    ) -> int:
+        """Replay waiting durable tasks now, so that they pick up a new release. Return the count.
+
+        Existing deadlines do not move. Only tasks that wait for other code, a sleep, a signal or a call are
+        replayed. After OutcomeUnknown, call this again.
+
+        task_ids: up to 1,000 tasks to replay, in place of all that match the `Filters`.
+        """
+        named = tuple(dict.fromkeys(map(ids.from_text, task_ids or ())))
+        wanted = task_filter(filters, task_type=task_type, queue=queue)
+        if task_ids is not None and wanted.given:
+            raise ValueError("give either task_ids, or task_type, queue and other filters")
+        if task_ids is not None and not named:
+            return 0
+        return self._change(messages.ReplayMany(named), wanted, call_timeout)
+
+    def purge(
+        self,
+        status: str,
+        *,
+        older_than: Duration = 0,
+        queue: str = "",
+        task_type: str = "",
+        call_timeout: Duration | None = None,
+        **filters: Unpack[ContentFilters],
+    ) -> int:
+        """Delete the tasks with this status that match every filter, and return the count.
+
+        Waiting tasks are cancelled first. After OutcomeUnknown, call this again.
+
+        older_than: minimum time since the task's last update.
+        """
+        wanted = task_filter({"status": status, **filters}, task_type=task_type, queue=queue)
+        request = messages.Purge(wanted.state, duration_ms(older_than, "older_than"))
+        return self._change(request, wanted, call_timeout)
+
+    def _change(self, request: Change, wanted: TaskFilter, call_timeout: Duration | None) -> int:
+        call = partial(self.call, call_timeout=call_timeout)
+        if not isinstance(request, messages.ReplayMany):
+            wanted = wanted._replace(as_of=find_moment(call))
+        changed = change_in_steps(call, with_filter(request, wanted))
+        warn_of_unreadable(changed.unreadable)
+        return changed.done
+
+
+def _required(wanted: TaskFilter) -> TaskFilter:
+    if not wanted.given:
+        raise BadRequest("give at least one filter, such as queue, task_type, key or status")
+    return wanted
+
+
+def find_moment(call: Call) -> AsOf | None:
+    """Return the broker's present moment, or None if the key may not count or the broker cannot."""
+    try:
+        counts: TaskCounts = call(CountTasks())
+    except (PermissionDenied, Unsupported):
+        return None
+    return counts.as_of
+
+
+def count_in_steps(
+    call: Call, request: CountTasks, on_step: Callable[[TaskCounts], None] = lambda step: None
+) -> Tally:
+    tally = Tally()
+    while True:  # the cursor only falls
+        step: TaskCounts = call(request)
+        tally.add(step)
+        on_step(step)
+        if not step.next_cursor:
+            return tally
+        where = (request.where or TaskFilter())._replace(as_of=step.as_of)
+        request = request._replace(where=where, cursor=step.next_cursor)
+
+
+def change_in_steps(
+    call: Call, request: Change, on_step: Callable[[Changed | None], None] = lambda step: None
+) -> Changed:
+    """Return the sum of all steps. `on_step` gets each, and None for one whose reply was lost."""
+    done = skipped = unreadable = 0
+    reason = ""
+    while True:  # the cursor only advances
+        reply = _send_step(call, request, on_step)
+        if isinstance(reply, Purged):
+            reply = Changed(reply.purged, 0, reply.more, unreadable=reply.unreadable)
+        done += reply.done
+        skipped += reply.skipped
+        unreadable += reply.unreadable
+        reason = reason or reply.reason
+        on_step(reply)
+        if not reply.next_cursor:
+            return Changed(done, skipped, 0, reason, unreadable)
+        if not isinstance(request, messages.Purge):
+            request = request._replace(cursor=reply.next_cursor)
+
+
+def _send_step(call: Call, request: Change, on_step: Callable[[None], None]) -> Changed | Purged:
+    """A step that is bound to a moment may be sent again: what it has changed no longer matches."""
+    unknown = None
+    for _ in range(STEP_TRIES_MAX if request.where and request.where.as_of else 1):
+        try:
+            reply: Changed | Purged = call(request)
+        except OutcomeUnknown as error:
+            unknown = error
+            continue
+        except TqError:
+            if unknown is None:
+                raise
+            break
+        if unknown is not None:
+            on_step(None)
+        return reply
+    assert unknown is not None
+    raise unknown

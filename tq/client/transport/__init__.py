@@ -1,1 +1,0 @@
-"""Connections and connection pools, for asyncio and for threads."""

@@ -1,0 +1,132 @@
+"""The filters that every request for a set of tasks takes.
+
+Such a request has fields of its own for some filters, and `where` for all. A broker that lacks `where` would
+ignore it, so it is never a hint: the sender refuses to send it there.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
+
+from tq.errors import BadRequest
+from tq.model import limits
+from tq.model.bounds import Bounds, EpochMs, Since
+from tq.model.task import DEAD_LETTER, EXPIRED, NameOrEmpty
+
+SEARCH_CHARS_MAX = 255
+ENTRIES_MAX = 8
+"""How often one filter may have `argument`, and likewise `metadata` and `published`."""
+
+_Entries: TypeAlias = Annotated[
+    tuple[Annotated[str, Bounds(1, SEARCH_CHARS_MAX)], ...], Bounds(0, ENTRIES_MAX)
+]
+_Request = TypeVar("_Request", bound=tuple[Any, ...])
+
+
+class AsOf(NamedTuple):
+    """The moment of a count: the broker's time, and its last sequence number."""
+
+    time_ms: EpochMs
+    seq: int
+
+    def __str__(self) -> str:
+        return f"{self.time_ms}-{self.seq}"
+
+
+class TaskFilter(NamedTuple):
+    """A task must match every field that is set.
+
+    argument: each an exact `name=value`, whose quotes are optional. Only a search takes a nameless part.
+    metadata, published: each an exact `name` or `name=value`.
+    key: the fairness key, or the key of any limit.
+    release: that of the last failed attempt.
+    since_ms, until_ms: created at or after the first, and before the second.
+    fingerprint: dead letters of this group, or of one of its messages.
+    parked, top_level, awaited_signal: see `ListTasks`.
+    root_causes: leave out the dead letters that only passed on a failure.
+    older_than_ms: the task has not changed for this long.
+    as_of: that of a count. Leave out the tasks that it may not have counted, because they were sent, revived
+    or changed since.
+    """
+
+    state: Annotated[int, Bounds(0, EXPIRED)] = 0
+    task_type: NameOrEmpty = ""
+    queue: NameOrEmpty = ""
+    argument: _Entries = ()
+    metadata: _Entries = ()
+    published: _Entries = ()
+    key: NameOrEmpty = ""
+    release: Annotated[str, Bounds(0, limits.RELEASE_CHARS_MAX)] = ""
+    since_ms: EpochMs = 0
+    until_ms: EpochMs = 0
+    fingerprint: Annotated[str, Bounds(0, limits.FINGERPRINT_CHARS_MAX)] = ""
+    parked: bool = False
+    top_level: bool = False
+    awaited_signal: NameOrEmpty = ""
+    root_causes: bool = False
+    older_than_ms: int = 0
+    as_of: AsOf | None = None
+
+    @property
+    def given(self) -> dict[str, Any]:
+        """The fields that are set."""
+        return {name: value for name, value in zip(self._fields, self, strict=True) if value}
+
+    def has_only(self, *names: str) -> bool:
+        """Whether it sets nothing but these fields and those of the index: state, type and queue."""
+        return self.given.keys() <= {"state", "task_type", "queue", *names}
+
+    @property
+    def reads_content(self) -> bool:
+        """Whether its matches tell something about what tasks contain."""
+        return bool(self.argument or self.metadata or self.published or self.key or self.release)
+
+    def check(self, *, is_search: bool = False) -> TaskFilter:
+        """Return the filter, or raise a BadRequest that names the field."""
+        for name in ("argument", "metadata", "published"):
+            for entry in getattr(self, name):
+                if entry.startswith("="):
+                    raise BadRequest(f"{name}: {entry!r} is not NAME=VALUE")
+                if name == "argument" and "=" not in entry and not is_search:
+                    raise BadRequest(f"{name}: {entry!r} is not NAME=VALUE; only a search matches parts")
+        if 0 < self.until_ms <= self.since_ms:
+            raise BadRequest("the time range is empty: since must be earlier than until")
+        return self
+
+
+Where: TypeAlias = Annotated[TaskFilter | None, Since(9)]
+_IGNORED_WITH_IDS = ("state", "task_type", "queue", "fingerprint")
+
+
+def with_filter(request: _Request, wanted: TaskFilter) -> _Request:
+    """Put a filter into a request. It uses `where` only for what a broker without it would get wrong."""
+    fields: dict[str, Any] = request._asdict()  # type: ignore[attr-defined]
+    rest = wanted.given
+    ignored = _IGNORED_WITH_IDS if fields.get("task_ids") else ()
+    if wanted.fingerprint and wanted.state not in (0, DEAD_LETTER):
+        ignored = (*ignored, "fingerprint")
+    for name in [name for name in rest if name in fields and name not in ignored]:
+        if not isinstance(rest[name], tuple):
+            fields[name] = rest.pop(name)
+        elif len(rest[name]) == 1 and not (name == "argument" and "=" in rest[name][0]):
+            (fields[name],) = rest.pop(name)
+    return type(request)(**fields | {"where": TaskFilter(**rest) if rest else None})
+
+
+def filter_of(request: Any, *, is_search: bool = False) -> TaskFilter:
+    """Return all the filters of a request. Raises BadRequest.
+
+    is_search: its own `task_type` is a part of the type, and so is left out.
+    """
+    fields = (request.where or TaskFilter()).given
+    for name, default in TaskFilter._field_defaults.items():
+        value = getattr(request, name, None)
+        if not value or (is_search and name == "task_type"):
+            continue
+        if default == ():
+            fields[name] = (*fields.get(name, ()), value)
+        elif fields.setdefault(name, value) != value:
+            raise BadRequest(f"{name}: is given twice, with different values")
+    if getattr(request, "task_ids", ()) and getattr(request, "root_causes", False):
+        del fields["root_causes"]  # with ids, it only says what to delete
+    return TaskFilter(**fields).check(is_search=is_search)

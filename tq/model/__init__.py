@@ -1,0 +1,1 @@
+"""The values that clients, workers and brokers share: tasks, their options, ids and limits."""

@@ -1,0 +1,1 @@
+"""Reaches the object stores that hold large values and backups."""

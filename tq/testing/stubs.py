@@ -1,0 +1,71 @@
+"""The functions that `tq_app.stub` runs in place of tasks."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import wraps
+from typing import Any, TypeAlias
+
+from tq.app.app import App
+from tq.app.sending.connection import apps_with_tasks
+from tq.app.tasks.definition import Definition
+
+Served: TypeAlias = tuple[App, Definition]
+
+
+class Stubs:
+    def __init__(self) -> None:
+        self._functions: dict[str, Callable[..., Any]] = {}
+        self._replacements: dict[tuple[Definition, int], Definition] = {}
+        self._unknown = App()
+        """Has the stubs of the names that no App of the test declares."""
+
+    def add(self, name: str, function: Callable[..., Any]) -> None:
+        self._functions[name] = function
+        self._replacements.clear()
+
+    def apply(self, registry: dict[str, Served], apps: Iterable[App]) -> dict[str, Served]:
+        """Return the registry with each stub under its task's name and aliases."""
+        if not self._functions:
+            return registry
+        known = {each.name: (app, each) for app in apps for each in app.externals} | registry
+        for name, function in self._functions.items():
+            app, definition = known.get(name) or (self._unknown, self._definition_of_unknown(name))
+            if (key := (definition, id(function))) not in self._replacements:
+                self._replacements[key] = _with_function(definition, function)
+            for each in (definition.name, *definition.aliases):
+                registry[each] = app, self._replacements[key]
+        return registry
+
+    def check_names(self, sent: Callable[[], Iterable[str]]) -> None:
+        """Raise LookupError for a stub that can replace nothing, because the real task has run instead."""
+        if not self._functions:
+            return
+        apps = [app for app in apps_with_tasks() if isinstance(app, App) and app is not self._unknown]
+        declared = {
+            name for app in apps for name in (*app.registry(), *(each.name for each in app.externals))
+        }
+        if names := self._functions.keys() - declared - set(sent()):
+            raise LookupError(f"no task has the name of the stub {min(names)!r}; correct the name")
+
+    def _definition_of_unknown(self, name: str) -> Definition:
+        if name not in self._unknown.registry():
+            self._unknown.task(name=name)(lambda *args, **kwargs: None)
+        return self._unknown.registry()[name]
+
+
+def _with_function(definition: Definition, function: Callable[..., Any]) -> Definition:
+    """The stub gets the task's signature and annotations, by which its arguments are decoded."""
+    is_coroutine = inspect.iscoroutinefunction(function)
+
+    async def call_async(*args: object, **kwargs: object) -> object:
+        return await function(*args, **kwargs)
+
+    def call(*args: object, **kwargs: object) -> object:
+        return function(*args, **kwargs)
+
+    stub: Any = wraps(definition.function)(call_async if is_coroutine else call)
+    stub.__signature__ = definition.signature
+    return replace(definition, function=stub, is_coroutine=is_coroutine, is_external=False)

@@ -1,0 +1,1 @@
+"""The code that runs around a handler, in any executor."""

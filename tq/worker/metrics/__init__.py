@@ -1,0 +1,1 @@
+"""The worker's metrics, and those of the application that it serves."""

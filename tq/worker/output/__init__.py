@@ -1,0 +1,1 @@
+"""What tasks write to stdout and stderr."""
