@@ -11,6 +11,7 @@ from tq import App, Encryption, Offload, PayloadTooLarge, TaskFailed, TaskNotFou
 from tq.app.values.serialization import unpack_result
 from tq.broker.engine.workflows import results
 from tq.broker.machine.workflows import passes
+from tq.model.ids import to_text
 from tq.model.limits import PAYLOAD_BYTES_MAX
 from tq.workflows.results import reference_in
 
@@ -149,6 +150,31 @@ def test_retention_keeps_the_result_while_the_task_that_waited_for_it_may_replay
     assert handle.result() == list(map(text, range(4)))
     tq_app.run_for("8d")
     wait_until(lambda: is_deleted(pages))
+
+
+def test_a_waiter_replays_the_result_of_a_group_whose_caller_has_continued_as_new(tq_app):
+    app = App()
+    make = app.task(text, name="text")
+
+    @app.task
+    def scan(is_first):
+        if is_first:
+            current().call("pages", group(make.s(n) for n in range(4)))
+            current().sleep("rest", "1h")
+            current().continue_as_new(False)
+
+    @app.task
+    def publish(pages_id):
+        pages = current().wait_for_result("pages", pages_id)
+        current().sleep("embargo", "1d")
+        return pages
+
+    caller = scan.send(True)
+    tq_app.drain()
+    pages = tq_app.client.list_steps(caller.id)[0]
+
+    assert tq_app.finish(publish.send(to_text(pages.child_id))) == list(map(text, range(4)))
+    assert caller.status() == "completed"
 
 
 def test_a_small_result_stays_inline(tq_app):

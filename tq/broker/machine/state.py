@@ -180,7 +180,7 @@ class MachineState:
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
         # Task id -> how often `references` or a live task's dependencies name it, ended or not.
         self.dependency_counts: dict[bytes, int] = {}
-        # By seq: the task whose large result, or whose member's, this one refers to.
+        # By seq: the outermost chain or group around the large result that this task refers to.
         self.references: dict[int, bytes] = {}
         # By task type, oldest first.
         self.declared: OrderedDict[str, Declaration] = OrderedDict()

@@ -16,8 +16,8 @@ COPY = 50
 
 
 @pytest.fixture
-def broker():
-    """Tasks 1 and 2 are running."""
+def broker(monkeypatch):
+    """Tasks 1 and 2 are running. What a test patches still holds for the replay."""
     broker = Workflows()
     broker.submit(spec(1), spec(2))
     yield broker
@@ -94,6 +94,72 @@ def test_retention_keeps_a_member_with_a_large_result_as_long_as_its_waiter(brok
     broker.finish(1)
     apply_retention(broker, 1)
     apply_retention(broker, 2, 3)
+    assert broker.is_empty()
+
+
+@pytest.mark.parametrize("ending", ["continue_as_new", "finish"])
+@pytest.mark.parametrize("caller", [2, 7], ids=["its caller", "a caller further up"])
+@pytest.mark.parametrize("awaited", [3, 4], ids=["child", "member"])
+def test_a_large_result_outlives_its_callers_for_a_waiter(broker, monkeypatch, awaited, caller, ending):
+    monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 5)
+    if caller == 7:
+        broker.send(call(7), broker.ref(2, "book"))
+    broker.send(chain(3, group(4, call(5))), broker.ref(caller, "pages"))
+    broker.finish(5, "a page")
+    await_result(broker, awaited)
+    if caller == 7:
+        broker.finish(7)
+
+    getattr(broker, ending)(2)
+    if ending == "continue_as_new":
+        broker.finish(2)
+    broker.node = broker.node.restart()
+    apply_retention(broker, 2)
+    apply_retention(broker, 3)
+    assert broker.result(5) == "a page"
+
+    broker.finish(1)
+    apply_retention(broker, 1)
+    apply_retention(broker, 3)
+    assert broker.is_empty()
+
+
+@pytest.mark.parametrize("rest", ["is running", "has failed"])
+@pytest.mark.parametrize("ending", ["continue_as_new", "restart"])
+def test_so_does_one_in_a_chain_that_has_not_completed(broker, monkeypatch, ending, rest):
+    monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 5)
+    broker.send(chain(3, group(4, call(5)), call(6)), broker.ref(2, "pages"))
+    broker.finish(5, "a page")
+    await_result(broker, 4)
+    if rest == "has failed":
+        broker.fail(6)
+
+    if ending == "restart":
+        broker.fail(2)
+    getattr(broker, ending)(2)
+    broker.free_revoked_slots()
+    broker.finish(2)
+    apply_retention(broker, 2, 3)
+    assert (broker.result(5), broker.running()) == ("a page", [1])
+
+    broker.finish(1)
+    apply_retention(broker, 1)
+    apply_retention(broker, 3)
+    assert broker.is_empty()
+
+
+@pytest.mark.parametrize("is_called", [False, True])
+def test_a_waiter_inside_the_workflow_of_a_large_result_does_not_keep_it(broker, monkeypatch, is_called):
+    monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 5)
+    broker.send(chain(3, group(4, call(5)), call(6)), broker.ref(2, "pages") if is_called else None)
+    broker.finish(5, "a page")
+    broker.send(call(7), broker.ref(6, "summary"))
+    await_result(broker, 4, waiter=7)
+    for number in (7, 6, 2, 1):
+        broker.finish(number)
+
+    apply_retention(broker, 1, 2, 3)
+
     assert broker.is_empty()
 
 

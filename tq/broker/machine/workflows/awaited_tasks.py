@@ -14,8 +14,10 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.members import membership
 from tq.broker.machine.workflows.rows import Durable
 from tq.errors import BadRequest, TaskNotFound, TqError
+from tq.messages.workflows import TASK
 from tq.model.ids import to_text
 from tq.model.task import COMPLETED, DEAD_LETTER
+from tq.workflows.results import reference_in
 
 
 def check_awaited(state: MachineState, caller: Durable, task_id: bytes) -> TqError | None:
@@ -66,8 +68,18 @@ def take_result(state: MachineState, chain: LiveTask) -> int:
         return 0
     result = state.member_results.get(record.seq) or state.archive.result(record.seq) or b""
     state.store_member_result(chain, result)
-    run = state.workflows.run_of(record.member)  # retention deletes a member with its run
-    if run is None or run is not state.workflows.run_of(membership(chain)[1]):  # or it would keep itself
-        note_copy(state, chain.seq, task_id if run is None else run.task_id, result)
+    if record.member is not None and record.member.role != TASK and reference_in(result) is not None:
+        _keep_workflow(state, record.seq, chain, result)
     finish_task(state, chain, COMPLETED)
     return len(result)
+
+
+def _keep_workflow(state: MachineState, seq: int, holder: LiveTask, result: bytes) -> None:
+    """Keep the outermost chain or group around this one, since its members are deleted with it."""
+    table = state.workflows
+    root = table.composite(table.composite(seq).root_seq)
+    above = membership(holder)[1].parent_seq
+    while above > root.seq:
+        above = table.owner(above).parent_seq
+    if above != root.seq:  # or it would keep itself
+        note_copy(state, holder.seq, root.task_id, result)

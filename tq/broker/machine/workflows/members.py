@@ -9,11 +9,12 @@ from tq.broker.machine.handlers.control import cancel_task
 from tq.broker.machine.old_data import RESTART_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import LARGE_RESULTS_VERSION
 from tq.broker.machine.workflows.owners import skip_compensations
 from tq.broker.machine.workflows.rows import IDLE, Child, Durable, Owner
 from tq.messages.workflows import TASK
 from tq.model.ids import to_text
-from tq.model.task import CANCELLED, COMPLETED, TaskSpec
+from tq.model.task import CANCELLED, TaskSpec
 
 SLICE_MEMBERS_MAX = 250
 """Members that one owner visits before the next has its turn."""
@@ -62,9 +63,9 @@ def cancel_child(state: MachineState, owner: Owner, child: Child) -> None:
 def drop_member(state: MachineState, owner: Owner, child: Child, record: EndedRecord) -> bool:
     """Delete a member that has ended. Return whether its own pass has rows left to delete.
 
-    One that a compensation has yet to read becomes a top-level task instead, which retention deletes.
+    A called chain or group that another task still needs becomes top-level instead, and retention deletes it.
     """
-    if not (record.is_owner and isinstance(owner, Durable) and _is_needed(state, owner, child)):
+    if not (isinstance(owner, Durable) and _is_needed(state, child, record)):
         delete_ended(state, child.task_id, record)
         return record.is_owner
     extras = extras_from_record(record.extras)
@@ -77,12 +78,10 @@ def drop_member(state: MachineState, owner: Owner, child: Child, record: EndedRe
     return False
 
 
-def _is_needed(state: MachineState, owner: Durable, child: Child) -> bool:
-    """Whether `stopped_calls` has sent a compensation that refers to the child and has not completed."""
-    if not (undo_id := state.workflows.step(owner.seq, child.step).undo_id):
-        return False
-    undo = state.live_tasks.get(undo_id) or state.find_ended(undo_id)
-    return undo is not None and undo.state != COMPLETED and undo.seq in state.references
+def _is_needed(state: MachineState, child: Child, record: EndedRecord) -> bool:
+    """Whether the child is a chain or group that a task depends on, or whose large result one refers to."""
+    is_workflow = record.member is not None and record.member.role != TASK
+    return is_workflow and child.task_id in state.dependency_counts and state.version >= LARGE_RESULTS_VERSION
 
 
 def with_later_expiry(spec: TaskSpec, by_ms: int) -> TaskSpec:
