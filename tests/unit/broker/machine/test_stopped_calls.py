@@ -161,6 +161,25 @@ def test_the_reason_names_such_a_child_of_an_earlier_round(broker, ending, call_
     assert broker.record(1).reason.endswith(text)
 
 
+@pytest.mark.parametrize("call_is", ["cancelled", "timed out"])
+def test_the_reason_names_a_child_whose_worker_was_lost_while_it_had_time_to_finish(broker, call_is):
+    broker.open("w2", queues=("cards",))
+    if call_is == "cancelled":
+        pay(broker, call(2, queue="cards"))
+        stop(broker)
+    else:
+        pay_within_a_second(broker, call(2, queue="cards"))
+        ask(broker)
+        broker.suspend(1)
+    assert broker.state(2) == IN_PROGRESS
+
+    broker.close("w2")
+    broker.wait(FINISH_MS)
+    broker.finish(1)
+
+    assert "finished work of the call 'pay' may not be compensated" in broker.record(1).reason
+
+
 @pytest.mark.parametrize("child_is", ["running", "completed", "received", "replayed", "waiting"])
 def test_a_new_round_undoes_the_call_that_it_leaves_open(broker, child_is):
     pay(broker, call(2, queue="idle" if child_is == "waiting" else "default"))

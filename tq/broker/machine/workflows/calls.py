@@ -98,15 +98,12 @@ def _cancel_if_overdue(state: MachineState, owner: Durable, number: int, step: S
     """A running child with a compensation first gets FINISH_MS, because only its result can be undone."""
     if not 0 < step.due_ms <= state.clock_ms:
         return step
-    if (
-        step.has_compensation
-        and state.version >= TIMEOUT_GRACE_VERSION
-        and has_lease(state, step.child_id)[0]
-    ):
-        if not step.grace_ms:
+    if step.has_compensation and state.version >= TIMEOUT_GRACE_VERSION and step.child_id in state.live_tasks:
+        if step.grace_ms:
+            on_stopped_call_interrupted(owner, number)
+        elif has_lease(state, step.child_id)[0]:
             due_ms = state.clock_ms + FINISH_MS
             later = step._replace(due_ms=due_ms, grace_ms=due_ms - step.due_ms)
             return state.workflows.write_step(owner, number, later)
-        on_stopped_call_interrupted(owner, number)
     cancel_member(state, step.child_id, f"the call {step.name!r} of task {to_text(owner.task_id)} timed out")
     return step

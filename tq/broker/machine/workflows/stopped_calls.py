@@ -1,7 +1,7 @@
 """Stops the child of a call that its task's code has cancelled, and undoes it if it completes all the same.
 
 1. A child without a compensation is cancelled, unless it has ended.
-2. A child with one gets FINISH_MS if it is running, and is cancelled otherwise. If it runs out of that time,
+2. A child with one gets FINISH_MS if it is running, and is cancelled otherwise. If it has not ended by then,
    the task's reason will name it.
 3. If such a child has completed, its compensation is sent at once. It is no member of the task and has its
    own copy of the child's result, so it outlives the task's end, next round and deletion. If that result is
@@ -115,11 +115,12 @@ def _unlist(state: MachineState, owner: Durable, number: int) -> None:
 
 def _settle(state: MachineState, owner: Durable, number: int) -> int:
     """Cancel the child, or else compensate it if it has completed. Return the work done."""
+    was_running = number in owner.stopping_calls
     _unlist(state, owner, number)
     call = state.workflows.step(owner.seq, number)
     if _has_completed(state, call):
         return 0 if call.undo_id else _undo(state, owner, number, call)
-    if call.has_compensation and call.child_id in state.live_tasks and has_lease(state, call.child_id)[0]:
+    if was_running and call.has_compensation and call.child_id in state.live_tasks:
         on_stopped_call_interrupted(owner, number)
     cancel_member(state, call.child_id, f"task {to_text(owner.task_id)} cancelled its call {call.name!r}")
     return 0
