@@ -247,3 +247,27 @@ def test_a_check_compares_only_the_kind_of_an_answer(tq_app, answer, mismatches)
 
     assert check(define(answer, "new")[0]).mismatches == mismatches
     assert tq_app.client.list_steps(handle.id) == before
+
+
+@pytest.mark.parametrize("replay", ["strict", "lenient"])
+def test_a_retried_loop_that_skips_its_finished_items_is_told_how_to_go_on(tq_app, replay):
+    app, pending = App(tq_app.address), ["ann", "bob"]
+
+    def send(user):
+        if user == "bob":
+            raise ConnectionError
+        pending.remove(user)
+
+    @app.task(name="mail", replay=replay)
+    def mail():
+        for user in list(pending):
+            current().step(f"send {user}", send, user)
+
+    tq_app.serve(app)
+    mail.send()
+    tq_app.drain()
+
+    report = check(app)
+
+    assert report.mismatches == (replay == "strict")
+    assert report.lines()[1].endswith('on purpose, use replay="lenient"') == (replay == "strict")

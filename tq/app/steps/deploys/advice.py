@@ -43,6 +43,7 @@ _WARNINGS = {
 """One for each difference that the table can warn of."""
 WARNING_EVENTS = frozenset(each.event for each in _WARNINGS.values())
 _PATCH = "declare the change with `if ctx.patched(NAME):` or ctx.renamed(OLD, to=NEW), or roll back"
+_SKIPS_ON_PURPOSE = 'if the code is unchanged and skips finished work on purpose, use replay="lenient"'
 _SAME_STEP = "to keep the saved result, write ctx.renamed({subject!r}, to={subject!r}) before it"
 _ARGUMENTS = (
     "compute what varies, such as the time or the order of a set, in the step's function; then, to keep the"
@@ -97,9 +98,14 @@ def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
     return event, _joined(difference.text, advice.format(subject=difference.subject), cause)
 
 
-def reason_of(difference: Difference, code: Code, line: str) -> str:
-    """Say why the task is parked, and what resolves that. A rollback cannot if nothing was deployed."""
+def reason_of(difference: Difference, code: Code, line: str, *, is_dry: bool) -> str:
+    """Say why the task is parked, and what resolves that. A rollback cannot if nothing was deployed.
+
+    is_dry: the run is a check, which only assumes that the code has changed.
+    """
     remedy = _REMEDIES.get(difference.kind, _ROLL_BACK).format(subject=difference.subject)
+    if is_dry and remedy == _PATCH:
+        remedy = _joined(remedy, _SKIPS_ON_PURPOSE)
     if code is not Code.SAME or difference.kind in _NOT_ABOUT_CODE:
         return _fitted(difference.text, difference.cause, remedy)
     unchanged = f"the code is unchanged, at {line}" if line else "the code is unchanged"
