@@ -17,7 +17,7 @@ PRELUDE = 'import * as tq from "tq-sdk"; import assert from "node:assert/strict"
 
 def node():
     found = shutil.which("node")
-    assert found, "these tests need Node (Debian: apt install nodejs npm)"
+    assert found, "these tests need Node 26"
     assert (PACKAGE / "dist").is_dir(), "run `make typescript` first"
     return found
 

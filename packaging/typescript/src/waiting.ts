@@ -1,18 +1,6 @@
-/** Promises that settle from outside, or give up early. */
+/** Waits that give up early. */
 
 import { startTimer } from "./durations.js";
-
-export interface Deferred<T> {
-  promise: Promise<T>;
-  resolve: (value: T) => void;
-  reject: (error: unknown) => void;
-}
-
-export function deferred<T = undefined>(): Deferred<T> {
-  const result = {} as Deferred<T>;
-  result.promise = new Promise((resolve, reject) => Object.assign(result, { resolve, reject }));
-  return result;
-}
 
 /** Wait for `promise`, unless `ms` pass, which rejects with `late()`, or `signal` aborts. It keeps the process alive. */
 export function within<T>(

@@ -6,7 +6,7 @@ import type { TaskView } from "../generated/messages.js";
 import { idFromText, idToText } from "../ids.js";
 import { escapeControls, warnOnce } from "../text.js";
 import type { Client } from "../transport/client.js";
-import { type Deferred, deferred, pause } from "../waiting.js";
+import { pause } from "../waiting.js";
 
 const RETRY_MS = 500;
 /** This often, one of the tasks is looked at in turn, to tell its caller if it is parked. */
@@ -16,7 +16,7 @@ const CHECK_REPLY_MS = 1_000;
 const NEXT_TRY = /; next try: .*/s;
 
 export class Watches {
-  readonly #waiters = new Map<string, Set<Deferred<TaskView>>>();
+  readonly #waiters = new Map<string, Set<PromiseWithResolvers<TaskView>>>();
   readonly #unsent = new Set<string>();
   #isSending = false;
   #checkTimer: NodeJS.Timeout | undefined;
@@ -30,7 +30,7 @@ export class Watches {
 
   /** Call `stop` when the task is no longer wanted. */
   watch(id: string): { ended: Promise<TaskView>; stop: () => void } {
-    const waiter = deferred<TaskView>();
+    const waiter = Promise.withResolvers<TaskView>();
     const waiters = this.#waiters.get(id) ?? new Set();
     this.#waiters.set(id, waiters.add(waiter));
     this.#subscribe([id]);
@@ -120,7 +120,7 @@ export class Watches {
     for (const waiter of this.#take(id)) waiter.reject(error);
   }
 
-  #take(id: string): Iterable<Deferred<TaskView>> {
+  #take(id: string): Iterable<PromiseWithResolvers<TaskView>> {
     const waiters = this.#waiters.get(id);
     this.#waiters.delete(id);
     return waiters ?? [];

@@ -5,7 +5,7 @@ import { createInterface } from "node:readline";
 
 import { shareClasses } from "../classes.js";
 import { BrokerUnavailable } from "../errors.js";
-import { deferred, within } from "../waiting.js";
+import { within } from "../waiting.js";
 
 const START_MS = 60_000;
 const STOP_MS = 10_000;
@@ -55,7 +55,7 @@ export class BrokerProcess {
 
   /** Return the broker's address once it is ready. */
   async start(): Promise<string> {
-    const ready = deferred<string>();
+    const ready = Promise.withResolvers<string>();
     let log: string[] = [];
     const failure = (problem: string): Error => new BrokerNotStarted([problem, ...log].join("\n"));
     for (const input of [this.#supervisor.stdout, this.#supervisor.stderr]) {

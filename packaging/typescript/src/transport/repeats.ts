@@ -2,7 +2,6 @@
 
 import { BrokerUnavailable } from "../errors.js";
 import type { Welcomed } from "../generated/messages.js";
-import { deferred } from "../waiting.js";
 import type { Connection } from "./connection.js";
 import type { Dial } from "./routes.js";
 
@@ -22,7 +21,7 @@ export async function withRepeats(first: Handshake, begin: (dial: Dial) => Hands
   const { dial } = first.connection;
   if (!dial.isRepeated) return first;
   const all = [first];
-  const deciding = deferred<Handshake>();
+  const deciding = Promise.withResolvers<Handshake>();
   const follow = (handshake: Handshake): void => {
     const onEnd = (): void => {
       if (handshake === first || handshake.connection.dial.reached) deciding.resolve(handshake);

@@ -20,7 +20,7 @@ import { fitsName, show } from "../text.js";
 import { Backoff, Client } from "../transport/client.js";
 import type { Connection } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
-import { deferred, onAbort, pause } from "../waiting.js";
+import { onAbort, pause } from "../waiting.js";
 import { Attempt, type AttemptOwner } from "./attempt.js";
 import { sourceDigest } from "./code-identity.js";
 import type { WorkOptions } from "./context.js";
@@ -61,7 +61,7 @@ export class Worker implements AttemptOwner {
   readonly #results = new Map<Attempt, SettleItem>();
   /** Settled while their handlers ran on. The broker counts them against their limits until a second settle. */
   readonly #abandoned = new Set<Attempt>();
-  readonly #done = deferred();
+  readonly #done = Promise.withResolvers<undefined>();
   readonly #closing = new AbortController();
   drainBeganMs = Infinity;
   isSignalled = false;

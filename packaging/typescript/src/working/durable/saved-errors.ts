@@ -75,7 +75,7 @@ export function toSaved(error: unknown): SavedError {
 
 /** An error of another realm, as under Jest, is no instance of `Error`. */
 export function isError(value: unknown): value is Error {
-  return value instanceof Error || types.isNativeError(value);
+  return value instanceof Error || Error.isError(value);
 }
 
 /** Name the losses of an error and its causes for a message, such as "its class Declined, response.socket". */

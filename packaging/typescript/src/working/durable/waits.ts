@@ -3,7 +3,7 @@
 import { BadRequest } from "../../errors.js";
 import { Cause, StepKind, StepState } from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
-import { deferred, onAbort, pause } from "../../waiting.js";
+import { onAbort, pause } from "../../waiting.js";
 import { markFinal, Stopped } from "../outcomes.js";
 import type { ReplayChecker } from "./checker.js";
 import { EndRun, ForHandler, type Link } from "./link.js";
@@ -50,11 +50,11 @@ export interface WaitOwner {
 class OpenWait {
   readonly withdrawal = new AbortController();
   /** Resolves once it can take no further signal. */
-  readonly released = deferred();
+  readonly released = Promise.withResolvers<undefined>();
   /** When the broker opened it, or 0 until that is known. */
   openedMs = 0;
   /** Resolves when it must ask for its outcome again without a pause. */
-  outdated = deferred();
+  outdated = Promise.withResolvers<undefined>();
 
   constructor(readonly wait: Wait) {}
 }
@@ -216,7 +216,7 @@ export class Waits {
       ).finally(() => {
         op.isBlocked = false;
       });
-      open.outdated = deferred();
+      open.outdated = Promise.withResolvers<undefined>();
       step = await sequencer.hold(this.#ask(op, {}));
     }
     return step;

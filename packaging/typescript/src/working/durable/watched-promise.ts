@@ -5,8 +5,6 @@
  * take as many microtasks as with a plain promise. Overriding `then` would add some, and so reorder branches.
  */
 
-import type { Deferred } from "../../waiting.js";
-
 interface Watcher {
   isAwaited: boolean;
 }
@@ -25,11 +23,8 @@ export class WatchedPromise extends Promise<unknown> {
     });
   }
 
-  static deferred(): Deferred<unknown> & { promise: WatchedPromise } {
-    const result = {} as Deferred<unknown>;
-    const promise = new WatchedPromise((resolve, reject) => Object.assign(result, { resolve, reject }));
-    return Object.assign(result, { promise });
-  }
+  /** The inherited method makes a promise of this class. */
+  declare static withResolvers: <T>() => PromiseWithResolvers<T> & { promise: WatchedPromise };
 
   override catch(onRejected?: ((error: unknown) => unknown) | null): Promise<unknown> {
     return derive(this, () => super.catch(onRejected));
