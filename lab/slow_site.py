@@ -28,8 +28,8 @@ def slow_site(*, flush_ms: int = 0) -> Iterator[None]:
     """Slow the processes started in the block. `flush_ms` is added to the sync of a RocksDB table."""
     with tempfile.TemporaryDirectory() as directory:
         library, relay = f"{directory}/slow_site.so", f"{directory}/slow_relay"
-        run("cc", "-O2", "-shared", "-fPIC", "-o", library, str(SOURCES / "slow_site.c"))
-        run("cc", "-O2", "-pthread", "-o", relay, str(SOURCES / "slow_relay.c"))
+        run("cc", "-std=gnu23", "-O2", "-shared", "-fPIC", "-o", library, str(SOURCES / "slow_site.c"))
+        run("cc", "-std=gnu23", "-O2", "-pthread", "-o", relay, str(SOURCES / "slow_relay.c"))
         with subprocess.Popen([relay, str(ONE_WAY_US)], stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             try:
