@@ -1,6 +1,6 @@
-"""Builds container images with buildah, without a registry. It needs root.
+"""Builds container images with buildah, without a registry. It needs root and micromamba.
 
-A Debian system from debootstrap stands in for the base image of tq's Dockerfile.
+A Debian system from debootstrap, with conda-forge's Python, stands in for the base image of tq's Dockerfile.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ from lab import debian
 from lab.builds import run
 
 DOCKERFILE = "deploy/compose/Dockerfile"
-DEBIAN_RELEASES = {"python:3.11-slim": "bookworm"}
-"""For each base image, the Debian release that has its version of Python."""
 PIP_SETTINGS = ("index-url", "extra-index-url", "trusted-host", "proxy", "timeout", "default-timeout")
 
 
@@ -45,13 +43,23 @@ class Buildah:
         self.build(checkout / DOCKERFILE, checkout, name)
 
     def _build_base(self, base: str) -> None:
-        # Python's own images also have `python` and `pip` in /usr/local.
-        packages = ("python3", "python3-venv", "ca-certificates")
-        root = debian.system(DEBIAN_RELEASES[base], packages, "python3 -m venv /usr/local")
+        (version,) = re.findall(r"^python:([\d.]+)-slim$", base)
         container = self.create("scratch")
-        self("add", container, root, "/")
+        self("add", container, debian.system("bookworm", ("ca-certificates",), ":"), "/")
+        self("add", container, _python(version), "/usr/local")
         self("config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
         self("commit", "--rm", container, base)
+
+
+def _python(version: str) -> Path:
+    """Return a directory with a Python and its pip that work in /usr/local, as in Python's own images."""
+
+    def make(directory: Path) -> None:
+        place = ("--prefix", directory / "local", "--relocate-prefix", "/usr/local", "--always-copy")
+        channel = ("--override-channels", "--channel", "conda-forge")
+        run("micromamba", "create", "--yes", *place, *channel, f"python={version}", "pip")
+
+    return debian.cached("python", version, make) / "local"
 
 
 def _pip_mounts(directory: Path) -> list[str]:

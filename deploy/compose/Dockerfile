@@ -1,5 +1,5 @@
 # tq with all its programs; the build context is the repository, filtered by its .dockerignore.
-FROM python:3.11-slim
+FROM python:3.14-slim
 COPY . /usr/src/tq
 RUN pip install --no-cache-dir --constraint /usr/src/tq/constraints.txt '/usr/src/tq[rustq,stackduck]' \
  && rm -rf /usr/src/tq \

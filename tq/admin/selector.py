@@ -88,7 +88,7 @@ def _parse(given: dict[str, Any], *, is_search: bool) -> TaskFilter:
                 f"{flag} is given twice, and a task has only one; run the command for each"
             )
         filters[name] = texts if name in _REPEATABLE else texts[0]
-    times = {
+    times: dict[str, Any] = {
         f"{name}_ms": _time_ms(name, filters.pop(name)) for name in ("since", "until") if name in filters
     }
     with values.usage_errors():

@@ -102,7 +102,7 @@ def with_filter(request: _Request, wanted: TaskFilter) -> _Request:
     """Put a filter into a request. It uses `where` only for what a broker without it would get wrong."""
     fields: dict[str, Any] = request._asdict()  # type: ignore[attr-defined]
     rest = wanted.given
-    ignored = _IGNORED_WITH_IDS if fields.get("task_ids") else ()
+    ignored: tuple[str, ...] = _IGNORED_WITH_IDS if fields.get("task_ids") else ()
     if wanted.fingerprint and wanted.state not in (0, DEAD_LETTER):
         ignored = (*ignored, "fingerprint")
     for name in [name for name in rest if name in fields and name not in ignored]:

@@ -26,11 +26,11 @@ TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "coverag
 WITHOUT_DEPLOYS = ("-k", "not deployed_mutants")
 """Those cases take a third of the time, and the other generated programs read the same frames."""
 OTHER_PYTHONS = [
-    pytest.param(python, marks=() if python == PYTHONS[-1] else pytest.mark.long("pythons"))
+    pytest.param(python, marks=() if python in (PYTHONS[0], PYTHONS[-1]) else pytest.mark.long("pythons"))
     for python in PYTHONS
     if python != THIS_PYTHON
 ]
-"""Other areas run the same tests on this one. `make test-pythons` adds only the newest."""
+"""Other areas run the same tests on this one. `make test-pythons` adds only the oldest and the newest."""
 
 
 def test_the_tested_versions_are_the_declared_ones():

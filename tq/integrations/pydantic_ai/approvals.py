@@ -104,19 +104,19 @@ class SignalWaiter(ExternalEventWaiter):
             return answer
         while True:
             try:
-                answer = await ctx.await_signal(signal, timeout)
+                sent: JsonValue = await ctx.await_signal(signal, timeout)
             except TimeoutError:
                 problem = f"no answer to {name!r} arrived within {timeout}"
                 raise tq.if_uncaught(ExternalEventError(problem), tq.Fatal(problem)) from None
             try:
-                _check(signal, answer)
+                _check(signal, sent)
             except tq.BadRequest:  # it was not sent with `resolve`; the error would show its contents
                 text = (
                     f"the signal {signal} does not decide exactly the open calls, so the agent keeps waiting"
                 )
                 ctx.logger.warning("answer_rejected", text)
             else:
-                return answer
+                return sent
 
 
 async def _ask(ask: Callable[[str], Awaitable[JsonValue]], token: str) -> Any:

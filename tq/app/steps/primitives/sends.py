@@ -185,15 +185,14 @@ def _check_signal_name(signal: object) -> None:
 
 async def _submit(op: Operation, flow: Workflow[Any], root: Node, running: Delivery | None) -> str:
     """A single task is no workflow, so it may be unique or debounced, and the id may be another task's."""
-    task_id: str
-    if isinstance(root, Call):
-        existing: list[Existing] = []
-        (task_id,) = await _request(op, "submit_tasks", [root.task], duplicates=existing)
-        for holder in existing:
-            check_holder(root.task, holder, next(calls_of(flow))[0], running)
-    else:
-        task_id = await _request(op, "submit_workflow", root)
-    return task_id
+    if not isinstance(root, Call):
+        root_id: str = await _request(op, "submit_workflow", root)
+        return root_id
+    existing: list[Existing] = []
+    task_ids: list[str] = await _request(op, "submit_tasks", [root.task], duplicates=existing)
+    for holder in existing:
+        check_holder(root.task, holder, next(calls_of(flow))[0], running)
+    return task_ids[0]
 
 
 def _request(op: Operation, method: str, *args: object, **options: object) -> Awaitable[Any]:

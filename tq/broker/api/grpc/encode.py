@@ -122,7 +122,8 @@ def stats(reply: Stats) -> pb.Stats:
     depths = {tier: fields.pop(f"depth_{tier}") for tier in ("high", "normal", "low")}
     fields["queues"] = [_queue(each) for each in reply.queues]
     if (task := reply.longest_running) is not None:
-        fields["longest_running"] = pb.RunningTask(**task._asdict() | {"task_id": to_text(task.task_id)})
+        running: dict[str, Any] = task._asdict() | {"task_id": to_text(task.task_id)}
+        fields["longest_running"] = pb.RunningTask(**running)
     return pb.Stats(**fields, queue_depth_by_priority=pb.PriorityDepths(**depths))
 
 

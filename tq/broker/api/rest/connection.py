@@ -129,7 +129,7 @@ class HttpConnection(HttpToolsProtocol):
             self.flow.resume_reading()
             self._parse()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if self._is_rejected:
             return
         if self.refusal is not None and not self._is_last_request:

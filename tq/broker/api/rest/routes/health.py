@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -78,7 +78,7 @@ async def _health_for(dispatcher: RestDispatcher, request: Request) -> Health:
 
 
 def _add_metrics(root: Router, render: RenderMetrics) -> None:
-    spec = route_spec(GetStats) | {"response_class": Response}
+    spec: dict[str, Any] = route_spec(GetStats) | {"response_class": Response}
     spec["responses"][200] = {
         "description": "Prometheus' text format",
         "content": {"text/plain": {"schema": {"type": "string"}}},
