@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import grpc
@@ -278,7 +279,7 @@ class Call:
     def _run(self, serve: Callable[..., Awaitable[None]], *arguments: object) -> None:
         self._task = asyncio.get_running_loop().create_task(self._guard(serve, arguments))
         # A task that is cancelled before it starts never runs its own cleanup.
-        self._task.add_done_callback(lambda _: self._on_handler_done())
+        self._task.add_done_callback(self._on_handler_done)
 
     async def _guard(self, serve: Callable[..., Awaitable[None]], arguments: tuple[object, ...]) -> None:
         try:
@@ -293,9 +294,13 @@ class Call:
 
     # ------------------------------------------------------------ its end
 
-    def _on_handler_done(self) -> None:
+    def _on_handler_done(self, task: asyncio.Task[None]) -> None:
         """Reset the call if its handler exited without a status."""
-        self._task = None  # a cancelled task keeps its frames, which form a cycle with this call
+        self._task = None
+        # Until it is asked for its error, a cancelled task keeps its frames. Those refer to this call and,
+        # in Python 3.14's `asyncio.wait`, to the task.
+        with suppress(asyncio.CancelledError):
+            task.exception()
         if not self._is_ended:
             self._is_ended = self._is_sent = True
             self.reset()
