@@ -1,11 +1,14 @@
 """A call can wait for a task outside its run, and a failure keeps its exception."""
 
+from itertools import pairwise
+
 import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, command_of, group, parts
+from tq.broker.engine.queries.runs import find_run_id
 from tq.broker.machine.commands import DeleteTasks, RetryTask, WaitForStep
-from tq.broker.machine.workflows import passes
+from tq.broker.machine.workflows import passes, rows
 from tq.broker.tables import KV_TABLE
 from tq.errors import BadRequest, TaskNotFound
 from tq.messages.workflows import CALL, DONE, FAILED, WAITING
@@ -146,6 +149,26 @@ def test_so_does_one_in_a_chain_that_has_not_completed(broker, monkeypatch, endi
     apply_retention(broker, 1)
     apply_retention(broker, 3)
     assert broker.is_empty()
+
+
+@pytest.mark.parametrize("levels", [1, 6])
+def test_a_kept_workflow_is_a_run_of_its_own(broker, monkeypatch, levels):
+    def run_of(number):
+        return find_run_id(broker.machine.state.workflows.stored, broker.record(number).member)
+
+    monkeypatch.setattr(passes, "PASSED_RESULT_BYTES_MAX", 5)
+    monkeypatch.setattr(rows, "ANCESTORS_MAX", 4)
+    callers = [2, *range(100, 100 + levels)]
+    for caller, child in pairwise(callers):
+        broker.send(call(child), broker.ref(caller, "deeper"))
+    broker.send(chain(3, group(4, call(5))), broker.ref(callers[-1], "pages"))
+    broker.finish(5, "a page")
+    await_result(broker, 4)
+    assert run_of(5) == task_id(2)
+
+    broker.continue_as_new(callers[-1])
+
+    assert (run_of(5), run_of(3)) == (task_id(3), None)
 
 
 @pytest.mark.parametrize("is_called", [False, True])
