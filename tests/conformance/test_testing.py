@@ -55,7 +55,7 @@ def test_nothing_outlives_a_test_that_dies(number, target, variables, temporary,
 
 @pytest.mark.parametrize(
     ("script", "text"),
-    [(None, "Run `pipx install .` in a checkout of tq"), ("echo no disk >&2; exit 74", "its start\nno disk")],
+    [(None, "Run `uv tool install --python 3.14 .`"), ("echo no disk >&2; exit 74", "its start\nno disk")],
 )
 def test_a_broker_that_does_not_start_rejects_with_the_cause(script, text, variables, temporary, tmp_path):
     if script:

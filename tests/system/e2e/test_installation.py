@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from lab.processes import program
-from tests.support.environments import uv
+from tests.support.environments import find_python, uv
 from tests.support.paths import ROOT
 from tests.system.e2e.newcomer import blocks_of
 
 WITH_UV = blocks_of("README.md")[1].text
-(WITH_PIP,) = re.findall(r"`(python3 -m venv .*?)`", (ROOT / "README.md").read_text())
-DEPENDENCIES = "python3 -m venv --without-pip .venv && uv pip install --python .venv -r pyproject.toml"
+(WITH_PIP,) = re.findall(r"`(python3.14 -m venv .*?)`", (ROOT / "README.md").read_text())
+DEPENDENCIES = "python3.14 -m venv --without-pip .venv && uv pip install --python .venv -r pyproject.toml"
 """pip would take a minute to unpack them. It still checks them, and builds and installs tq."""
 INSTALL_SECONDS_MAX = 900
 INSTALLED = ("tq", "pyproject.toml", "README.md", "LICENSE")
@@ -26,9 +26,10 @@ INSTALLED = ("tq", "pyproject.toml", "README.md", "LICENSE")
 
 @pytest.fixture
 def with_uv(tmp_path_factory):
-    """The environment of a user who has uv on PATH."""
+    """The environment of a user who has uv and Python 3.14 on PATH."""
     directory = tmp_path_factory.mktemp("bin")
     (directory / "uv").symlink_to(program("uv"))
+    (directory / "python3.14").symlink_to(Path(find_python("3.14")).resolve())
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "VIRTUAL_ENV"))}
     path = f"{directory}{os.pathsep}{os.environ['PATH']}"
     return kept | {"PATH": path, "UV_SYSTEM_CERTS": "1", "UV_PYTHON_DOWNLOADS": "never"}

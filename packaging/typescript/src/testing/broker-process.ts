@@ -12,7 +12,8 @@ const STOP_MS = 10_000;
 const LOG_LINES_MAX = 20;
 const NOT_FOUND = 127;
 const INSTALL =
-  "tq-broker is not on PATH. Run `pipx install .` in a checkout of tq, or activate an environment that has it; " +
+  "tq-broker is not on PATH. Run `uv tool install --python 3.14 .` in a checkout of tq, " +
+  "or activate an environment that has it; " +
   "tq is not on PyPI (see docs/installation.md)";
 /** They may describe a real deployment, the application's Python or the test runner. */
 const FOREIGN_VARIABLE = /^(TQ_|PYTHONPATH$|PYTHONHOME$|NODE_OPTIONS$)/;
