@@ -259,10 +259,15 @@ def test_the_exceptions_own_attributes_win_except_those_that_identify_the_failur
     assert (type(copy), copy.status) == (TaskFailed, "dead_letter")
 
 
+def http_error():
+    with urllib.error.HTTPError("u", 503, "busy", {}, None) as error:  # it warns unless it is closed
+        return error
+
+
 def test_errors_of_the_standard_library_keep_their_fields():
     assert rebuilt(FileNotFoundError(2, "missing", "a.txt")).filename == "a.txt"
     assert rebuilt(UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad")).reason == "bad"
-    assert rebuilt(urllib.error.HTTPError("u", 503, "busy", {}, None)).code == 503
+    assert rebuilt(http_error()).code == 503
 
 
 class Delegating(Exception):
@@ -275,7 +280,7 @@ class Delegating(Exception):
         return self.fields[name] if name in self.fields else getattr(vars(self)["file"], name)
 
 
-@pytest.mark.parametrize("make", [Delegating, lambda: urllib.error.HTTPError("u", 503, "busy", {}, None)])
+@pytest.mark.parametrize("make", [Delegating, http_error])
 def test_an_exception_that_has_lost_its_delegate_can_be_printed_and_inspected(make):
     failure, wrapper = rebuilt(make()), Refused()
     wrapper.__cause__ = make()

@@ -188,7 +188,7 @@ def _members(model: type) -> Iterator[tuple[str, Any]]:
     members = {}
     for base in reversed(model.__mro__):
         if base.__module__.startswith("tq."):
-            members |= dict.fromkeys(vars(base).get("__annotations__", ())) | dict(vars(base))
+            members |= dict.fromkeys(inspect.get_annotations(base)) | dict(vars(base))
             if inspect.isfunction(constructor := vars(base).get("__init__")):
                 stored = (op.argval for op in dis.get_instructions(constructor) if op.opname == "STORE_ATTR")
                 members = dict.fromkeys(stored) | members

@@ -16,8 +16,9 @@ from opentelemetry import baggage, propagate, trace
 from opentelemetry.context import attach, detach
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.id_generator import IdGenerator
 from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusCode, TraceFlags
 
 from lab.processes import broker_address
@@ -301,18 +302,18 @@ def test_escaping_exception_leaves_no_message_in_the_span(spans: InMemorySpanExp
     assert SECRET not in only(spans).to_json()
 
 
-class _Broken(SimpleSpanProcessor):
-    def on_start(self, span: object, parent_context: object = None) -> None:
+class _Broken(IdGenerator):
+    """The SDK catches the errors of a span processor, but not these."""
+
+    def generate_trace_id(self) -> int:
+        return 1
+
+    def generate_span_id(self) -> int:
         raise RuntimeError("a tracer that fails")
 
 
 async def test_a_tracer_that_fails_costs_no_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Nowhere(SpanExporter):
-        pass
-
-    provider = TracerProvider()
-    provider.add_span_processor(_Broken(Nowhere()))
-    monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", TracerProvider(id_generator=_Broken()))
 
     app = App()
 

@@ -9,9 +9,10 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django_tasks import task_backends
-from django_tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
+from django_tasks.exceptions import TaskResultDoesNotExist
 
 from tq import App, Cause, Fatal, TaskFailed
+from tq.integrations.django.tasks_api import loaded
 
 pytestmark = pytest.mark.usefixtures("without_outbox")
 
@@ -92,7 +93,8 @@ def test_a_result_names_the_backend_that_enqueued_it(store, tq_app):
 
 
 def test_a_missing_result_and_that_of_another_task_are_refused(store, tq_app):
-    with pytest.raises(TaskResultMismatch):
+    # The task raises this one, and is of Django's own class from Django 6.
+    with pytest.raises(tuple(loaded("exceptions", "TaskResultMismatch"))):
         store.fail.get_result(store.echo.enqueue().id)
     with pytest.raises(TaskResultDoesNotExist, match="123"):
         asyncio.run(task_backends["default"].aget_result(123))
