@@ -127,6 +127,7 @@ async def test_a_worker_knows_whether_the_broker_parks_the_task(tq_broker, effec
             await async_wait_until(lambda: has_status("blocked", "dead_letter"))
     info = await handle.ainfo()
     await app.aclose()
+    app.close()
 
     (line,) = [each for each in log.lines("task_failed") if each["component"] == "worker"]
     assert (info.is_parked, "it is parked" in line["message"]) == (is_parked, is_parked)
