@@ -10,16 +10,22 @@ from lab.processes import Process, start_broker
 from lab.servers import PostgresServer, RedisServer, Server, probe
 
 VERSION = "0.1.3"
+RUST_VERSION = "1.96"
+"""StackDuck locks sqlx 0.7, which Rust 1.100 rejects."""
 _HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 
 def install_stackduck() -> Path:
-    """Return the path of a release build, compiling it on first use. Needs cargo and protoc."""
+    """Return the path of a release build, compiling it on first use. Needs micromamba and protoc."""
     root = cache_directory() / f"stackduck-{VERSION}"
     program = root / "bin" / "stackduck"
     if not program.exists():
+        rust = cache_directory() / f"rust-{RUST_VERSION}"
+        channel = ("--override-channels", "--channel", "conda-forge")
+        run("micromamba", "create", "--yes", "--prefix", rust, *channel, f"rust={RUST_VERSION}")
+        install = ("cargo", "install", "stackduck", "--version", VERSION, "--locked")
         directories = ("--root", root, "--target-dir", cache_directory() / "cargo")
-        run("cargo", "install", "stackduck", "--version", VERSION, "--locked", *directories)
+        run("micromamba", "run", "--prefix", rust, *install, *directories)
     return program
 
 
