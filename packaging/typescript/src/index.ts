@@ -54,3 +54,7 @@ export type {
 export type { Logger } from "./working/log.js";
 export type { Message, MessageOf, SignalSchemas } from "./working/message.js";
 export { Fatal, RetryLater, Snooze, Stopped } from "./working/outcomes.js";
+
+// npm only warns of `engines`, and an older Node would fail later, perhaps in the middle of a task.
+if (Number.parseInt(process.versions.node) < 26)
+  throw new Error(`tq-sdk needs Node 26 or newer, but this is Node ${process.versions.node}; upgrade Node`);
