@@ -1,7 +1,7 @@
 """The versions of this release."""
 
-VERSION = "0.10.0"
-CLUSTER_VERSION = 8
+VERSION = "0.11.0"
+CLUSTER_VERSION = 9
 """The newest rules of the state machine. It is also the newest format of a data directory or a backup."""
 FLOOR_VERSION = 7
 """The lowest cluster version at which a broker serves. It is that of the oldest release that can roll."""

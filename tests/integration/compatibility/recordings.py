@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.support.release import RELEASES
 
 Description = Mapping[str, set[str]]
-RECORDED = [*RELEASES, "0.10.0"]
+RECORDED = [*RELEASES]
 
 
 def directory_of(release: str) -> Path:
