@@ -8,8 +8,6 @@ The second table is for a task that never continues. Each ask comes once the tas
 task replays all its steps for it.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

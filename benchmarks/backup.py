@@ -3,8 +3,6 @@
 SeaweedFS runs on the same cores, so the cost includes its share. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

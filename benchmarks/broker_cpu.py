@@ -1,7 +1,5 @@
 """The broker's CPU use at a steady rate of separate tasks, each submitted, leased and settled."""
 
-from __future__ import annotations
-
 from benchmarks.harness import Row, Target
 from benchmarks.unbatched import CONNECTIONS, median_load, serving, steady_load
 

@@ -1,7 +1,5 @@
 """The Celery application of the Celery benchmarks. Its workers find their broker in BENCH_CELERY_URL."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -5,8 +5,6 @@
 It fails unless every chord returns its members' results and every body was submitted exactly once.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -6,8 +6,6 @@ Each trial starts a server, sends no-op tasks with `delay()`, then starts a work
 The drain rate runs from the first result to the last, so it leaves out the worker's start.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

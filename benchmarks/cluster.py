@@ -1,7 +1,5 @@
 """Throughput, latency and memory of a healthy three-node cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

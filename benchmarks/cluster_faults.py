@@ -1,7 +1,5 @@
 """Write downtime and latency of a three-node cluster during faults."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

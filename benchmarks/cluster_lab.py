@@ -1,7 +1,5 @@
 """A local three-node cluster for benchmarks, following the method in `harness`."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Time unary gRPC calls with h2load, to separate the broker's latency from the Python client's."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -5,8 +5,6 @@ whole process per operation, and the longest iteration of the event loop. Exits 
 signals cost more than twice as much as the first.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

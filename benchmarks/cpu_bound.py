@@ -8,8 +8,6 @@ broker, the worker and all its descendants. A wake-up is a voluntary context swi
 until the end of the measurement.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

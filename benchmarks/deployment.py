@@ -1,7 +1,5 @@
 """One broker or three behind one interface, with or without TLS and API keys."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess

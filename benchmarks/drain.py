@@ -1,7 +1,5 @@
 """No-op drain throughput with one worker process, and with the best number of them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -3,8 +3,6 @@
 These costs exceed most of a broker's own work. `python -m benchmarks.floor FILE` runs the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

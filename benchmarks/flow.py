@@ -4,8 +4,6 @@ Each case has its own broker and worker. All are filled first, then drained in t
 paused, so that a change in the machine's speed affects every case alike.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

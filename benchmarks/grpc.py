@@ -1,7 +1,5 @@
 """gRPC unary submits, the worker stream and StackDuck's calls, using grpcio and h2load."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

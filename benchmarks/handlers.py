@@ -1,7 +1,5 @@
 """Handlers for benchmarks: `tq-worker benchmarks.handlers:app`."""
 
-from __future__ import annotations
-
 import struct
 import time
 

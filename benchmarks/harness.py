@@ -4,8 +4,6 @@ Method: broker, client and workers are separate processes that share one machine
 client's cost. Durability is strict, with data on the repository's disk. Each row states what it excludes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Kills and restarts the leader and the workers of a cluster, for the fault campaigns."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import cycle

@@ -4,8 +4,6 @@ Each round starts a broker and a worker. It times the workflow from its send to 
 growth of the broker's peak resident memory. The results are random, so the store cannot compress them.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -3,8 +3,6 @@
 The rates are too high to hold a task, so the figures show the cost of keeping them.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 

@@ -3,8 +3,6 @@
 The senders of both versions use one cluster at the same time, so they meet the same elections.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

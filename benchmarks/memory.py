@@ -1,7 +1,5 @@
 """Memory used by waiting tasks, and restart time with a million of them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

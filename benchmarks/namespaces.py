@@ -5,8 +5,6 @@ with 256 requests in flight, and then one worker drains them. For the cost to `d
 compare with an earlier commit by `benchmarks.release`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

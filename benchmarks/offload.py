@@ -5,8 +5,6 @@ the broker is idle again, so it includes the store's background work. The object
 broker never reaches the object store, so its kind does not matter.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Formats figures for the manual, and replaces the generated part of a page."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Sequence

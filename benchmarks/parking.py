@@ -7,8 +7,6 @@ iteration of the event loop, which applies a whole log entry, or of one job on t
 moves only between phases. Exits with 1 if a stall reaches 100 ms.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -6,8 +6,6 @@ Run it on an idle machine. It takes about 14 minutes on two cores. Each section 
 as soon as it is measured, so after a failure you can name the sections that remain.
 """
 
-from __future__ import annotations
-
 import argparse
 import platform
 import sys

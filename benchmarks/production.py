@@ -4,8 +4,6 @@ It has TLS, an API key with a rate limit, queue limits, and a named namespace wi
 concurrency limit and a rate limit with keys. No limit is reached.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

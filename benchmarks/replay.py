@@ -4,8 +4,6 @@ A task with about 800 saved steps gets a message after it has left its slot, so 
 figure is the CPU time of that whole run, including reading the steps, divided by their number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

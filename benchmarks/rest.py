@@ -1,7 +1,5 @@
 """REST submit throughput, with one task and with 1,000 tasks per request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -4,8 +4,6 @@ The store is SeaweedFS on the same cores, behind a proxy that adds 40 ms to each
 target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

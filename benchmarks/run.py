@@ -1,7 +1,5 @@
 """Run benchmarks and print a Markdown table. Exits 1 if a required target is missed."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -5,8 +5,6 @@ updates the job's Redis record before and after it runs. `python -m benchmarks.r
 TOTAL` runs a worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import resource

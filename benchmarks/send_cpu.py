@@ -3,8 +3,6 @@
 The cases alternate against one real broker, so that other load on the machine affects them equally.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

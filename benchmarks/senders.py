@@ -4,8 +4,6 @@ A default worker runs the tasks meanwhile, because their leases and results shar
 has an empty `def` function for every kind of sender, so that only the sending side differs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Mapping

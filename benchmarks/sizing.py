@@ -1,7 +1,5 @@
 """Memory and disk per task, and the disk space left after a purge. Payloads are incompressible."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

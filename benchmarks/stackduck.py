@@ -4,8 +4,6 @@ PostgreSQL is the source of truth and syncs each commit. Redis uses `appendfsync
 rebuilt from PostgreSQL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -6,8 +6,6 @@ priority 3, the only one that StackDuck delivers without a delay. Clients share 
 gives CPU time per job.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

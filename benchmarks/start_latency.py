@@ -1,7 +1,5 @@
 """Latency from submit to handler start, at a steady rate with free worker slots."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

@@ -1,7 +1,5 @@
 """Submit in batches of 1,000, and one task per request with 256 requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Submit one by one over one connection, each acknowledged before the next leaves, with a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

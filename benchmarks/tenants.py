@@ -5,8 +5,6 @@ compared with that tenant's median just before. The heavy tenant has a tenth of 
 serves them. Counting and cancelling are also timed with a tenth of `--tasks`. Exits with 1 on a miss.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import struct

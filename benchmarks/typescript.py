@@ -7,8 +7,6 @@ server has every result. Concurrent sends keep 256 in flight. CPU time is that o
 With `--release`, the other side is the last release's SDK on this tree's broker.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -3,8 +3,6 @@
 The tasks are `def` functions on a worker with default settings, unless a function says otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

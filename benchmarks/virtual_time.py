@@ -3,8 +3,6 @@
 Each round runs this module's tests under pytest, which provides the fixture.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import defaultdict

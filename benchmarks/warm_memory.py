@@ -1,7 +1,5 @@
 """Measure a worker's memory with warm runs, and after they have ended. The worker loads this module too."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """Submit tasks concurrently with the async client. Needs a broker and a worker; see client_basics.py."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -5,8 +5,6 @@ tq-worker --concurrency auto &
 python examples/client_basics.py
 """
 
-from __future__ import annotations
-
 import sys
 
 from tq import Client, OutcomeUnknown, Priority, Task, TaskFailed

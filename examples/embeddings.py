@@ -9,8 +9,6 @@ The model is sentence-transformers/all-MiniLM-L6-v2 in Xenova's ONNX conversion,
 License 2.0. The worker downloads it from Hugging Face at first use (90 MB).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator

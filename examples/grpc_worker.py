@@ -3,8 +3,6 @@
 It serves the task types `upper` and `sum`, and reconnects after a broker restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

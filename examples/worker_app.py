@@ -5,8 +5,6 @@ tq-worker examples.worker_app:app --concurrency auto &
 python -m examples.worker_app
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A private Azure Blob Storage emulator for tests: Azurite, which `make azurite` installs."""
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
@@ -74,5 +72,5 @@ class AzureServer(Server):
             with closing(HTTPConnection(LOOPBACK, self.port, timeout=REQUEST_SECONDS_MAX)) as connection:
                 connection.request("PUT", f"{path}?restype=container", headers=headers)
                 return connection.getresponse().status in (201, 409)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False

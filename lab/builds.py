@@ -3,8 +3,6 @@
 Outputs go to build/interop, or to the directory in INTEROP_CACHE, and are reused by later runs.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

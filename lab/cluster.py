@@ -1,7 +1,5 @@
 """Start, kill, pause and query a cluster's brokers, and track leadership from their logs."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A Debian system from debootstrap, with conda-forge's Python, stands in for the base image of tq's Dockerfile.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

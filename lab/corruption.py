@@ -1,7 +1,5 @@
 """Locates and changes the data in a file, for tests of corruption."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

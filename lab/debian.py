@@ -3,8 +3,6 @@
 They are kept in the cache of `lab.builds`, under names that cover their inputs. Making them needs root.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil

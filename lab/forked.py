@@ -4,8 +4,6 @@ Each is a real process, with its own group, log, sockets and files. But it share
 not the caller's child, and skips Python's finalization. Start the command itself to test any of those.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import multiprocessing
 import os

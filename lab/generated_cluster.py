@@ -3,8 +3,6 @@
 Only the paths and the ports change, so the nodes have the TLS, keys and timeouts that users get.
 """
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Node addresses and the interface of a test network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 

@@ -4,8 +4,6 @@ Routing rules drop packets at the receiver, which exercises TCP's timeouts and r
 lives in namespaces owned by this process (`enter`) and disappears when it exits.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Collection, Iterator, Sequence

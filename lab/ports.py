@@ -3,8 +3,6 @@
 A port that is looked up and released can be taken by a parallel test before the server binds it.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 

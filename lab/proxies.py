@@ -1,7 +1,5 @@
 """Private HAProxy and nginx servers that run the files in deploy/proxies, and a cluster behind them."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

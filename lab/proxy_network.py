@@ -7,8 +7,6 @@ blocked, delayed or reset separately. It cannot drop packets, so TCP's own timeo
 The proxies run in their own thread, so that a busy test does not look like a slow network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Collection, Coroutine, Sequence
@@ -97,7 +95,7 @@ class ProxyNetwork:
             self._serving.add(task)
             try:
                 await serve(reader, writer)
-            except (OSError, ProtocolError, TimeoutError, asyncio.IncompleteReadError, RuntimeError):
+            except OSError, ProtocolError, TimeoutError, asyncio.IncompleteReadError, RuntimeError:
                 pass  # closed (RuntimeError in uvloop), reset by a fault, or an unknown peer
             finally:
                 self._serving.discard(task)

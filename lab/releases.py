@@ -1,7 +1,5 @@
 """Lets this tree's benchmarks and test programs run on the package of an earlier release."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 MOVED = {

@@ -1,7 +1,5 @@
 """A private Restate server for benchmarks. `make restate` installs it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import ExitStack, closing

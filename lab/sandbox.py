@@ -4,8 +4,6 @@ It has its own network, mounts, process ids and cgroups. The network has no rout
 when the sandbox is closed, or when the process that opened it dies.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A private S3 server for tests: SeaweedFS, which `make seaweedfs` installs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
@@ -99,5 +97,5 @@ def _status(method: str, port: int, path: str, body: bytes | None = None) -> int
         with closing(HTTPConnection(LOOPBACK, port, timeout=REQUEST_SECONDS_MAX)) as connection:
             connection.request(method, path, body)
             return connection.getresponse().status
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None

@@ -4,8 +4,6 @@ Each has its own directory and ports, so any number can run at once, also as roo
 the same port and data.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Run the system commands that create namespaces and disks."""
 
-from __future__ import annotations
-
 import subprocess
 
 SECONDS_MAX = 60.0

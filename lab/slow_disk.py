@@ -1,7 +1,5 @@
 """Run a command with slower fsyncs. Needs strace, which `make tracers` installs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """TCP proxies to local servers that limit bandwidth or add latency."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors

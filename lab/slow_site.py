@@ -3,8 +3,6 @@
 Unlike `slow_disk` and `slow_proxy`, it is cheap for large values. Its syncs make nothing durable.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """A small real file system, in a mount namespace that ends with it."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

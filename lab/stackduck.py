@@ -1,7 +1,5 @@
 """The StackDuck server, built from its published crate, and a tq broker on the same stores."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A private Temporal development server for benchmarks. `make temporal` installs it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

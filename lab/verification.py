@@ -1,7 +1,5 @@
 """Checks that every fault campaign runs at its end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import TypeAlias

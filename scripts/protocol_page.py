@@ -7,8 +7,6 @@ The prose and the `meaning` column are written by hand, and kept. To add a messa
 "### `Ping`", or for a reply or nested row a label, such as "`Member`:". Put the table's header below it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -6,8 +6,6 @@
 The output depends on the version of grpcio-tools, which constraints.txt pins.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -7,8 +7,6 @@ Signatures and docstrings are read from the source text, and no private module i
 depends neither on the Python version nor on which module defines a name.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import html

@@ -4,8 +4,6 @@
 translated here. A link to a file that is not on the site, such as a module, becomes plain text.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ An unused rule is an error. The connection and wait modules differ too much to g
 versions are written by hand with the same interface.
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import re

@@ -1,7 +1,5 @@
 """Reliable cancellation of asyncio tasks that call third-party libraries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

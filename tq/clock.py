@@ -1,7 +1,5 @@
 """Injectable clocks. Timestamps are integer milliseconds UTC; durations use the monotonic clock."""
 
-from __future__ import annotations
-
 import threading
 import time
 from functools import partial

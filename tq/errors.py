@@ -4,8 +4,6 @@ Each class has a stable `code`, which is the same in every API, and an `outcome`
 request took effect. The first line of a class's docstring is its default message.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -1,7 +1,5 @@
 """Lets a handler catch the panic of a Rust library, such as obstore or rocksdict, with its other failures."""
 
-from __future__ import annotations
-
 import sys
 from typing import cast
 

@@ -4,8 +4,6 @@ One broker, one worker and a PostgreSQL that syncs every commit serve both sides
 paused queue, then times it from the resume until the broker has every result, and counts the rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Both handlers commit each call on a pooled connection: `tq-worker benchmarks.batches.tasks:app`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The release and this tree take turns, each with its own brokers, worker and clients.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The worker's App, which appends the id of each task that it starts to the file in STARTS_FILE."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

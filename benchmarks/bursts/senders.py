@@ -4,8 +4,6 @@ Each client has its own connection and default settings, and makes all its sends
 random, so the broker cannot compress them. TQ_API_KEY and TQ_TLS_CA apply, as they do to `senders.mjs`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 A worker runs the tasks. Another client makes a small send every 50 ms until the burst has ended.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

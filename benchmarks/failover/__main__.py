@@ -1,7 +1,5 @@
 """Compare the pauses of senders and workers with those of 0.8.0. Exits with 1 if a target is missed."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ fleet is back when each client has learned that.
 Exits with 1 if an election of this tree beside the fleet needed more than one term.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -7,8 +7,6 @@ A node of 0.8.0 delays only a call that arrives in the last milliseconds before 
 clients therefore join the others for the restarts, and their longest call counts as a pause.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager

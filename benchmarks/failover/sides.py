@@ -1,7 +1,5 @@
 """Measures the release and this tree in turns. Each turn has new namespaces, brokers and clients."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 It imports only `tq`, so that it runs on any release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

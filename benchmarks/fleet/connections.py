@@ -4,8 +4,6 @@ The frames are those of docs/reference/protocol.md. A refused request or a lost 
 measurement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from abc import ABC, abstractmethod

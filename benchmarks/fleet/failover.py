@@ -5,8 +5,6 @@ then enter the next leader's listen queue in a random order, and each sender sub
 sides take turns, each time with a new cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import socket

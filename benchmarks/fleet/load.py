@@ -1,7 +1,5 @@
 """Connects a fleet to a leader, and measures the leader's CPU time per task and the rate of completions."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Decides when the fleet's senders may send."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -8,8 +8,6 @@ On two cores, the handshakes take about 5 s. To measure what the failover's grac
 TQ_RAFT_FAILOVER_GRACE_SECONDS=0.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import signal

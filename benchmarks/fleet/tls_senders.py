@@ -1,7 +1,5 @@
 """One process of `tls_failover`: it connects COUNT clients to ADDRESSES, and they all send after SIGUSR1."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -10,8 +10,6 @@ of the event loop or job of the disk thread. The garbage collector is off, since
 Neither the stall nor the CPU per item may more than double, and no stall may last a heartbeat interval.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -4,8 +4,6 @@ A case prepares a trial, which is then measured. It runs several times against o
 the state about as large as it found it.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeAlias

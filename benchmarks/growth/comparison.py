@@ -1,7 +1,5 @@
 """Runs every case against states of two sizes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A dimension's name begins the names of its cases, so that a pattern such as `^readers` fills no other state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

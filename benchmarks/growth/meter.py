@@ -1,7 +1,5 @@
 """Measures the work of each iteration of the event loop and of each job on the disk thread."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import sys

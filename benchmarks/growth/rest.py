@@ -1,7 +1,5 @@
 """The REST application on a benchmark's broker, called without a socket."""
 
-from __future__ import annotations
-
 import asyncio
 
 from starlette.types import ASGIApp, Message

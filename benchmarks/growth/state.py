@@ -1,7 +1,5 @@
 """A broker's engine on a real store, filled to a given size."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The sides take turns, and a figure is the median of the rounds. All cases but `c
 a disk of 125 MB/s and round trips of 1.5 ms. `make peers` installs the peers.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The cases. Each takes a system and a number of nodes, and returns its figures by title."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Dramatiq on Redis, which stores each result there too."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 

@@ -3,8 +3,6 @@
 A result is a message in a second queue. A task is acknowledged once its result is confirmed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """`sender FUNCTION SYSTEM NUMBER...` runs a function against LARGE_ADDRESS, and prints its figure."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """tq's App, which stores each result."""
 
-from __future__ import annotations
-
 import os
 
 from benchmarks.large import workload

@@ -4,8 +4,6 @@ Each way gets a new broker on the real disk, and no worker. It sends random text
 one connection. A figure is the median, and includes the client's encoding. `node` needs `make typescript`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Compare tq with other task queues. A full run also updates docs/project/benchmarks.md."""
 
-from __future__ import annotations
-
 import argparse
 import platform
 import re

@@ -1,7 +1,5 @@
 """Celery on Redis, without a result backend."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

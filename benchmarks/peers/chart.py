@@ -1,7 +1,5 @@
 """Draw grouped horizontal bars as SVG, one panel per workload."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 

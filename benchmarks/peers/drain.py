@@ -1,7 +1,5 @@
 """How long a drain is measured, and how large a backlog it needs."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from benchmarks.peers.systems import CORES, System

@@ -1,7 +1,5 @@
 """Dramatiq on Redis, with its default middleware."""
 
-from __future__ import annotations
-
 import os
 
 import dramatiq

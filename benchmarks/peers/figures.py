@@ -1,7 +1,5 @@
 """Summarize the figures of several rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.harness import median

@@ -1,7 +1,5 @@
 """Command-line options shared by the comparison and the targets."""
 
-from __future__ import annotations
-
 import argparse
 
 ROUNDS = 5

@@ -1,7 +1,5 @@
 """Take one measurement of one system. `trial` runs this module in a new process."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -3,8 +3,6 @@
 Messages are persistent and confirmed. The body is the bare argument, and the `type` property names the task.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from functools import cache, partial

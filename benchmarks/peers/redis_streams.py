@@ -1,7 +1,5 @@
 """Progress of the systems that use Redis streams. Needs Redis 7, which reports a group's lag."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redis import Redis

@@ -1,7 +1,5 @@
 """Repid on Redis streams. It has no worker command, so this module is also the worker."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

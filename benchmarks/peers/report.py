@@ -1,7 +1,5 @@
 """Plan the comparison's trials, and turn their results into Markdown and a chart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from benchmarks.harness import median

@@ -1,7 +1,5 @@
 """The order and the environment in which the comparisons run their trials."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator, Sequence

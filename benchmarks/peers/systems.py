@@ -1,7 +1,5 @@
 """The compared systems: their servers, guarantees and worker settings. Imports none of them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import NamedTuple

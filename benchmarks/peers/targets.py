@@ -1,7 +1,5 @@
 """Measure tq's speed targets, each side by side with what it is compared to, and print a Markdown table."""
 
-from __future__ import annotations
-
 import argparse
 from typing import NamedTuple
 

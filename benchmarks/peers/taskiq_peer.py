@@ -1,7 +1,5 @@
 """taskiq on Redis streams, its only Redis broker with acknowledgements, without a result backend."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import cache

@@ -1,7 +1,5 @@
 """tq's App, with `def` tasks and `async def` variants."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import cache

@@ -1,7 +1,5 @@
 """Run trials: start a private server, probe it from a new process, and repeat in interleaved rounds."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The argument and the task bodies that every system runs."""
 
-from __future__ import annotations
-
 import os
 import time
 

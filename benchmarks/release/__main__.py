@@ -4,8 +4,6 @@ Both sides run this tree's benchmarks on the same libraries, each with its own b
 They take short samples in turns, so that drift in the machine's speed affects both.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from contextlib import ExitStack

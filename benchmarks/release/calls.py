@@ -3,8 +3,6 @@
 The leader is listed first, and no worker runs. Node needs `make typescript`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """What a comparison can measure. Importing this module must work with every release since 0.3.0."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Writes enough large payloads to fill several levels of the store, so that compactions affect the rate."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

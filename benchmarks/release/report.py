@@ -1,7 +1,5 @@
 """Turns the samples of both sides into rows of a Markdown table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 

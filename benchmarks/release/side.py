@@ -3,8 +3,6 @@
 It prints a line when it is ready, and then answers each line of its input with a sample in JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

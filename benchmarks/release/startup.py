@@ -1,7 +1,5 @@
 """The time that a new process takes to import tq, and that a worker takes from its start to `ready`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Short `def` tasks that are never stopped. Only a worker that runs `query` imports SQLAlchemy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

@@ -4,8 +4,6 @@ Exits with 1 if a result is missing or wrong, or if a process's memory, descript
 the sender's latency, is too much higher in the last quarter of the run than in the second.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import os

@@ -1,7 +1,5 @@
 """Carries out the events of the schedule: transfers, failovers, deploys and bursts."""
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

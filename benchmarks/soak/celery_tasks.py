@@ -1,7 +1,5 @@
 """The soak's Celery application, which has tq as its broker and its result backend."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 

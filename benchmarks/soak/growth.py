@@ -6,8 +6,6 @@ tolerance, and no more. Disk use and open files rise and fall with RocksDB's com
 outlast a quarter, so they have grown only if the last level is also above the second quarter's peak.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from statistics import median
 from typing import NamedTuple

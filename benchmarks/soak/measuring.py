@@ -1,7 +1,5 @@
 """Measures what a program holds, together with its child processes."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

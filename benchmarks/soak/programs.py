@@ -1,7 +1,5 @@
 """Starts, replaces and measures the soak's brokers, workers and sender."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Mapping, Sequence

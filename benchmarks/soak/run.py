@@ -1,7 +1,5 @@
 """One soak from start to end: the load, the events of the schedule and the samples."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

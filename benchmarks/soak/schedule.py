@@ -4,8 +4,6 @@ Two brokers live for the whole run, so that their growth shows, and each leads f
 the third is killed, after the leadership has been transferred to it.
 """
 
-from __future__ import annotations
-
 import math
 from enum import Enum
 from typing import NamedTuple

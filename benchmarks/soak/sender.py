@@ -5,8 +5,6 @@
 It prints JSON lines: `ready`, then `verified`, `latency` and `failure`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """The application of the soak's Python workers. Every task returns a digest that its sender can check."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Repeats the visits of every protocol, to each broker in turn, and counts how they end."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -3,8 +3,6 @@
 A visit connects to one broker, checks its answers, and leaves. A long one stays while `stay()` is true.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

@@ -1,7 +1,5 @@
 """The rate of emitted values, their delay to a reader, and the cost of slow readers. Exits 1 on a miss."""
 
-from __future__ import annotations
-
 import argparse
 import socket
 import sys

@@ -1,7 +1,5 @@
 """`tq-worker benchmarks.streams.tasks:app`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Points an App that was created on import at a broker that was started later."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

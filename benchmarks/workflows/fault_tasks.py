@@ -1,7 +1,5 @@
 """The workflows of the fault campaign. Each returns the runs whose results it used, in order."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

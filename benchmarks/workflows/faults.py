@@ -6,8 +6,6 @@ It runs that many tasks with three steps, a call and a sleep or signal, and as m
 group. It fails unless every result is right and no step or member ran again after its result was saved.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -1,7 +1,5 @@
 """A file outside the broker in which the fault campaign's tasks record every run of a step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Runs two measurements in turn, so that a change in the machine's speed affects both."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The groups and durable steps that `performance` and `release` time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Run the demo. Exits 0 only if every fault hit its target and every task has the expected result."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Compares the demo's outcomes with the expected ones."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The demo's processes, and the faults that it injects. Each fault checks that it has hit its target."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The demo's tasks. Serve them with `tq-worker examples.demo.tasks:app --concurrency auto`."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sysconfig

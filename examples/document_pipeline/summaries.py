@@ -72,7 +72,7 @@ async def relay(handle: tq.Handle[object], received: int) -> AsyncIterator[str]:
             with suppress(tq.TqError):  # the next report replaces it
                 progress = await handle.aprogress()
                 yield event("progress", {"fraction": progress.fraction, "text": progress.text})
-        except (tq.TaskFailed, tq.TaskNotFound):
+        except tq.TaskFailed, tq.TaskNotFound:
             yield event("end", {"is_complete": False})
             return
         else:

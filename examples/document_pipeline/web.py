@@ -96,7 +96,7 @@ def extend(document: OwnDocument) -> None:
 def send_signal(document: Document, name: str, value: object = None) -> None:
     try:
         app.handle(str(document.id)).signal(name, value)
-    except (tq.InvalidStatus, tq.TaskNotFound):
+    except tq.InvalidStatus, tq.TaskNotFound:
         raise HTTPException(409, "the document is not being processed") from None
 
 

@@ -1,7 +1,5 @@
 """What the hosts are made of. Nothing else in this package uses the network."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from collections.abc import Sequence

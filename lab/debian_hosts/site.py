@@ -5,8 +5,6 @@ That user has passwordless sudo. The hosts share this machine's kernel and clock
 controller, so `MemoryMax=` and `OOMPolicy=` have no effect.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Waits for senders and workers to succeed, and finds their pauses. Times are Unix seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

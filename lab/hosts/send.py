@@ -3,8 +3,6 @@
 After SIGTERM, it finishes its call and exits. It imports nothing from `lab`, so that it runs on any release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -81,7 +79,7 @@ def _rest_sender(queue: str) -> Callable[[], object]:
         try:
             connection.request("POST", "/api/v1/tasks", body, headers)
             answer = json.load(connection.getresponse())
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             connection.close()
             raise
         if "task_id" not in answer:

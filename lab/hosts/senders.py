@@ -1,7 +1,5 @@
 """Starts the programs `send.py` and `send.mjs`, and reads what they report."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import NamedTuple

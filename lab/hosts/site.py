@@ -1,7 +1,5 @@
 """A cluster from `tq-admin init`, with TLS, API keys, two name servers and a network namespace per host."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Starts workers for `work.py` and `work.mjs`, gives them tasks, and reads when those start."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

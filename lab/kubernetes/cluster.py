@@ -4,8 +4,6 @@ Every node can mount every volume, as with a cloud's disks. Nothing enforces net
 size, and there is no registry.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Installs Kubernetes and containerd into the cache of `lab.builds`. It starts no service."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lab import debian

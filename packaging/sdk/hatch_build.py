@@ -1,7 +1,5 @@
 """Adds the `tq` package to a build, from the repository or from an unpacked source distribution."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

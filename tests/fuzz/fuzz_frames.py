@@ -1,7 +1,5 @@
 """Fuzz framing: fragmentation must not change the frames, and buffering stays bounded."""
 
-from __future__ import annotations
-
 import atheris
 from harness import run
 

@@ -1,7 +1,5 @@
 """Fuzz the handshake at both ends. It must never raise."""
 
-from __future__ import annotations
-
 import atheris
 from harness import run
 

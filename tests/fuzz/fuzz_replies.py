@@ -1,7 +1,5 @@
 """Fuzz a peer that awaits one reply of each type. It must never raise."""
 
-from __future__ import annotations
-
 import atheris
 from harness import run
 

@@ -1,7 +1,5 @@
 """Fuzz a broker connection. It must never raise or accept a value that is out of bounds."""
 
-from __future__ import annotations
-
 import atheris
 from harness import run
 

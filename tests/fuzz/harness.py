@@ -4,8 +4,6 @@ Run a target as `python tests/fuzz/fuzz_requests.py -max_total_time=60`. On fail
 file; pass that file to reproduce it.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable, Iterable

@@ -372,7 +372,7 @@ def outcome_of(objects):
     """Yield the objects, and then the traceback and the reprs of what producing them raised."""
     try:
         yield from objects
-    except (AssertionError, AttributeError, NameError):
+    except AssertionError, AttributeError, NameError:
         raise  # a mistake in the row
     except (Exception, SystemExit) as error:  # noqa: BLE001  any error may quote the key
         yield traceback.format_exception(error)

@@ -258,7 +258,7 @@ class Interpreter:
             return await self._ctx.acall(
                 f"{label}call", self._work(path, seen, statement.emits, "fatal"), **options
             )
-        except (Refused, TaskFailed):
+        except Refused, TaskFailed:
             return await self._block(statement.blocks[0], f"{path}-else", label, seen)
 
     async def recover(self, statement, path, label, seen):

@@ -152,7 +152,7 @@ class Execution:
             outcome = self._signature.ask("say", value, timeout_s, key=letter.token, start=True)
         except (Rejected, NoReply, TimeoutError) as error:
             outcome = error
-        except (InvalidStatus, OutcomeUnknown, BrokerUnavailable):
+        except InvalidStatus, OutcomeUnknown, BrokerUnavailable:
             if letter.patience_ms:  # no task could take it in time
                 return
             raise

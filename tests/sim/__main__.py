@@ -1,7 +1,5 @@
 """Run seeds with `python -m tests.sim --seeds 1000`, or replay one with `--seed 17 --keep 3,8`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

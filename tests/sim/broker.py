@@ -1,7 +1,5 @@
 """A simulated node's broker: the production engine components, without the read-only queries."""
 
-from __future__ import annotations
-
 from asyncio import Task
 from collections import Counter
 from collections.abc import Callable

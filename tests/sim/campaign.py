@@ -1,7 +1,5 @@
 """Runs many seeds in parallel and aggregates the reports."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor

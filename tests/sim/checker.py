@@ -20,8 +20,6 @@
 - I47: see `idle`.
 """
 
-from __future__ import annotations
-
 from tests.sim.cluster import Cluster
 from tests.sim.health import check_recovery
 from tests.sim.history import FAILED, OK

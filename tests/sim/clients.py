@@ -4,8 +4,6 @@ They may resend after an unknown outcome, but never after a rejection, so a reje
 is detected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.sim.flow import FLOWS, VERSION_3_FLOWS

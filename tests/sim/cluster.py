@@ -1,7 +1,5 @@
 """The nodes, the network between them, and the invariants that watch both."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.sim.consensus import NodeFactory

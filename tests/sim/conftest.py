@@ -1,7 +1,5 @@
 """Cleanup for simulator tests."""
 
-from __future__ import annotations
-
 from asyncio.events import _set_running_loop
 from collections.abc import Iterator
 

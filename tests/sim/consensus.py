@@ -1,7 +1,5 @@
 """The simulator's interface to consensus, implemented by `stock` (pysyncobj) and `hardened` (tq)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from random import Random

@@ -5,8 +5,6 @@
 - I41: from version 6 the signals are asked, and each keeps its first answer through all of that.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.sim.workflows import (

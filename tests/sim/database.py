@@ -3,8 +3,6 @@
 As with RocksDB, a power loss may lose the batch in flight and the sync marker's latest update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """A simulated disk with latency and failures. Each kind of content defines its own `crash` behaviour."""
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable

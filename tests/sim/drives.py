@@ -1,7 +1,5 @@
 """A production node's persistent state, and a journal that reports to the invariants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -3,8 +3,6 @@
 - I40: on a worker with `on_exhausted="park"`, the bug does not end the task, and only a retry runs it again.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.sim.continuations import ContinuingClients, ContinuingWorker

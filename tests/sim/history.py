@@ -1,7 +1,5 @@
 """The outcomes that clients and workers observed, for the checker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Keeps the runs of simulated workers warm. Every invariant of workflows must hold all the same."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tq.messages import AwaitStep, HoldWait

@@ -3,8 +3,6 @@
 - I47: every node of an idle cluster reaches the leader's commit index, without the help of a further write.
 """
 
-from __future__ import annotations
-
 from tests.sim.cluster import Cluster
 
 ACKNOWLEDGE_SECONDS = 2.0

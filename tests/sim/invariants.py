@@ -13,8 +13,6 @@
 - I8: one configuration change at a time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

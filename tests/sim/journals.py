@@ -3,8 +3,6 @@
 Killing the process loses nothing of it; losing power keeps a beginning of what had not been written back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple, TypeAlias

@@ -6,8 +6,6 @@
 - I20: a subscriber gets each message at most once, and still gets messages after the faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Replaces pysyncobj's clock, poller and randomness for one run, without changing its code."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """An asyncio event loop in virtual time, one per process. A kill drops its callbacks; a pause defers them."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import AbstractEventLoop, Future, Task
 from asyncio.events import _set_running_loop

@@ -1,7 +1,5 @@
 """One production core with manually delivered messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from random import Random

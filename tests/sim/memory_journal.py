@@ -3,8 +3,6 @@
 Changes are visible at once, and `sync` atomically makes them survive `crash`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.replication.journal.records import CONTROL, LOG_START, Entry, EntryId, LogSlice, pack_entry

@@ -1,7 +1,5 @@
 """Injects the faults of a schedule."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ With `late`, unread frames from the old connection may still arrive afterwards.
 After a reset, each end may be told that the other is dead: truthfully or not, at once or late.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from functools import partial

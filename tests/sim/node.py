@@ -1,7 +1,5 @@
 """One simulated node: its disk, clocks and identity, and its current process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -5,8 +5,6 @@
 - I46: with `forms_with_all`, a wiped majority acknowledges no write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 

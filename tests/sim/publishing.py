@@ -4,8 +4,6 @@
 - I43: a finished task has a value at least as new as every acknowledged one, and both names of that write.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.sim.exhaustion import ExhaustingClients, ExhaustingWorker

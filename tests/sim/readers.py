@@ -1,7 +1,5 @@
 """Checks that linearizable reads see all earlier acknowledged writes (I14)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.sim.history import History

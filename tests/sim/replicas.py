@@ -1,7 +1,5 @@
 """The library's own object, its state a list of entries, with a transport of the simulator."""
 
-from __future__ import annotations
-
 from typing import Any
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """One run: a schedule in, a report out."""
 
-from __future__ import annotations
-
 from asyncio.events import _set_running_loop
 from collections import Counter
 from collections.abc import Set

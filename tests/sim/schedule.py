@@ -1,7 +1,5 @@
 """A run's options and faults, drawn from one seed. Faults are independent, so shrinking can omit any."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from random import Random
 from typing import NamedTuple

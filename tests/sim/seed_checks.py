@@ -1,7 +1,5 @@
 """Fails a test with the schedule and the violations of a simulated run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.sim.campaign import Totals

@@ -1,7 +1,5 @@
 """Minimises a failing schedule by delta debugging (Zeller's ddmin)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 RUNS_MAX = 120

@@ -1,7 +1,5 @@
 """Snapshots on the simulated disk. Creation is atomic; a power loss may lose a partly received one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 from random import Random

@@ -1,7 +1,5 @@
 """A node of pysyncobj 0.3.17 as it is shipped: only sockets, disk, clock and chance are simulated."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from asyncio import Future

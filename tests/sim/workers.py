@@ -1,7 +1,5 @@
 """Workers that register with the leader, run tasks and keep their leases across failovers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -14,8 +14,6 @@
 - I34: a task gets back the steps in which it failed, until it saves one of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import count, pairwise

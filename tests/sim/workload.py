@@ -1,7 +1,5 @@
 """Clients and workers of one run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

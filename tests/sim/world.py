@@ -1,7 +1,5 @@
 """Virtual time, the event queue and seeded randomness."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random

@@ -1,7 +1,5 @@
 """The distributions behind tq's imports, and the extras that install them."""
 
-from __future__ import annotations
-
 DISTRIBUTIONS = {
     "aio_pika": "aio-pika",
     "aiormq": "aio-pika",

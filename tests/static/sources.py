@@ -1,7 +1,5 @@
 """The text of this repository, for the tests that read it."""
 
-from __future__ import annotations
-
 import ast
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What the documents promise exists, and what exists is documented."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

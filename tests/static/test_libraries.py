@@ -1,7 +1,5 @@
 """Each third-party library is imported in few places, so that it stays replaceable."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """The map in docs/project/architecture.md matches `tq/`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Code that depends on the cluster version names its rule in `tq/broker/machine/versions.py`."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A test that hangs fails, by name, and the run comes to its end."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

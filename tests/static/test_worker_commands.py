@@ -1,7 +1,5 @@
 """The worker commands and settings that tq ships or shows use automatic concurrency."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs `tq-admin` in-process, or as a subprocess for tests of signals and terminals."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """An in-memory broker whose API keys are bound to namespaces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

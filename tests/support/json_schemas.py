@@ -1,7 +1,5 @@
 """Checks a JSON document against the schema of its view."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Captures log output."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

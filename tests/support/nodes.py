@@ -1,7 +1,5 @@
 """A whole broker node in the test's own process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tq.broker.lifecycle import Fatal

@@ -4,8 +4,6 @@ release = extract_release(tmp_path_factory.mktemp("release"), "0.1.0")
 broker = start_broker(directory, command=release.command("tq.broker"))
 """
 
-from __future__ import annotations
-
 import fcntl
 import subprocess
 import sys

@@ -4,8 +4,6 @@ pytest-timeout raises once from a signal handler, which uvloop swallows and a bl
 After this plugin exits, xdist fails the test and starts a new process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import gc

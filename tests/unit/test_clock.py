@@ -1,7 +1,5 @@
 """The system and manual clocks."""
 
-from __future__ import annotations
-
 import time
 
 from tq.clock import ManualClock, SystemClock

@@ -1,7 +1,5 @@
 """Every error has a code and an outcome, and can be serialized."""
 
-from __future__ import annotations
-
 import copy
 import multiprocessing
 from multiprocessing.connection import Connection

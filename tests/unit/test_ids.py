@@ -1,7 +1,5 @@
 """Id generation, formatting and parsing."""
 
-from __future__ import annotations
-
 import time
 import uuid
 

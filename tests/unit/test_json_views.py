@@ -1,7 +1,5 @@
 """JSON views use the documented field names and only JSON types."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """A reserved port is never assigned to another socket, and can be bound repeatedly."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

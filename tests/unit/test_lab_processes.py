@@ -1,7 +1,5 @@
 """The programs that tests start: what is kept of one that does not stop."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every unambiguous spelling of a value is accepted."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq import BadRequest, State

@@ -1,7 +1,5 @@
 """Payloads and results display as JSON values, within bounds."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from decimal import Decimal

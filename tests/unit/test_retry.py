@@ -1,7 +1,5 @@
 """Retry delays follow the policy and are bounded, jittered and deterministic."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

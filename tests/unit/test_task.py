@@ -1,7 +1,5 @@
 """Task tables are complete and wire numbers are stable."""
 
-from __future__ import annotations
-
 from tq.model import task
 from tq.model.retry import DEFAULT_RETRY, FIXED, RetryPolicy
 from tq.model.task import (

@@ -1,7 +1,5 @@
 """Reorders the command line before Typer parses it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

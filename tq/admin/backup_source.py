@@ -1,7 +1,5 @@
 """What `verify`, `restore` and `recover` read: a backup, a continuous backup or a stopped broker's data."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

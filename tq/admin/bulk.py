@@ -70,7 +70,7 @@ def run(
     check_names(client, wanted.queue, wanted.task_type)
     try:
         tally = count(client, CountTasks(counted or wanted, with_runs=bool(action.in_runs) and not yes))
-    except (PermissionDenied, Unsupported):
+    except PermissionDenied, Unsupported:
         if not yes:
             raise
         return change(client, with_filter(request, wanted), action, None, per_s)
@@ -116,7 +116,7 @@ def change(client: Client, request: Change, action: Action, total: int | None, p
 
         try:
             return change_in_steps(client.call, request, on_step)
-        except (TqError, KeyboardInterrupt):
+        except TqError, KeyboardInterrupt:
             print_message(f"tq-admin: {number(done)} tasks were {action.done} before the failure")
             raise
 

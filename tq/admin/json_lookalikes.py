@@ -1,7 +1,5 @@
 """Warns about input that was probably meant as JSON but is not. It is sent as it is all the same."""
 
-from __future__ import annotations
-
 import re
 
 from tq.admin.session import print_message

@@ -1,7 +1,5 @@
 """bcrypt hashes of API keys."""
 
-from __future__ import annotations
-
 import bcrypt
 
 

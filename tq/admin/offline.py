@@ -4,8 +4,6 @@
 The subprocess prints one JSON object per line.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -74,7 +72,7 @@ class Exported(NamedTuple):
     dependencies: tuple[bytes, ...]
 
 
-def export(backup: Path, namespace: str, queue: str) -> Generator[Exported, None, None]:
+def export(backup: Path, namespace: str, queue: str) -> Generator[Exported]:
     """Yield what a namespace of a backup holds, its settings first. Raises OfflineFailed."""
     import msgpack
 

@@ -1,7 +1,5 @@
 """Roles: the permissions that each kind of program needs, and the configuration entries of their keys."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from typing import NamedTuple

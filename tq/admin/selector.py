@@ -1,7 +1,5 @@
 """The options that select tasks. Every command for a set of tasks takes them all."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Imports the App named by `MODULE:APP`."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """What `ctx.receive` returns."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 

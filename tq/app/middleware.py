@@ -13,8 +13,6 @@ middleware's exception becomes the task's error, and its return value the task's
 durable wait suspends the task, `call()` returns a `Snooze`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeAlias

@@ -4,8 +4,6 @@ The handler's thread makes the coroutine's blocking calls meanwhile. Stopped may
 began before the cancellation. It interrupts no later call, because those are the coroutine's cleanup.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

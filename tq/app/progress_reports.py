@@ -1,7 +1,5 @@
 """Interprets the arguments of `ctx.progress`, which may be anything."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import wraps

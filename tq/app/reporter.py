@@ -1,7 +1,5 @@
 """Where a running task's progress and extensions go."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from tq.messages import Delivery

@@ -1,7 +1,5 @@
 """The state of a running attempt, which the worker and the steps share. Its handler sees a `TaskContext`."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`app.schedules`, and the schedules that `@app.cron` and `@app.every` declare."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Refuses a send that its unique key has merged into a task that will not do its work."""
 
-from __future__ import annotations
-
 from tq.app.control import mark_final
 from tq.app.hints import warn_once
 from tq.app.tasks.definition import Definition

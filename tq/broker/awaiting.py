@@ -1,7 +1,5 @@
 """Await a callback-style function."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The Backend interface, which executes requests for the service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 

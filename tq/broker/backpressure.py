@@ -8,8 +8,6 @@
 The rows that wait for the store therefore exceed FULL_BYTES by no more than those of the entries in flight.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
 

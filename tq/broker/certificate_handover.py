@@ -3,8 +3,6 @@
 Open connections outlive a certificate, so such a node would stay the leader, and no new client could send.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable
@@ -72,7 +70,7 @@ async def _served_expiry_s(address: str) -> float | None:
     try:
         await connect(Dial.of(address), reader, context, PROBE_S)
         return expiry_s_of(reader.certificate)
-    except (OSError, ValueError, TqError):
+    except OSError, ValueError, TqError:
         return None
 
 

@@ -10,8 +10,6 @@
   stay below JSON's limit of 2**53.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tunes the garbage collector for a process with millions of long-lived objects, and returns free memory."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Those scans take about a fifth of the time that a program needs to start and to 
 offline tool use this, because the other programs may share their process with an application.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Spreads work that many clients ask for at once over turns of the event loop."""
 
-from __future__ import annotations
-
 from asyncio import get_running_loop
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds what would stop a broker from starting, without changing anything or disturbing one that runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

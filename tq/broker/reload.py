@@ -3,8 +3,6 @@
 Other settings need a restart. An invalid configuration is logged and changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

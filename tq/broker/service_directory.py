@@ -1,7 +1,5 @@
 """One service per namespace, each created when a caller first selects it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeAlias
 

@@ -5,8 +5,6 @@ still go on, so the one that fills a limit is the one that it stops. A share is 
 The total therefore exceeds the limit by an eighth with two namespaces, and about doubles with a hundred.
 """
 
-from __future__ import annotations
-
 SHARE_DIVISOR = 4
 
 

@@ -1,7 +1,5 @@
 """The tables that the state machine writes and the store persists."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import TypeAlias
 

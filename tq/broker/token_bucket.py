@@ -1,7 +1,5 @@
 """The token bucket behind the rate limits of keys and namespaces."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

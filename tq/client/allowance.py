@@ -3,8 +3,6 @@
 `tq/broker/engine/limits/allowances.py` states the rules. A send that is not refused never comes here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Protocol

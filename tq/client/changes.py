@@ -1,7 +1,5 @@
 """Merges pushes and reads of watched keys into one sequence of changes, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Splitting of task lists into Submit and Import requests that fit the protocol's limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import TypeAlias, TypeVar

@@ -1,7 +1,5 @@
 """Tells whether the addresses of a repeated `--broker-addr` belong to one cluster."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Sequence
@@ -50,7 +48,7 @@ def _nodes_at(address: Address, api_key: str, tls: ssl.SSLContext | None) -> set
             return {(member.node_id, member.address) for member in members}
         # A single broker has no peer address, and usually the default node id.
         return {entry[4][:2] for entry in socket.getaddrinfo(*address, type=socket.SOCK_STREAM)}
-    except (BrokerUnavailable, OSError):
+    except BrokerUnavailable, OSError:
         return None
     except TqError:
         return set()

@@ -1,7 +1,5 @@
 """Serves programs that give up on finding a broker sooner than on a call, as Celery and `tq-admin` do."""
 
-from __future__ import annotations
-
 from tq.client.sync.client import Client
 from tq.dialling.lookups import look_up_ahead
 

@@ -1,7 +1,5 @@
 """The flow-control options of a task, and their conversion to a FlowSpec."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypeAlias, TypeVar

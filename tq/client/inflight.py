@@ -10,8 +10,6 @@ settled exactly once:
     connection lost during a watch      BrokerUnavailable
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf

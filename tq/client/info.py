@@ -1,7 +1,5 @@
 """Tasks as returned by the clients, with string ids and datetimes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import NamedTuple

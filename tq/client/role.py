@@ -1,7 +1,5 @@
 """The role that this process's clients announce to the broker."""
 
-from __future__ import annotations
-
 _role = "client"
 
 

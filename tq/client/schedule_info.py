@@ -1,7 +1,5 @@
 """Schedules as clients describe and report them."""
 
-from __future__ import annotations
-
 from datetime import datetime, tzinfo
 from typing import Literal, NamedTuple, TypedDict, Unpack
 

@@ -1,7 +1,5 @@
 """The filters of the clients' methods, and the sums of the steps of a count."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict

@@ -3,8 +3,6 @@
 Uses TCP_INFO on Linux. On other systems it never reports progress.
 """
 
-from __future__ import annotations
-
 import socket
 from struct import Struct
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Decides when a long wait asks why its task has not ended, and warns if no worker can run it. No I/O."""
 
-from __future__ import annotations
-
 import logging
 from math import ceil, inf
 

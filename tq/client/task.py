@@ -1,7 +1,5 @@
 """Validation of submit arguments and their conversion to a TaskSpec."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Lets an App that has keys decrypt the errors and breaker keys in its client's replies."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from tq.messages import Limits

@@ -1,7 +1,5 @@
 """The parts of submitting a workflow that the blocking and async clients share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

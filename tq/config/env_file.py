@@ -3,8 +3,6 @@
 The first assignment of a name counts. `${NAME}` and `$NAME` are expanded, except in single quotes.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """Command-line flags for `tq-broker` and `tq-worker`, generated from the settings."""
 
-from __future__ import annotations
-
 import os
 import sys
 from argparse import SUPPRESS, ArgumentParser

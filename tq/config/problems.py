@@ -1,7 +1,5 @@
 """Configuration errors, each with its location and a remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

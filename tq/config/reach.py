@@ -1,7 +1,5 @@
 """Whom a broker without API keys serves."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address, ip_network

@@ -1,7 +1,5 @@
 """Generates the reference tables of `docs/reference/configuration.md` from the setting declarations."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Declares settings as dataclass fields, and inspects the declarations."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ tq's settings come first, then the environment, then `.env` in the working direc
 sets both store URLs takes nothing from here: it may run beside a StackDuck server that owns SERVER_ADDR.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 

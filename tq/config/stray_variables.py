@@ -3,8 +3,6 @@
 Other unknown `TQ_` variables are left alone, because applications and Kubernetes set their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from difflib import SequenceMatcher
 from functools import reduce

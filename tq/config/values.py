@@ -4,8 +4,6 @@ Every value is parsed from a string, whether it comes from YAML, the environment
 "6379" work like 6379, and `node_id: no` stays a string.
 """
 
-from __future__ import annotations
-
 import difflib
 import math
 import os

@@ -1,7 +1,5 @@
 """Carries out a `Dial` on an event loop. `blocking` does the same in the calling thread."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import socket

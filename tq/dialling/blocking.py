@@ -1,7 +1,5 @@
 """Carries out a `Dial` in the calling thread. `aio` does the same on an event loop."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 import ssl

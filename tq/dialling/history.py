@@ -1,7 +1,5 @@
 """Remembers what went wrong at each address. No I/O; `tq/dialling/DESIGN.md` states the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -4,8 +4,6 @@ To ask is to connect, because a cluster node's WELCOME names the leader that it 
 rules, and decides when to ask.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

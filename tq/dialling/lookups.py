@@ -1,7 +1,5 @@
 """Looks up host names with the system's resolver, which takes 5 s while the first name server is down."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Sequence

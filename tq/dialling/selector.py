@@ -3,8 +3,6 @@
 `tq/dialling/DESIGN.md` states the rules, which the TypeScript SDK follows too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Protocol

@@ -25,8 +25,6 @@ A cluster's node is left sooner if it has been replaced. These rules never chang
 `silence.ts` is Node's port. Both run the cases in `tests/conformance/vectors/silence.json`.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Calls on files, processes and clocks that some systems lack. Most exist only on Linux."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Which signals the system has."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A selector for more sockets than the 512 that `select` takes on Windows."""
 
-from __future__ import annotations
-
 import select
 import selectors
 

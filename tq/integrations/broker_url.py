@@ -1,7 +1,5 @@
 """The `tq://:KEY@host:port,host:port/NAMESPACE?tls=1` URL with which frameworks name a broker."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Views of nodes and workers."""
 
-from __future__ import annotations
-
 from tq.json_views.values import BOOLEAN, ID, INTEGER, INTEGER_IF_KNOWN, NUMBER, TEXT, TIME, one_of
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import Cluster, Health, Member, Workers, WorkerView

@@ -1,7 +1,5 @@
 """Views of flow control."""
 
-from __future__ import annotations
-
 from tq.json_views.values import BOOLEAN, ID, INTEGER, NUMBER, SECONDS, TEXT, TIME, one_of
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages.flow import BROKEN, PAUSED, SCOPES, LimitKey, LimitOverride, Limits, Reopened

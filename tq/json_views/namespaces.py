@@ -1,7 +1,5 @@
 """Views of namespaces."""
 
-from __future__ import annotations
-
 from tq.json_views.values import INTEGER, SECONDS, TEXT, TIME
 from tq.json_views.view import Field, JsonType, View, array, nullable, or_null
 from tq.messages.namespaces import BROKER_RETENTION, Namespaces, NamespaceSettings, NamespaceView

@@ -1,7 +1,5 @@
 """Views of the values that a task has published."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

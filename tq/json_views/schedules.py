@@ -1,7 +1,5 @@
 """Views of schedules."""
 
-from __future__ import annotations
-
 from tq.json_views.values import BOOLEAN, ID, INTEGER, SECONDS, STATUS, TEXT, TIME, one_of
 from tq.json_views.view import Field, View, array, or_null
 from tq.messages import SchedulePage, ScheduleRun, ScheduleView

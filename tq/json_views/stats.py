@@ -1,7 +1,5 @@
 """Views of counts, queues, time series, timings, releases and failures."""
 
-from __future__ import annotations
-
 from operator import attrgetter, itemgetter
 
 from tq.json_views.values import (

@@ -1,7 +1,5 @@
 """Views of the items of a task's stream."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterator
 from typing import Any, NamedTuple

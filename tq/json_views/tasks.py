@@ -1,7 +1,5 @@
 """Views of tasks, of lists of them, and of the requests that change them."""
 
-from __future__ import annotations
-
 from operator import itemgetter
 from types import SimpleNamespace
 

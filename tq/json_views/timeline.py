@@ -1,7 +1,5 @@
 """Views of a task's timeline."""
 
-from __future__ import annotations
-
 from tq.json_views.values import ID, INTEGER, TEXT, TIME
 from tq.json_views.view import Field, View, array, or_null
 from tq.messages import Timeline, TimelineEvent

@@ -1,7 +1,5 @@
 """The JSON types of single values."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterable
 from datetime import datetime, timedelta

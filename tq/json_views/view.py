@@ -1,7 +1,5 @@
 """Builds an encoder and a JSON Schema from one table of fields."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import accumulate
 from types import SimpleNamespace

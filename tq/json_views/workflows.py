@@ -1,7 +1,5 @@
 """Views of workflows and of the steps of durable tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

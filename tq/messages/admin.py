@@ -1,7 +1,5 @@
 """Administrative requests and their replies: history, failures, bulk changes and worker drains."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.messages.filters import Where

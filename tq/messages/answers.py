@@ -1,7 +1,5 @@
 """Messages of answers. A caller asks with a `Signal` that has `is_asked`, and then reads the answer."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Annotated, NamedTuple
 

@@ -1,7 +1,5 @@
 """The options that a worker declares for a task type, which apply where a request has none."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.model.bounds import Bounds, Columns

@@ -4,8 +4,6 @@ Such a request has fields of its own for some filters, and `where` for all. A br
 ignore it, so it is never a hint: the sender refuses to send it there.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
 
 from tq.errors import BadRequest

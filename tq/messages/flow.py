@@ -1,7 +1,5 @@
 """Messages that list flow-control keys, reopen them and set operator overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple, TypeAlias
 

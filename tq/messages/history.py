@@ -1,7 +1,5 @@
 """Releases and deploys, and the window of the requests that read the last week's history."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.model.bounds import Bounds

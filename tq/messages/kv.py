@@ -1,7 +1,5 @@
 """Messages of the key-value store, which maps (key, field) to bytes."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL

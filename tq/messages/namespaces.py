@@ -1,7 +1,5 @@
 """Messages that manage namespaces. A connection selects its own in HELLO."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.model import limits

@@ -1,7 +1,5 @@
 """Messages of published values: the named values that a task stores for its callers."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 from unicodedata import category
 

@@ -1,7 +1,5 @@
 """Messages that the broker sends without a request."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from tq.messages.replies import Delivery

@@ -1,7 +1,5 @@
 """Replies to client and worker requests."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.messages.history import failure_rate

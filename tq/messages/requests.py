@@ -1,7 +1,5 @@
 """Client and worker requests."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, NamedTuple, TypeAlias
 

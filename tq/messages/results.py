@@ -1,7 +1,5 @@
 """Messages that read a result in pages; see `tq.workflows.results`."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.model import limits

@@ -1,7 +1,5 @@
 """Messages of schedules, which the leader fires."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.messages.workflows import WorkflowNode

@@ -1,7 +1,5 @@
 """Requests for finding tasks and comparing task types, and their replies."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.errors import BadRequest

@@ -1,7 +1,5 @@
 """Asking a worker where a running task is."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.model.bounds import LongText, Uuid

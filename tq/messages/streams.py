@@ -4,8 +4,6 @@ A stream is a sequence of *items*, numbered from 0. An item is a value or a rest
 attempt emits its values from the beginning.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.model import limits

@@ -1,7 +1,5 @@
 """Messages of a task's timeline."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL

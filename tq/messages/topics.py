@@ -1,7 +1,5 @@
 """Messages of topics: publish and subscribe through the leader, unstored and at most once."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.model import limits

@@ -1,7 +1,5 @@
 """Messages of workflows: chains and groups, and the durable steps and signals of a task."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.messages.answers import Answer, NewAnswer

@@ -3,8 +3,6 @@
 They are plain data: `tq.protocol.schemas` turns them into validators. Constructing a message checks nothing.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
 

@@ -1,7 +1,5 @@
 """Keeps API keys out of errors, logs and reprs, and explains keys that a file or a shell has damaged."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

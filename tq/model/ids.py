@@ -1,7 +1,5 @@
 """Task and session ids: 16 bytes internally, UUID strings in public APIs."""
 
-from __future__ import annotations
-
 import os
 import time
 import uuid

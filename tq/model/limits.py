@@ -1,7 +1,5 @@
 """Limits of the wire protocol. They are enforced while decoding, before anything is stored."""
 
-from __future__ import annotations
-
 PROTOCOL_VERSION = 10
 """Highest version this side speaks. Raise it in each release that adds a request or a request field."""
 PROTOCOL_FLOOR = 8

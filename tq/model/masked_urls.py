@@ -1,7 +1,5 @@
 """Masks the secrets that URLs hold, in the errors and log lines that are stored with a task."""
 
-from __future__ import annotations
-
 import re
 
 from tq.model.credentials import MASK

@@ -1,7 +1,5 @@
 """The metadata entries that tq adds to a task. A worker that does not know one ignores it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 
@@ -72,6 +70,6 @@ def due_time_of(metadata: Mapping[str, str]) -> datetime | None:
     """Return None unless the entry holds an aware time. Any sender can set it."""
     try:
         found = datetime.fromisoformat(metadata[SCHEDULED_AT])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     return found if found.tzinfo else None

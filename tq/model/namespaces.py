@@ -1,7 +1,5 @@
 """The names of namespaces. A namespace is an independent set of tasks, workers and other state."""
 
-from __future__ import annotations
-
 import re
 
 from tq.errors import BadRequest

@@ -3,8 +3,6 @@
 The APIs convert, check and report options from these tables. See "Adding a task option" in CONTRIBUTING.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, get_type_hints
 

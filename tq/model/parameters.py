@@ -1,7 +1,5 @@
 """The parameter names that workers declare, and their use to label a task's arguments for display."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple, TypeAlias
 

@@ -4,8 +4,6 @@ Parsers ignore letter case and surrounding spaces, and raise BadRequest naming t
 `tq.model.ids.from_text`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

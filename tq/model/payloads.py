@@ -4,8 +4,6 @@ A scalar, such as a UUID, is an extension that holds its text. A compound value 
 tag extension and its contents, so a payload is one msgpack document however deeply its values nest.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -171,7 +169,7 @@ def encryption_key_id(data: bytes) -> str | None:
     try:
         unpacker.read_array_header()
         key_id = unpacker.unpack()
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
     return key_id if type(key_id) is str else None
 
@@ -182,7 +180,7 @@ def _read_reference(data: bytes) -> _Offloaded | None:
         return None
     try:
         return _display_reference(msgpack.unpackb(data[len(OFFLOADED_PREFIX) :]))
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
 
 
@@ -227,7 +225,7 @@ def readable_result(
     ):
         try:
             return read(data)
-        except (ValueError, OverflowError, RecursionError, msgpack.UnpackException):
+        except ValueError, OverflowError, RecursionError, msgpack.UnpackException:
             continue
     return None
 

@@ -1,7 +1,5 @@
 """Retry backoff. Uses only integer arithmetic, so that every replica computes the same delay."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Annotated, NamedTuple, TypeAlias
 

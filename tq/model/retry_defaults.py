@@ -3,8 +3,6 @@
 Every API applies this before it submits. The state machine uses the resulting policy as it is.
 """
 
-from __future__ import annotations
-
 from tq.model.retry import CUSTOM, DEFAULT_CAP_MS, DELAY_MS_MAX, FIXED, RetryPolicy
 from tq.model.task import DEFAULT_MAX_RETRIES
 

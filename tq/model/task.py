@@ -1,7 +1,5 @@
 """The task model: states, limits, the submitted form (TaskSpec) and the reported form (TaskView)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum, IntFlag, StrEnum
 from typing import Annotated, NamedTuple, TypeAlias

@@ -4,8 +4,6 @@ Client libraries quote parts of a malformed URL in their errors, often including
 run first and never quote it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from urllib.parse import SplitResult, parse_qsl, urlencode, urlsplit
 

@@ -1,7 +1,5 @@
 """Turns an error of obstore into one line that gives the innermost cause and the next step, and no secret."""
 
-from __future__ import annotations
-
 import re
 
 TEXT_CHARS_MAX = 500

@@ -13,8 +13,6 @@ A validator's `plain_test` is the same shortcut for one value, as source code fo
 an expression about `{0}`, and may be true only if `read` would return the value unchanged.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -248,7 +246,7 @@ class Metadata:
             raise FieldError(f"{len(value)} entries; 0 to {METADATA_ITEMS_MAX}")
         try:
             size = len(("".join(value) + "".join(value.values())).encode())
-        except (TypeError, UnicodeEncodeError):
+        except TypeError, UnicodeEncodeError:
             raise _wrong_entry(value) from None
         if size > METADATA_BYTES_MAX:
             raise FieldError(f"{size} bytes; keys and values together 0 to {METADATA_BYTES_MAX}")

@@ -3,8 +3,6 @@
 An excessive length is rejected as soon as it is read, before the body is buffered.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple, TypeAlias
 

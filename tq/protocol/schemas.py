@@ -5,8 +5,6 @@ to PAYLOAD_BYTES_MAX and a list has up to PEER_LIST_ITEMS_MAX items. Requests na
 not, so that a client can read a newer broker whose limits are wider.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from types import UnionType

@@ -1,7 +1,5 @@
 """Detection of HTTP, Redis and TLS from the first four bytes, to explain a connection to the wrong port."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 _THIS_PORT = "this is the task queue's own TCP protocol (tq), see docs/reference/protocol.md"

@@ -1,7 +1,5 @@
 """Splitting of replies and pushes that exceed one frame."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Any
 

@@ -4,8 +4,6 @@ The first pass stops at the first error, since most requests have none. Only an 
 again to collect the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TypeVar, cast

@@ -4,8 +4,6 @@ A broker ignores trailing fields that it does not know, so only the sender can k
 dropped silently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any, get_args, get_type_hints

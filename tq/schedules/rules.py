@@ -1,7 +1,5 @@
 """The rules of schedules that clients, workers and the broker share: validation and the ids of runs."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The template of a scheduled chain or group: its validation, its outline and the nodes of its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import groupby
 

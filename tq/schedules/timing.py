@@ -1,7 +1,5 @@
 """The due times of schedules: cron expressions and intervals."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -205,7 +203,7 @@ def _zone(name: str) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(name)
-    except (LookupError, ValueError, OSError):
+    except LookupError, ValueError, OSError:
         if known := _zone_names().get(name.lower()):
             return ZoneInfo(known)
         raise BadRequest(

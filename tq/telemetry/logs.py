@@ -10,8 +10,6 @@
   programs that only use the client.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -160,7 +158,7 @@ class _Sink:
             # A single write keeps lines from different threads apart.
             write(text + "\n")
             self._stream.flush()
-        except (BrokenPipeError, ValueError):
+        except BrokenPipeError, ValueError:
             # Permanent failure: the reader exited, or the file is closed (ValueError).
             self._detach()
         except OSError:
@@ -174,7 +172,7 @@ class _Sink:
             null = os.open(os.devnull, os.O_WRONLY)
             os.dup2(null, descriptor)
             os.close(null)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # Not a real file, or already closed, so there is nothing to flush.
             return
 
@@ -342,7 +340,7 @@ class StandardLogHandler(logging.Handler):
             record.args = tuple(map(_withheld, record.args))
         try:
             message = record.getMessage()
-        except (TypeError, ValueError, KeyError):
+        except TypeError, ValueError, KeyError:
             message = str(record.msg)
         fields = self.fields(record)
         if record.exc_info:

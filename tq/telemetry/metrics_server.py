@@ -4,8 +4,6 @@ The server runs on the caller's event loop. It supports keep-alive and both text
 connections, request size and request time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The logger behind `current().logger`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, ClassVar

@@ -4,8 +4,6 @@ The APIs copy request headers into the metadata, workers expose them to handlers
 spans. See https://www.w3.org/TR/trace-context/.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The object behind the `tq_app` fixture."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from collections.abc import Awaitable, Callable, Iterator

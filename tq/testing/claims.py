@@ -1,7 +1,5 @@
 """Takes the next task or batch from the broker for `tq_app`."""
 
-from __future__ import annotations
-
 import warnings
 from contextlib import suppress
 from typing import cast

@@ -1,7 +1,5 @@
 """What `tq_app` remembers of tasks, since retention deletes them as the virtual clock moves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """A real broker in a thread of this process, with in-memory storage and a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

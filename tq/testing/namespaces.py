@@ -1,7 +1,5 @@
 """Keeps a test under `tq_app` to one namespace, because all its Apps share the broker's tasks and keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.app.hints import warn_once

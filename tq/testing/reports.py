@@ -1,7 +1,5 @@
 """The texts of `tq_app`'s failed assertions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from tq.testing.finished_tasks import Sent

@@ -1,7 +1,5 @@
 """The functions that `tq_app.stub` runs in place of tasks."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from dataclasses import replace

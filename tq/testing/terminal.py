@@ -1,7 +1,5 @@
 """Prints the warnings about a test's waits on the terminal. pytest shows logs only once a test has ended."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator

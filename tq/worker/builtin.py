@@ -6,8 +6,6 @@ compute   JSON {"operation": "add", "a": 1, "b": 2} -> JSON {"result": 3}
 fail      raises, with the payload as the message
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -4,8 +4,6 @@ A limit may be set on any ancestor, as systemd slices and Kubernetes pods do. Fi
 unreadable mean no limit, so this also works on systems without cgroups.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import suppress

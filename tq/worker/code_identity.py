@@ -1,7 +1,5 @@
 """Identifies the code that a worker runs, so that the broker can tell when it has changed."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tells the broker the options in the definitions of a worker's tasks, for senders that do not know them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from string import Formatter

@@ -1,7 +1,5 @@
 """Lets a raw handler free its thread while its outcome still depends on background work."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 
 from tq.worker.results import DONE, AttemptResult

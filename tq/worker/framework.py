@@ -4,8 +4,6 @@ A `tq.worker.loaders` entry point turns the framework's object into a `Framework
 each task and returns an `AttemptResult`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 

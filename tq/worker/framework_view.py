@@ -1,7 +1,5 @@
 """Implements `RunningWorker`, the view that a FrameworkApp has of its worker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

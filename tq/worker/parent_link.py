@@ -4,8 +4,6 @@ The parent sends STOP_NOW and, once the worker has died, its return code. The le
 end, and shuts it down when it has reported a crash.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

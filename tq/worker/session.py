@@ -4,8 +4,6 @@ A session registers for every task type in its queues, sends heartbeats, settles
 losing its leases. It executes nothing and enforces no timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Converts the `worker` configuration section to runtime options."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from typing import cast

@@ -1,7 +1,5 @@
 """Loads the application with the worker's logging and connection, in the worker and in its children."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

@@ -4,8 +4,6 @@ A reference is the whole result of a group, or of a chain that ends in one. In a
 payload or the first argument. It is never nested: a group that has such a member gets a reference itself.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgpack

@@ -3,8 +3,6 @@
 Clients and the REST and gRPC servers build a tree of `Call` and `Composite` and send the parts from `plan`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import count

@@ -1,7 +1,5 @@
 """Passes results between the tasks of a workflow by editing msgpack headers, without decoding any value."""
 
-from __future__ import annotations
-
 import msgpack
 
 from tq.messages.workflows import AS_ARGUMENT

@@ -1,7 +1,5 @@
 """Compare tq's durable functions with other engines. A full run also updates docs/project/benchmarks.md."""
 
-from __future__ import annotations
-
 import argparse
 
 from benchmarks.pages import replace_generated

@@ -1,7 +1,5 @@
 """The programs as DBOS workflows. DBOS is a library, so they run in the caller's process."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The compared engines, and how to start each one's server and worker. Imports none of their SDKs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Time one engine's functions and messages, and check every result."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Measure one engine, and log each figure as a JSON line. `trial` runs this module in a new process."""
 
-from __future__ import annotations
-
 import json
 import sys
 from importlib import import_module

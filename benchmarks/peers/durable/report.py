@@ -1,7 +1,5 @@
 """Turn the engines' results into Markdown: the figures, and tq's targets."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 from collections.abc import Sequence

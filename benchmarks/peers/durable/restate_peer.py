@@ -1,7 +1,5 @@
 """The programs as a Restate service and a virtual object. The ASGI server loads this module too."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

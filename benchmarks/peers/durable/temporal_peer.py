@@ -1,7 +1,5 @@
 """Temporal's client and worker. They share a process, because an eager start requires that."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The programs as Temporal workflows. Its sandbox imports this module again for every workflow."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from temporalio import workflow

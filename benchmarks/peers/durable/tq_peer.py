@@ -1,7 +1,5 @@
 """The programs as tq's `async def` tasks. The worker loads this module too."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

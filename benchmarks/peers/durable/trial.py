@@ -1,7 +1,5 @@
 """Run trials in alternating rounds: start an engine on empty data, and probe it from a new process."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """The two programs that every engine runs: a function of three steps, and a counter that answers messages."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Compare tq with RabbitMQ while nodes fail. Needs root. A full run updates docs/project/benchmarks.md."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -3,8 +3,6 @@
 A full client library would take CPU time from the brokers, which share the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from abc import ABC, abstractmethod

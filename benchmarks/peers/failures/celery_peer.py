@@ -1,7 +1,5 @@
 """The Celery application, for either broker. It has no result backend."""
 
-from __future__ import annotations
-
 import os
 import socket
 

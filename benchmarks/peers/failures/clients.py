@@ -1,7 +1,5 @@
 """Starts the senders and workers of one trial, and follows them in their ledgers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What the events need from a cluster of either broker."""
 
-from __future__ import annotations
-
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The faults, each with the checks that it took effect."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The rate of a healthy cluster under many senders that each send one task at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

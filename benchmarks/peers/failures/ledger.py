@@ -1,7 +1,5 @@
 """A file in which senders and workers note what they do, and the counts that follow from it."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

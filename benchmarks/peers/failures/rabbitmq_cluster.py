@@ -1,7 +1,5 @@
 """Three RabbitMQ nodes with a quorum queue. Each node's epmd runs in that node's network namespace."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import socket

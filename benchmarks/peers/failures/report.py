@@ -1,7 +1,5 @@
 """Turn the results into Markdown: the figures, the settings, and tq's target."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

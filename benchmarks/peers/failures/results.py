@@ -1,7 +1,5 @@
 """The raw figures of a run, saved after each trial so that an interrupted run can go on."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The compared applications, and every setting that is not a default."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 QUEUE = "failures"

@@ -1,7 +1,5 @@
 """Three tq brokers with default settings."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The native application, with default settings."""
 
-from __future__ import annotations
-
 import os
 
 from benchmarks.peers.failures.workload import own_ledger, run_task

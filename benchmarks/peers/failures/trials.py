@@ -1,7 +1,5 @@
 """Runs the rounds on one cluster of each broker, which stays up from trial to trial."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 import traceback

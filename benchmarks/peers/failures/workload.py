@@ -1,7 +1,5 @@
 """The task and the sending loop of every application. `python -m ...workload PEER` is a sender."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """The program as a DBOS workflow with an event. It runs in the caller's process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Time one engine's reads, and log each median as a JSON line. A trial runs this module in a new process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Run the engines in alternating rounds, and report the time of a read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

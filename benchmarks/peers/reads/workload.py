@@ -1,7 +1,5 @@
 """The program that every engine runs: a function that saves steps, publishes its stage, and waits."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 FEW_STEPS = 10

@@ -1,7 +1,5 @@
 """Compare `once.step` with DBOS's transactions. A full run also updates docs/project/benchmarks.md."""
 
-from __future__ import annotations
-
 import argparse
 
 from benchmarks.peers.options import parse_arguments

@@ -1,7 +1,5 @@
 """The transaction as a DBOS workflow with one call of a datasource. It runs in the caller's process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable

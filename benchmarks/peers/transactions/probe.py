@@ -1,7 +1,5 @@
 """Measure one engine, check its rows, and log the rate as a JSON line. `trial` runs this in a new process."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -1,7 +1,5 @@
 """The transaction as a task with one `once.step`. The worker loads this module too."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Run the engines in alternating rounds on one PostgreSQL server, and report their rates."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The transaction that both engines run. PEERS_DATABASE is the URL of its database."""
 
-from __future__ import annotations
-
 import os
 
 from sqlalchemy import Column, Engine, Integer, MetaData, Table, create_engine, make_url

@@ -1,7 +1,5 @@
 """Run the reference application under faults. Exits 1 on a violation, or if the run proves too little."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Inject faults while customers use the application, let it finish, and judge it."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """Three nodes on small disks, with the certificates and keys that `tq-admin` makes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

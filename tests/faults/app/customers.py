@@ -1,7 +1,5 @@
 """Customers who upload, summarize, review and cancel documents, and have an operator restart some."""
 
-from __future__ import annotations
-
 import json
 import random
 import string
@@ -201,7 +199,7 @@ class Customers:
                         self._operator.retry_task(str(order.id), restart=True)
                 order.is_restarted, order.told, order.reviewed_at = True, None, None
                 return
-            except (BrokerUnavailable, OutcomeUnknown, QueueFull, InvalidStatus, TaskNotFound):
+            except BrokerUnavailable, OutcomeUnknown, QueueFull, InvalidStatus, TaskNotFound:
                 self._pause(POLL_SECONDS)
 
     def _review(self, order: Order, path: str, is_approved: bool) -> None:

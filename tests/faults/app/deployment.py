@@ -1,7 +1,5 @@
 """One copy of the application: its database, vendor, workers and web service."""
 
-from __future__ import annotations
-
 import os
 import random
 from contextlib import ExitStack

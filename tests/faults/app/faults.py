@@ -1,7 +1,5 @@
 """The faults. Each one returns when it has been repaired."""
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Holds back the application's users, so that a restore loses none of their requests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 No rule assumes that a request is fast, so a slow machine cannot make a correct run fail.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A task whose argument, step and result are offloaded, and the customer who checks what comes back."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable
@@ -96,6 +94,6 @@ class LargeValues:
         while True:
             try:
                 return request()
-            except (tq.BrokerUnavailable, tq.OutcomeUnknown, tq.QueueFull, TimeoutError):
+            except tq.BrokerUnavailable, tq.OutcomeUnknown, tq.QueueFull, TimeoutError:
                 if self._closed.wait(POLL_SECONDS):
                     raise _Closed from None

@@ -3,8 +3,6 @@
 No rule assumes that a request is fast. Each allows for the analyses that could be running already.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import groupby

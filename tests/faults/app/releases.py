@@ -1,7 +1,5 @@
 """The releases that the campaign deploys: the example's tasks.py, edited as a developer would."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ The users wait during the period that is lost, since an operator would have to r
 workers did in it is lost, and the judge allows for exactly that: see `judge.Lost`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Judge the effects that `once.step` and `ctx.idempotency_key` protect. A restore excuses no duplicate."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 It and the test tell each other how far they are by creating files.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import tq

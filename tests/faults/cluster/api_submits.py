@@ -3,8 +3,6 @@
 Only an error reply is a definite failure. A connection error or timeout is an unknown outcome.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable
@@ -50,7 +48,7 @@ def by_rest(node_address: NodeAddress, namespace: str, task: TaskSpec) -> Outcom
             connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
             with connection.getresponse() as response:
                 answer = json.load(response)
-    except (OSError, HTTPException, json.JSONDecodeError):
+    except OSError, HTTPException, json.JSONDecodeError:
         return Outcome.UNKNOWN
     return None if response.status in (HTTPStatus.OK, HTTPStatus.CREATED) else Outcome(answer["outcome"])
 

@@ -1,7 +1,5 @@
 """Inject faults under load, then let the cluster converge and verify it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

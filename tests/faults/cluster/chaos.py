@@ -1,7 +1,5 @@
 """Run the chaos campaign against a real cluster. Exits 1 on any violation."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -1,7 +1,5 @@
 """Invariants checked after the campaign."""
 
-from __future__ import annotations
-
 from lab.verification import drained, partial_batches, views_of
 from tests.faults.cluster.history import History
 from tests.faults.cluster.register import Register

@@ -1,7 +1,5 @@
 """Sets each node's wall clock and the duration of its syncs; nothing else on the machine is touched."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

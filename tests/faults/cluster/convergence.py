@@ -1,7 +1,5 @@
 """Check that all nodes hold the same data once the cluster is idle."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

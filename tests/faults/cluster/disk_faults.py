@@ -1,7 +1,5 @@
 """Disk faults: corruption, data loss, a full disk and power loss. See `faults` for the convention."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

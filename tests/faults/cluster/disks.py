@@ -4,8 +4,6 @@ A copy of the image holds only what the kernel has sent to the device, which is 
 `commit=300` prevents background flushes. The broker must be paused during the copy.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

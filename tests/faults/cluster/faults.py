@@ -4,8 +4,6 @@ Each is a context manager that injects the fault on entry and heals it on exit. 
 remains available.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

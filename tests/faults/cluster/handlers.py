@@ -1,7 +1,5 @@
 """What the campaign's workers run: `tq-worker tests.faults.cluster.handlers:app`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

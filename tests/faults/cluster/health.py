@@ -1,7 +1,5 @@
 """Compares what a node's health says with what a write to that node does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -30,7 +28,7 @@ def problems_of(node: NodeAddress) -> list[str]:
             connection.request("GET", "/api/v1/health")
             with connection.getresponse() as response:
                 health = json.load(response)
-    except (OSError, HTTPException, json.JSONDecodeError):
+    except OSError, HTTPException, json.JSONDecodeError:
         return [NO_REPLY]
     return [] if health.get("status") == "healthy" else health.get("problems") or [str(health)]
 

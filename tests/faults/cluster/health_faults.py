@@ -1,7 +1,5 @@
 """Faults that a running node must notice and report. See `faults` for the convention."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The campaign's record of acknowledgements, faults and violations."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field

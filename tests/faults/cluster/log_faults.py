@@ -1,7 +1,5 @@
 """A follower that needs a snapshot. See `faults` for the convention."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

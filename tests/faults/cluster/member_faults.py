@@ -1,7 +1,5 @@
 """Membership changes under load. See `faults` for the convention."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Network partition shapes, and whether each leaves a quorum."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import TypeAlias

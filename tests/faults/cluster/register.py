@@ -3,8 +3,6 @@
 Handlers write to it as they would to a database. It uses a Unix socket, which network faults do not affect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -53,7 +51,7 @@ class Register:
             while line := await reader.readline():
                 task_id, token, worker = line.decode().split()
                 writer.write(WRITTEN if self.write(task_id, int(token), worker) else STALE)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # the worker was killed in the middle of a line
         finally:
             writer.close()

@@ -1,7 +1,5 @@
 """Checks what a backup that was taken under load restores, and what the continuous backup does."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Mapping

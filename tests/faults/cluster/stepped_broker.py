@@ -8,8 +8,6 @@ With CHAOS_SHORT_LOG, it keeps an eighth of the usual log, so that few writes le
 With CHAOS_SLOW_STORE, each write and sync of the store also takes ten times as long as a sync of the journal.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -4,8 +4,6 @@ For each task, a majority of nodes must write its id to the journal's WAL and th
 file before the leader sends the last byte of the reply.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping
 from struct import Struct

@@ -4,8 +4,6 @@ Timestamps are taken on the system clock while the thread is stopped, so `began`
 and can order calls across processes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

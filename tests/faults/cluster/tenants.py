@@ -3,8 +3,6 @@
 `namespaces` is about those of the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Use strace to verify that a quorum syncs each task before it is acknowledged."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A short chaos campaign on the proxy network."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

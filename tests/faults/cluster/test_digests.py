@@ -1,7 +1,5 @@
 """Stores that hold the same have the same digest, and one row more or less is seen."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

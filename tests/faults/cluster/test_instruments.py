@@ -1,7 +1,5 @@
 """Tests of the chaos harness: the sync checker, the register, partitions and proxies."""
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The targets of faults: the cluster with its network, disks, clocks and workers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

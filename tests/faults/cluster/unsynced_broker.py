@@ -1,7 +1,5 @@
 """tq-broker with fsync disabled, to show that the sync checker detects it."""
 
-from __future__ import annotations
-
 import sys
 
 from tq.broker.main import main

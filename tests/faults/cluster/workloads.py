@@ -1,7 +1,5 @@
 """Client load during the campaign: submits, reads and recovery probes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Run the crash campaign and print a report. Exits 1 on any violation."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -1,7 +1,5 @@
 """Kill and restart the broker under load, then verify its data."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

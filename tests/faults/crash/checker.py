@@ -1,7 +1,5 @@
 """Invariants checked after the campaign."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -1,7 +1,5 @@
 """A connection that reconnects and resends requests across broker restarts."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.faults.crash.history import History

@@ -4,8 +4,6 @@ It reconnects with the same session and lists its leases. After a lost reply, it
 the broker still holds the lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The campaign's record of acknowledgements and violations."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Real workers serve `echo`, and ExactWorker serves `exact`, `flaky` and `timed`. 
 worker until the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

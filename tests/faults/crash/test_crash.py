@@ -1,7 +1,5 @@
 """The campaign's short form."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.faults.crash.campaign import run

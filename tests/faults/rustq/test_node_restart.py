@@ -1,7 +1,5 @@
 """A worker connected to one RabbitMQ node while the node that hosts its queue restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

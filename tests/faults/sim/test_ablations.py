@@ -1,7 +1,5 @@
 """Disabling any safeguard must fail a seed or a scenario. See `tests.sim.ablations`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from pathlib import Path

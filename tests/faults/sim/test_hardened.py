@@ -3,8 +3,6 @@
 These are few and short; `make sim SEEDS=1000` runs more.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.hardened import HARDENED

@@ -1,7 +1,5 @@
 """A surviving majority must elect a leader."""
 
-from __future__ import annotations
-
 from asyncio.events import _set_running_loop
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

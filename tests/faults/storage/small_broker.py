@@ -6,8 +6,6 @@ As a program, it writes entries and then closes cleanly or waits to be killed:
     python -m tests.faults.storage.small_broker DIR ENTRIES clean|hang
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

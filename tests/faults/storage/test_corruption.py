@@ -4,8 +4,6 @@ The directories come from real processes, one closed cleanly and one killed. Eac
 has tables, WALs and a manifest history.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A torn last write in a preallocated WAL never loses an earlier synced write."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

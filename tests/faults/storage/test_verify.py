@@ -1,7 +1,5 @@
 """Offline verification counts the rows of an intact directory and lists all corruption."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Task functions as people write them, run against a real in-memory broker."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import pickle

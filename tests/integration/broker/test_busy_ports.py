@@ -1,7 +1,5 @@
 """A broker names the program that usually holds one of its default ports."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """A broker's behaviour as the reported free space falls and recovers."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

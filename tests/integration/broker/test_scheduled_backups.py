@@ -1,7 +1,5 @@
 """Scheduled backups of a real broker, driven by a manual clock."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from contextlib import asynccontextmanager

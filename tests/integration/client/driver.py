@@ -1,7 +1,5 @@
 """One blocking interface to the threaded, asyncio and uvloop clients, so that tests cover all three."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -4,8 +4,6 @@ It runs in its own thread. A test can make the next request of a type fail, hang
 before or after it takes effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import threading

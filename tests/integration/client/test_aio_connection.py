@@ -1,7 +1,5 @@
 """The asyncio connection and client: batching, backpressure, cancellation and concurrency."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Client behaviour when connections, brokers or replies are lost."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

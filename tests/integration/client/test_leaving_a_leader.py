@@ -127,7 +127,7 @@ def test_calls_that_are_shorter_than_the_silence_find_the_new_leader_together(fl
             try:
                 client.submit_task("mail", call_timeout=0.2)
                 break
-            except (OutcomeUnknown, BrokerUnavailable):
+            except OutcomeUnknown, BrokerUnavailable:
                 continue
     assert trio.new.order
 

@@ -1,7 +1,5 @@
 """Every client method, against a scripted broker."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

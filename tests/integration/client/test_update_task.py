@@ -1,7 +1,5 @@
 """`set_priority` and `run_now` against a real broker."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """An application whose work a release starts and this tree finishes. Runs on both."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """An application with 0.4.0's durable tasks and large values, which a release starts and this tree ends."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An in-process broker on a stopped clock. Runs on the release and on this tree alike."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """An application with 0.6.0's asks and `on_exhausted="park"`, which a release starts and this tree ends."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An application with 0.8.0's `ctx.send` and `ctx.send_signal`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from pathlib import Path

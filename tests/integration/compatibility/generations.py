@@ -1,7 +1,5 @@
 """A continuous backup that two clusters have written. A release begins it, and this tree continues it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

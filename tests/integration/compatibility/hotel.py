@@ -1,7 +1,5 @@
 """An application with 0.10.0's typed failures, cancelled calls and waits for other tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """An application with 0.7.0's named tasks, published values, idempotency keys and `once.step`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

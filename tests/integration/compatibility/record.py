@@ -5,8 +5,6 @@ Run it only for a release, never to make a test pass. `data` records the tree be
 release, and needs `make typescript`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import pkgutil

@@ -3,8 +3,6 @@
 A description maps each name to a set of facts. A later version may add names and facts, but not remove any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An application with 0.5.0's deploys and long-lived tasks, which a release starts and this tree ends."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

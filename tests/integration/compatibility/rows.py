@@ -1,7 +1,5 @@
 """Names the kinds of stored rows: those that the imported `tq` declares, and those that a store holds."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Each caller is named after its state, and the ids of its child and compensation begin with that name.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes every kind of state that this tree can store. `record` runs it before a release."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterator

@@ -4,8 +4,6 @@ A name's facts are the names inside it, such as parameters, fields, flags and la
 position or a number if programs depend on that too: `0:task_id`.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import dataclasses
@@ -198,7 +196,7 @@ def _members(model: type) -> Iterator[tuple[str, Any]]:
 def _parameters(function: Any) -> Iterator[str]:
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):  # a constant, or a class that inherits its constructor from a builtin
+    except TypeError, ValueError:  # a constant, or a class that inherits its constructor from a builtin
         return
     for position, each in enumerate(each for each in parameters.values() if each.name != "self"):
         if each.kind is each.KEYWORD_ONLY:

@@ -1,7 +1,5 @@
 """Data written by each release opens with nothing lost. `stored_state` describes the directories."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

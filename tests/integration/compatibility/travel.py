@@ -1,7 +1,5 @@
 """An encrypted application with 0.3.0's durable tasks, whose work a release starts and this tree ends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import tq

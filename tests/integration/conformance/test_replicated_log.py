@@ -1,7 +1,5 @@
 """The `ReplicatedLog` contract, for every implementation on a single node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

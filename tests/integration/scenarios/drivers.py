@@ -1,7 +1,5 @@
 """One client per API, with a common interface."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Requests and responses in a form common to all APIs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

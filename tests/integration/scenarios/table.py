@@ -3,8 +3,6 @@
 A step calls a driver's method, or `work`, `fail` or `release` on the single TCP worker.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from tests.integration.scenarios.responses import ApiResponse, Fields, refused

@@ -1,7 +1,5 @@
 """The metrics that a broker must export, and a scraper that uses the official parsers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

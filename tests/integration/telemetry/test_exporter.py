@@ -1,7 +1,5 @@
 """The broker's exported metrics: names, formats and values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Broker and worker log events, redaction and throttling."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

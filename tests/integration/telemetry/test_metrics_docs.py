@@ -1,7 +1,5 @@
 """The docs, alert rules and Grafana dashboard match the exported metrics."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

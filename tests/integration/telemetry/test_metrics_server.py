@@ -1,7 +1,5 @@
 """The metrics server's responses and limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

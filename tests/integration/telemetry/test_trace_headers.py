@@ -1,7 +1,5 @@
 """Every API copies a request's trace context into the tasks it submits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

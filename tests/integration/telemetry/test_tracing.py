@@ -1,7 +1,5 @@
 """OpenTelemetry spans, and their absence when tracing is off."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

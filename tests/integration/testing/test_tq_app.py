@@ -1,7 +1,5 @@
 """The `tq_app` and `tq_broker` fixtures."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import threading

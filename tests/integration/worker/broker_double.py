@@ -3,8 +3,6 @@
 It tracks credit like the real broker, records every request and runs on the test's event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs a worker and a scripted broker on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """The task context, middleware, hooks and raw handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The worker's Prometheus metrics and its probes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

@@ -1,7 +1,5 @@
 """Periodic tasks run once per due time, with any number of workers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Attempt outcomes and how they are settled."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgpack

@@ -1,7 +1,5 @@
 """Registration, reconnection and draining."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

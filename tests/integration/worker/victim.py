@@ -1,7 +1,5 @@
 """Handlers that misbehave, for tests; a module of its own so that child processes can import it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -4,8 +4,6 @@ Each names a trap that must detect it: fixed seeds or a scripted scenario. The i
 `replication/DESIGN.md`.
 """
 
-from __future__ import annotations
-
 from tests.sim.ablations.ablation import Ablation, Scenario, Seeds
 from tests.sim.ablations.consensus import CONSENSUS
 from tests.sim.ablations.messages import MESSAGES

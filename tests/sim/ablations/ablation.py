@@ -1,6 +1,5 @@
 """Temporarily patches a safeguard out of the production code."""
 
-from __future__ import annotations
 import __future__
 
 import inspect

@@ -1,7 +1,5 @@
 """Ablations of step ordering, request handling and library overrides: D1-D10, O1-O9."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.sim.ablations import disk_scenarios, scenarios

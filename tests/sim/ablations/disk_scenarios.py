@@ -1,7 +1,5 @@
 """Scripted scenarios for the storage safeguards."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """A single-node RaftLog in virtual time, for testing how it drives the core and the disk."""
 
-from __future__ import annotations
-
 from asyncio import Future
 from random import Random
 

@@ -1,7 +1,5 @@
 """Ablations of message validation and voter identity: M1-M9."""
 
-from __future__ import annotations
-
 import hmac
 from types import SimpleNamespace
 from typing import Any

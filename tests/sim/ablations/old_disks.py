@@ -1,7 +1,5 @@
 """Ablations of the safeguards against old and empty disks: ID3 and ID4."""
 
-from __future__ import annotations
-
 from tests.sim.ablations.ablation import Ablation, Scenario, Seeds, edited
 from tests.sim.schedule import Fault
 from tests.unit.broker.replication import test_inbound

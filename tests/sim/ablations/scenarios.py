@@ -1,7 +1,5 @@
 """Scripted scenarios for safeguards that no other test isolates."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.manual_core import ManualCore, ack, append, chain, chunk

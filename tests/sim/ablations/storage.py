@@ -1,7 +1,5 @@
 """Ablations of the journal and snapshots: J1-J10, Z1-Z6."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The bare library, one node at a time, with its messages given and taken by hand."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What the bare library does with commands it cannot apply, and with those who wait for them."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

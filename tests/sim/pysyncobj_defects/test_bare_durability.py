@@ -1,7 +1,5 @@
 """What the bare library forgets when a process ends."""
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How the bare library elects: who is counted, who is heard, who leaves office."""
 
-from __future__ import annotations
-
 from pysyncobj.node import Node
 
 from tests.sim.pysyncobj_defects.bare import append, bare_library, command, vote

@@ -1,7 +1,5 @@
 """How the bare library changes its configuration."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How the bare library replicates: what it forgets, miscounts and commits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pysyncobj.node import Node

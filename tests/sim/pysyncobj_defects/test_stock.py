@@ -1,7 +1,5 @@
 """The simulator must detect the unmodified library's failures on schedules that tq survives."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.run import run

@@ -1,7 +1,5 @@
 """Keys, backups and restores."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The commands of `tq-admin` against a real broker with a real worker."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

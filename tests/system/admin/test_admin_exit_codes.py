@@ -1,7 +1,5 @@
 """Exit codes and messages for usage errors, rejections and unreachable brokers."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

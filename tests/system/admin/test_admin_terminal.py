@@ -1,7 +1,5 @@
 """`tq-admin` as a process: terminals, pipes, --watch and Ctrl-C."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

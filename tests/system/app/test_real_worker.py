@@ -1,7 +1,5 @@
 """Typed values through worker processes, and the client without POSIX-only functions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The disk reserve and the memory budget, on real broker processes."""
 
-from __future__ import annotations
-
 import resource
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Injects an asynchronous exception, like Ctrl-C, at each point where CPython can deliver one."""
 
-from __future__ import annotations
-
 import dis
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The generated blocking client matches the async one, and the package's exports are lazy."""
 
-from __future__ import annotations
-
 import inspect
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The blocking client when calls are interrupted: by Ctrl-C, or by a signal's handler that raises."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

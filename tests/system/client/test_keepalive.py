@@ -1,7 +1,5 @@
 """Keepalive tells dead brokers from busy or distant ones."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Clients and brokers of the last release and of the tree understand each other."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The clients over TLS, in every flavour."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the code blocks of a page, and runs them in an empty directory as a new user would."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

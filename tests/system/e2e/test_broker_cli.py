@@ -1,7 +1,5 @@
 """The output and exit codes of a real `tq-broker` process."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

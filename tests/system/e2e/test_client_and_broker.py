@@ -1,7 +1,5 @@
 """Both clients against a real broker and a minimal worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

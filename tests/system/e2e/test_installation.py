@@ -1,7 +1,5 @@
 """Run the documented install commands as printed. They need a package index."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Run the examples of the README, and the first ones of the guides, as printed."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode

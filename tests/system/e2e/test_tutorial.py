@@ -1,7 +1,5 @@
 """Follow docs/tutorial.md as printed, after the installation, and compare each output."""
 
-from __future__ import annotations
-
 from urllib.request import urlopen
 
 from lab.processes import wait_until

@@ -1,7 +1,5 @@
 """A real broker and a real worker, scraped over HTTP."""
 
-from __future__ import annotations
-
 import socket
 import urllib.request
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An App as a user would write it, for tests with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """Replacing a blocked event loop, which runs the startup hooks again."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The `tq-worker` command against a real broker."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

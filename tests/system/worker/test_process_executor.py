@@ -1,7 +1,5 @@
 """The process executor: crashes, errors and the lifecycle of children."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """A worker on a slow network, where large payloads delay pings and heartbeats."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every executor frees the slot within a second of a timeout or cancel."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

@@ -1,7 +1,5 @@
 """A worker under a tracer or profiler. Runs in a subprocess, because a failure stalls every thread."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A sample task, and the text that tq-admin prints for a view."""
 
-from __future__ import annotations
-
 import io
 
 from rich.console import Console

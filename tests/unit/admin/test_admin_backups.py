@@ -1,7 +1,5 @@
 """Reading, verifying and copying backups."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Formatting of values, and parsing of command-line arguments."""
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

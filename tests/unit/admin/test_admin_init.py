@@ -1,7 +1,5 @@
 """`tq-admin init`: the files that it writes, and what a rerun may change."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import stat

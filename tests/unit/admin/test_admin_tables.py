@@ -1,7 +1,5 @@
 """Tables are complete and aligned, and never interpret task data as markup or escape codes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.admin.rendering import ID_TEXT, NOW_MS, TASK_ID, task, text_of

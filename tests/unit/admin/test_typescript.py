@@ -34,7 +34,7 @@ class Colour(Enum):
 @dataclass
 class Tree:
     name: str
-    children: list["Tree"] = field(default_factory=list)
+    children: list[Tree] = field(default_factory=list)
 
 
 class Model(BaseModel):

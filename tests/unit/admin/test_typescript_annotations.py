@@ -4,14 +4,24 @@ import sys
 from collections import Counter, deque
 from dataclasses import InitVar, dataclass
 from datetime import date, datetime
-from typing import Annotated, Final, Generic, LiteralString, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import (
+    Annotated,
+    Final,
+    Generic,
+    LiteralString,
+    NamedTuple,
+    NotRequired,
+    ReadOnly,
+    TypeAliasType,
+    TypedDict,
+    TypeVar,
+)
 
 import attrs
 import pydantic.networks
 import pydantic.types
 import pytest
 from pydantic import AwareDatetime, BaseModel, Field, Json
-from typing_extensions import ReadOnly, TypeAliasType
 
 import tq
 from tq.admin.typescript.annotations import Translator
@@ -44,7 +54,7 @@ class Seeded(Generic[T]):
 
 @dataclass
 class Nest(Generic[T]):
-    inner: "Nest[list[T]] | None"
+    inner: Nest[list[T]] | None
 
 
 class Page(BaseModel, Generic[T]):

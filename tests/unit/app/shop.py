@@ -1,7 +1,5 @@
 """An application with one value of every supported type."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta

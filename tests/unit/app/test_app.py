@@ -1,7 +1,5 @@
 """Task names, options and validation at decoration time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta

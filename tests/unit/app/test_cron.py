@@ -1,7 +1,5 @@
 """Cron due times, including daylight saving changes."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from datetime import datetime
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """Admission control."""
 
-from __future__ import annotations
-
 from tq.broker.admission.limits import Admission, Limits
 from tq.errors import BadRequest, Outcome, QueueFull, TooManyConnections
 

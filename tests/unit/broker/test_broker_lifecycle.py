@@ -1,7 +1,5 @@
 """Startup failures, fatal errors and signals."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Command line behaviour that does not start a broker."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The service that every API calls: authorization, admission and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The expiry times and warnings of the broker's certificates."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

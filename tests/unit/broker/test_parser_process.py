@@ -1,7 +1,5 @@
 """The parser subprocess: results, errors, crashes and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Which requests each permission allows."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """Counters and the depth warning."""
 
-from __future__ import annotations
-
 import json
 from io import StringIO
 

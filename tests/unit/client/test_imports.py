@@ -1,7 +1,5 @@
 """Chunking of Import requests."""
 
-from __future__ import annotations
-
 from tq.client.chunking import SUBMIT_BYTES_MAX, chunk_imports
 from tq.model.ids import new_id
 from tq.model.limits import CHANGE_TASKS_MAX, FRAME_BYTES_MAX

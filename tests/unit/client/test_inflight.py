@@ -1,7 +1,5 @@
 """One connection of a client, without a socket."""
 
-from __future__ import annotations
-
 from tq.client.inflight import InflightRequests
 from tq.errors import TooManyConnections
 from tq.protocol.connection import Connection, Role

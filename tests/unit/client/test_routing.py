@@ -1,7 +1,5 @@
 """Address parsing, node selection, backoff and retry rules."""
 
-from __future__ import annotations
-
 import random
 from typing import get_args
 

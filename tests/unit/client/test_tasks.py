@@ -1,7 +1,5 @@
 """Task arguments, batch chunking and TaskInfo."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import UTC, datetime, timedelta
 from math import inf

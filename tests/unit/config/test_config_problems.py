@@ -1,7 +1,5 @@
 """Configuration errors are reported together, each with its location and a remedy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

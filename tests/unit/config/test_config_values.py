@@ -1,7 +1,5 @@
 """Valid configuration values, their sources and their precedence."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import re

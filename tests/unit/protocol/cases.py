@@ -1,7 +1,5 @@
 """Golden encodings of every message. Changing existing bytes would break released peers."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, TypeAlias
 
 from tq.errors import NotLeader, TqError

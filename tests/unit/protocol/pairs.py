@@ -1,7 +1,5 @@
 """Two ends of a connection, joined in memory."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgpack

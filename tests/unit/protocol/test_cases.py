@@ -1,7 +1,5 @@
 """Encode and decode every golden case, with every fragmentation."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """Closing a connection."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.protocol.pairs import Pair, new_pair, open_pair

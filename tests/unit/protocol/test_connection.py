@@ -1,7 +1,5 @@
 """Handshake, requests and replies on one connection."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

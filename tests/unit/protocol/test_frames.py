@@ -1,7 +1,5 @@
 """Frames are reassembled in linear time."""
 
-from __future__ import annotations
-
 from itertools import combinations_with_replacement
 
 from tq.model import limits

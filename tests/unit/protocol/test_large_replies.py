@@ -1,7 +1,5 @@
 """Oversized replies are split or rejected, never truncated."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.protocol.cases import DELIVERY, SHORT_VIEW

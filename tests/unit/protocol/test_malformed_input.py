@@ -1,7 +1,5 @@
 """Malformed input gives an error or closes the connection, and uses bounded memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import msgpack

@@ -1,7 +1,5 @@
 """Frames that are small on the wire, and would be large in memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

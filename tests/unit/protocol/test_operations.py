@@ -1,7 +1,5 @@
 """The operation table is complete and its frame numbers are stable."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 from tests.support.samples import SAMPLES

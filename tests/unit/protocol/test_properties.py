@@ -1,7 +1,5 @@
 """Property tests: valid messages round-trip, and no input raises."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

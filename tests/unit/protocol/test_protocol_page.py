@@ -3,8 +3,6 @@
 `make generated` checks the rest.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from typing import Any, NamedTuple, cast

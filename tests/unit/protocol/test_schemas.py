@@ -1,7 +1,5 @@
 """Annotations that cannot be validated fail when the schema is built, not when a message arrives."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 import pytest

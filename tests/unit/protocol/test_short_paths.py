@@ -1,7 +1,5 @@
 """Each short path of the protocol gives what the general one does, or stands aside and changes nothing."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Validation errors name the field, its value and the valid range."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A request or field that is newer than the broker is rejected by name before it is sent."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 import pytest

@@ -1,7 +1,5 @@
 """The first simulator seeds. `tests/faults/sim` runs the rest, and `make sim` runs longer ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.sim.hardened import HARDENED

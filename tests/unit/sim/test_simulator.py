@@ -1,7 +1,5 @@
 """The simulator itself: it repeats, it shrinks, its disks and links behave as they say, and it can fail."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from random import Random

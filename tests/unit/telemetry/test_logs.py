@@ -1,7 +1,5 @@
 """Log format, redaction and tolerance of failing streams."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

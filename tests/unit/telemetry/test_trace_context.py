@@ -1,7 +1,5 @@
 """W3C trace context: validation and propagation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.telemetry.trace_context import (

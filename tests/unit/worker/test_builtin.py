@@ -1,7 +1,5 @@
 """The built-in handlers."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

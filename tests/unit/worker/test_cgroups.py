@@ -1,7 +1,5 @@
 """Limits of control groups, read from trees of files as the kernel presents them."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The garbage collector may close an abandoned async handler at any time."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import gc

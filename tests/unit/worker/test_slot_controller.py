@@ -1,7 +1,5 @@
 """The slot controller against simulated services, on a virtual clock."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """The commands. Each module exports a `COMMANDS` table, and a function's docstring is its help text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The commands that create and hash API keys. They need no broker."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Annotated

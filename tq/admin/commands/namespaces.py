@@ -1,7 +1,5 @@
 """Commands that create, list, change and delete namespaces."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated

@@ -19,7 +19,7 @@ def with_published(task: Result, client: Client, task_id: bytes) -> Result:
     """Add the task's published values below its summary, if it has any."""
     try:
         values = shown_values(call(client, ReadPublished(task_id), PublishedValues))
-    except (Unsupported, TaskNotFound):  # StackDuck's stores, or the task has just been deleted
+    except Unsupported, TaskNotFound:  # StackDuck's stores, or the task has just been deleted
         return task
     if not values:
         return task

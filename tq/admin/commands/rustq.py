@@ -66,7 +66,7 @@ def adopt(
             import asyncio  # imports ssl, which would slow down --help
 
             asyncio.run(_run(adoption, allow_consumers=force or dry_run))
-        except (TqError, KeyboardInterrupt):
+        except TqError, KeyboardInterrupt:
             if not dry_run:
                 moved = humanize.number(adoption.counts["moved"])
                 print_message(f"tq-admin: {moved} jobs were moved before the failure; run the command again")

@@ -1,7 +1,5 @@
 """The `stream` command."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Annotated

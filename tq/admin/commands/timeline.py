@@ -28,7 +28,7 @@ def with_timeline(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
     """Add the timeline of a task that has done more than wait and run once."""
     try:
         timeline = call(client, GetTimeline(task_id), Timeline)
-    except (Unsupported, TaskNotFound):  # StackDuck's stores, or the task has just been deleted
+    except Unsupported, TaskNotFound:  # StackDuck's stores, or the task has just been deleted
         return task
     kinds = [event.kind for event in timeline.events]
     if kinds.count("run") < 2 and {"retried", "restarted", *STEP_KINDS}.isdisjoint(kinds):

@@ -1,7 +1,5 @@
 """The command that generates TypeScript tasks from a Python App. It needs no broker."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import redirect_stdout

@@ -140,7 +140,7 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
         steps = client.list_steps(ids.to_text(task_id)) if root.steps else []
         awaited = _awaited_tasks(client, shown)
         rows = list(_rows(client, _nested(shown), awaited, "", "")) if root.members else []
-    except (Unsupported, TaskNotFound):  # StackDuck's stores, or the task has just been deleted
+    except Unsupported, TaskNotFound:  # StackDuck's stores, or the task has just been deleted
         return task
     document, parts = dict(task.document), list[Part]()
     if tree.parent_id or root.role != TASK or root.members:

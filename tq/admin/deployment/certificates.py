@@ -1,7 +1,5 @@
 """A private CA and the brokers' certificates. Renewal keeps the keys, so clients need no new files."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -69,7 +67,7 @@ class Authority:
     ) -> bool:
         try:
             certificate.verify_directly_issued_by(self._certificate)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             return False
         is_due = certificate.not_valid_after_utc - self._now < RENEWAL_PERIOD
         has_names = any(extension.value == names for extension in certificate.extensions)

@@ -1,7 +1,5 @@
 """The brokers' shared configuration. It belongs to the user, except for the `peers` line."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

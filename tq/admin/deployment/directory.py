@@ -5,8 +5,6 @@ is written after the secrets, so a run that was interrupted earlier continues, a
 later is reported instead of being replaced.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

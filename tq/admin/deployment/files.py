@@ -1,7 +1,5 @@
 """Atomic, durable writes inside the deployment directory, and its templates."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """The hosts of a deployment and their node ids."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from ipaddress import IPv4Address

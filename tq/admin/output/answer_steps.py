@@ -1,7 +1,5 @@
 """Finds the steps that only record that a message was answered. Its own row shows the answer."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Table views of timings, series and releases."""
 
-from __future__ import annotations
-
 from tq.admin.output.humanize import age, bar, duration, number
 from tq.admin.output.model import Cell, Grid, Part, Styled, TypeName, View
 from tq.json_views import iso_timestamp

@@ -1,7 +1,5 @@
 """Pure functions that format durations, sizes and payloads for display."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable
@@ -127,7 +125,7 @@ def bar(part: int, whole: int) -> str:
 def _indent_json(text: str) -> str | None:
     try:
         document = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return json_text(document, indent=2) if isinstance(document, dict | list) else None
 

@@ -1,7 +1,5 @@
 """Table output as plain data, so that building it does not import Rich."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 

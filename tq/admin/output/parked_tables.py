@@ -1,7 +1,5 @@
 """Parked tasks, with a count for each cause."""
 
-from __future__ import annotations
-
 import re
 
 from tq.admin.output.humanize import age, number

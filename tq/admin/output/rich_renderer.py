@@ -1,7 +1,5 @@
 """Renders views with Rich. Text is never interpreted as markup, links or escape codes."""
 
-from __future__ import annotations
-
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.table import Table

@@ -1,7 +1,5 @@
 """Table views of broker replies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from textwrap import indent
 from typing import Any

@@ -1,7 +1,5 @@
 """What needs an operator's attention although the broker is healthy. The dashboard shows the same."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.admin.output.humanize import duration, number

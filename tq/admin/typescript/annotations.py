@@ -1,7 +1,5 @@
 """Translates Python annotations to TypeScript types, as the SDK converts the values."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -1,7 +1,5 @@
 """Replaces the type variables of generic records and aliases with their arguments."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import suppress

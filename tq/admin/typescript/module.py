@@ -1,7 +1,5 @@
 """Writes the TypeScript module, whose `declare(app)` returns one task for each of the App's."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections import Counter

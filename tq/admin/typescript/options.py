@@ -1,7 +1,5 @@
 """Translates a task's options to those of the TypeScript SDK."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The values behind pydantic's own classes. They are matched by name, because pydantic is optional."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import date, datetime
 from typing import Any, get_args, get_origin

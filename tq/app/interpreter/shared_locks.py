@@ -4,8 +4,6 @@ On Python 3.14, Stopped can arrive after `with` has taken a lock and before its 
 releases the lock. A reentrant lock knows its owner, which can thus release it once the handler has ended.
 """
 
-from __future__ import annotations
-
 import _thread
 from contextlib import suppress
 from weakref import ref

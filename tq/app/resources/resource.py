@@ -1,7 +1,5 @@
 """`Resource`, which tasks use, and `AppResources`, which opens and closes the resources of an App."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import threading

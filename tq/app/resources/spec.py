@@ -1,7 +1,5 @@
 """What `@app.resource` has been told about a resource."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 

@@ -10,8 +10,6 @@ The rules of a reset:
    value whose holders are all stuck, or may be.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """An attempt as a user of resources: how it begins, pauses its time limit and ends."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

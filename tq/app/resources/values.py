@@ -1,7 +1,5 @@
 """Opens and closes the values of resources, when `TABLE` says so, by running their generators."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

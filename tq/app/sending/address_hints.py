@@ -1,7 +1,5 @@
 """Explains the usual reasons why a newcomer's App reaches no broker."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Sequence

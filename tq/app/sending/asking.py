@@ -1,7 +1,5 @@
 """Converts the value that `ask` sends, and the answer that it gets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.app.running import RUNNING, RunningTask

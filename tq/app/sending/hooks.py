@@ -1,7 +1,5 @@
 """Runs the functions of `@app.before_send`, and validates the metadata that they leave."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import TypeAlias

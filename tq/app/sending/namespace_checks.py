@@ -1,7 +1,5 @@
 """Checks for a request that combines several Apps, of which only one sends it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 
 from tq.app.hints import warn_once

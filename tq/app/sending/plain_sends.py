@@ -3,8 +3,6 @@
 Each function raises Suspended if a replay would repeat the call.
 """
 
-from __future__ import annotations
-
 from tq.app.running import RUNNING
 
 

@@ -1,7 +1,5 @@
 """Turns the broker's reply to `Handle.read` into a value, a default or an error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.app.values.classes import ValueTypes

@@ -4,8 +4,6 @@ A task that has closed or ended refuses the signal. The sender then waits for it
 accepted signal always belongs to a task that can still receive it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Converts the argument of a wait, which is a duration or a time, to a timeout, and times steps."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias

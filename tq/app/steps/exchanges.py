@@ -4,8 +4,6 @@ An exchange is a generator that yields calls on a client, so the blocking and as
 The requests use the App's clients, are fenced by the lease token and are idempotent.
 """
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from collections.abc import Callable, Generator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Builds a part of a run only if the run uses it. Most have no branch, stream, patch or published value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 

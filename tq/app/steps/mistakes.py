@@ -1,7 +1,5 @@
 """Warns of mistakes in a task's code that show once its run has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from tq.app.running import RunningTask

@@ -1,7 +1,5 @@
 """Logs the warnings of one run, without repeating them."""
 
-from __future__ import annotations
-
 from tq.app.running import RunningTask
 
 WARNINGS_MAX = 20

@@ -1,7 +1,5 @@
 """Compares with the saved history what a run does between its operations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Finds the line of the application's code that a message should name."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

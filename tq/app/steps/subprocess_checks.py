@@ -1,7 +1,5 @@
 """What the worker can say about the subprocesses of a step whose function has ended."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

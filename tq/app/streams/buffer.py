@@ -4,8 +4,6 @@ The background thread only keeps the delay short. Whatever must not be lost is s
 itself, which is safe because the broker skips the values that it has.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable

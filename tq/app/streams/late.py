@@ -10,8 +10,6 @@ Afterwards every value is new, with one exception, so that a long series need no
 ends while a branch is still repeating the last of the earlier values, in order, it may finish that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, deque

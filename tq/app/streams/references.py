@@ -1,7 +1,5 @@
 """Lets a run find the values that an earlier run emitted: what is saved about them, and how to read them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Each saved step refers to those that preceded it. If the run passes such a refer
 that, it *restores* the missing ones: its pass gets them from the stream.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from enum import Enum

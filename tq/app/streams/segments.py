@@ -1,7 +1,5 @@
 """A run's *pass*: the values that one uninterrupted run would have emitted so far. It does no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field

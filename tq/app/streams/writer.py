@@ -4,8 +4,6 @@ A run that follows a wait *continues* the pass that is in the stream. Any other 
 marker. So does a run whose pass turns out to differ from the stream, as when a step's values are taken back.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping, Sequence
 

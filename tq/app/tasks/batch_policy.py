@@ -1,7 +1,5 @@
 """The settings of a batch handler, and the checks of its signature."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Annotated, Any, NamedTuple, get_args, get_origin

@@ -1,7 +1,5 @@
 """Cron expressions as an application writes them."""
 
-from __future__ import annotations
-
 from datetime import tzinfo
 
 from tq.app.hints import warn_once

@@ -3,8 +3,6 @@
 Such a worker has no signature to bind a call with, so every argument is sent by keyword, defaults included.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack

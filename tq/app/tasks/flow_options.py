@@ -1,7 +1,5 @@
 """The options of a chain or group. The broker knows nothing of most: they are copied to its tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Key and cost templates: format strings over a task's parameters, evaluated for each call."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -114,7 +112,7 @@ class KeyTemplates:
         text = self._format(template, values, "cost")
         try:
             return cost_permille(float(text))
-        except (ValueError, BadRequest):
+        except ValueError, BadRequest:
             raise BadRequest(
                 f"{self._name}: the cost {template!r} gives {text!r:.80}; it must give a number from 0 to"
                 f" {COST_MAX:,}, as in {COST_EXAMPLE} with tokens=500"

@@ -1,7 +1,5 @@
 """Warns about limits that are valid but unlikely to do what their author meant."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from fractions import Fraction

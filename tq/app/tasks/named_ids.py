@@ -1,7 +1,5 @@
 """Derives a task's id from its type and a business key. No release may change the formula."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from uuid import NAMESPACE_URL, UUID, uuid5
 

@@ -1,7 +1,5 @@
 """Task options: scheduling, priority, timeout and retries."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace

@@ -1,7 +1,5 @@
 """Derives the parameter names that a worker declares from a task's function."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, get_args, get_origin

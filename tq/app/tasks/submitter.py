@@ -1,7 +1,5 @@
 """What task functions and signatures hand to their App, and what they need from it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Generic, Protocol, TypeVar
 

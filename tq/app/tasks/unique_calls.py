@@ -1,7 +1,5 @@
 """Signals and asks the task that holds the unique key of a signature."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import (
     Any,

@@ -206,7 +206,7 @@ class _Key:
             )
         try:
             return self._cipher.decrypt(ciphertext, [self._id.encode(), nonce])
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise DecryptionFailed(
                 f"cannot decrypt a value with the key {self._id!r}: it has been tampered with or corrupted"
             ) from None
@@ -275,7 +275,7 @@ def _decrypt_value(stored: bytes, keys: Mapping[str, _Key]) -> tuple[bytes, byte
     """Return the kind and the data."""
     try:
         key_id, body = msgpack.unpackb(stored[len(ENCRYPTED_PREFIX) :])
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise _malformed() from None
     if type(key_id) is not str or type(body) is not bytes or len(key_id) > KEY_ID_CHARS_MAX:
         raise _malformed()

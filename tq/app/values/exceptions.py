@@ -5,8 +5,6 @@ or `headers` where they apply. Each argument and attribute is a pair of a form a
 cannot be serialized does not affect the others. A reader ignores unknown keys, but not unknown forms.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The classes of a `TaskFailed` that is also an instance of the exception that failed its task."""
 
-from __future__ import annotations
-
 from abc import ABCMeta
 from functools import lru_cache
 from typing import Any, TypeVar

@@ -4,8 +4,6 @@ The saved form is a msgpack map. `classes` has the names of the class and its ba
 `record` the form of `exceptions`. Node writes `node` in place of `record`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

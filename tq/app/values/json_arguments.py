@@ -1,7 +1,5 @@
 """Calls sent as JSON or from another language. Each value is converted to its parameter's annotation."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Keeps the objects that replays have read, since each later replay needs them again."""
 
-from __future__ import annotations
-
 from tq.app.interpreter.shared_locks import new_shared_lock
 from tq.model.limits import OFFLOADED_BYTES_MAX
 

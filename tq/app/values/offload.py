@@ -5,8 +5,6 @@ is that of a class which no application has, so an older worker fails and retrie
 the hash, and holds the bytes that the broker would have stored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from hashlib import sha256
@@ -150,7 +148,7 @@ def _references(items: list[bytes]) -> dict[int, _Reference]:
         if stored := item if item.startswith(OFFLOADED_PREFIX) else raw_result(item, OFFLOADED_PREFIX):
             try:
                 reference = _Reference(*msgpack.unpackb(stored[len(OFFLOADED_PREFIX) :]))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise _malformed() from None
             is_typed = tuple(map(type, reference)) == (bytes, int, bool)
             if not is_typed or len(reference.digest) != sha256().digest_size or reference.size <= 0:

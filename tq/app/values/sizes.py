@@ -1,7 +1,5 @@
 """The error for a value that is too large."""
 
-from __future__ import annotations
-
 from tq.errors import PayloadTooLarge
 from tq.model.limits import OFFLOADED_BYTES_MAX
 

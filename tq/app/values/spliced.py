@@ -1,7 +1,5 @@
 """Finds encrypted and offloaded values in the arrays that the broker builds from results."""
 
-from __future__ import annotations
-
 import msgpack
 
 from tq.messages.workflows import AS_ARGUMENT
@@ -19,7 +17,7 @@ def split_items(data: bytes) -> list[bytes]:
     unpacker = _unpacker(data)
     try:
         unpacker.skip()
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return []
     if unpacker.tell() != len(data):
         return []

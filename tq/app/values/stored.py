@@ -4,8 +4,6 @@ Both directions block if the value is in the object store, and reading also if i
 On an event loop, ask `is_large` or `needs_download` first, and then use a thread.
 """
 
-from __future__ import annotations
-
 from os.path import commonprefix
 from typing import Protocol
 

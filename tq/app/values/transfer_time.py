@@ -1,7 +1,5 @@
 """Runs transfers in threads, several at once and for a bounded time. obstore cannot be interrupted."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait

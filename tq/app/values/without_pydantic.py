@@ -1,7 +1,5 @@
 """Checks plain data against plain annotations, for an installation without pydantic."""
 
-from __future__ import annotations
-
 import inspect
 from base64 import b64decode
 from collections import abc

@@ -7,8 +7,6 @@
 4. While the store or the journal is behind, no large write is admitted, and smaller ones count as large.
 """
 
-from __future__ import annotations
-
 from asyncio import get_running_loop
 from collections import OrderedDict
 from collections.abc import Callable

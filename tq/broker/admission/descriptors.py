@@ -1,7 +1,5 @@
 """Divides the open file limit between the store and the ports."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.admission.limits import Limits

@@ -7,8 +7,6 @@ The leader decides. It goes by its own disk, or by a voter's if the quorum depen
 space. A full leader hands over if a majority has space, so one full node does not stop the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

@@ -3,8 +3,6 @@
 Payload, frame and batch sizes are checked by the protocol layer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from tq.errors import BadRequest, QueueFull, TooManyConnections

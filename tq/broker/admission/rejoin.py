@@ -8,8 +8,6 @@ its own, it discards its own and resyncs, as a node with a lost disk does. That 
 - It returns with a new disk generation, so its forgotten votes cannot be cast again (ID1).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Asks a task on behalf of a REST or gRPC caller: sends the signal, and then waits for its answer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Awaitable authentication and namespace selection for the REST, gRPC and metrics servers."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import copy
 from functools import partial

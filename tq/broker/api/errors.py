@@ -4,8 +4,6 @@ One table covers every error class, so the two APIs agree. Whether a request may
 separately, by the error's `outcome`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ uvloop accepts only one. A busy broker's iterations are long, so a fleet that re
 than its workers keep their leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

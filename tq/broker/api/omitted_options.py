@@ -1,7 +1,5 @@
 """Completes the tasks of REST and gRPC requests, and notes which options they have left out."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.model.options import OPTIONS

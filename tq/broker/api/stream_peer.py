@@ -1,7 +1,5 @@
 """The peer that represents a WebSocket or gRPC stream in its namespace's connection quota."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.backend import NullPeer

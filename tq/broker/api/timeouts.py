@@ -1,7 +1,5 @@
 """Check the timeouts of all a server's connections with one timer, in slices."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Iterable
 from typing import Protocol

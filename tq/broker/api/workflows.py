@@ -4,8 +4,6 @@ Planning 50,000 tasks takes seconds, so large requests are planned in the parser
 back encoded, and the event loop decodes one at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from hashlib import shake_128
 from itertools import count

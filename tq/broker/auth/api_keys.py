@@ -11,8 +11,6 @@
 - Repeated failures from one host are answered after a delay, to slow down guessing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import threading

@@ -4,8 +4,6 @@ The operation table decides which requests are audited, and a request's fields a
 than ids are never logged, nor is the text of an error, which may quote the request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Expiry times of the broker's certificates, for metrics and warnings."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

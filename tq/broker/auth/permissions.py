@@ -1,7 +1,5 @@
 """Principals and their permissions. The operation table says which permission each request needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, Protocol, TypeAlias
 

@@ -4,8 +4,6 @@ The key's principal can send nothing. Each REST request gets the principal of th
 user, and that principal is revoked with the key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase

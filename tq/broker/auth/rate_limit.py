@@ -6,8 +6,6 @@ passes when the bucket is full and leaves it in debt, so the average rate still 
 Worker requests are exempt: a throttled worker would lose its leases, and its slots already bound it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Build a broker's authentication, rate limits, audit log and TLS from its configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

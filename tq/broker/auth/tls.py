@@ -7,8 +7,6 @@ connections.
 Failed handshakes are logged and reported to the peer, because asyncio and uvloop do neither.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from copy import copy
@@ -198,7 +196,7 @@ class _ServerConnection(ssl.SSLObject):
             raise copy(self._failure)
         try:
             super().do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except ssl.SSLError as error:
             self._failure = copy(error)  # without the traceback, which would form a cycle

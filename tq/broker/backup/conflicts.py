@@ -4,8 +4,6 @@ tq cannot tell a rehearsal from a recovery. So both clusters go on backing up, a
 history is wanted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.backup.archive import Archive, Generation

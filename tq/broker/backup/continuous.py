@@ -1,7 +1,5 @@
 """Runs the continuous backup on whichever node leads, and reports on every node how far behind it is."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable
@@ -199,7 +197,7 @@ class ContinuousBackup:
             due_s = loop.time() + self._interval_s
             try:
                 await writer.upload_log()
-            except (DirectoryMissing, StoreChanged):
+            except DirectoryMissing, StoreChanged:
                 raise
             except (TqError, OSError) as error:
                 self._report(error)
@@ -220,7 +218,7 @@ class ContinuousBackup:
                 self._newest_base_ms = (await writer.upload_base(listing)).time_ms
                 retry_s = self._interval_s
                 self._needs_pruning.set()
-            except (DirectoryMissing, StoreChanged):
+            except DirectoryMissing, StoreChanged:
                 raise
             except (TqError, OSError) as error:
                 self._report(error)

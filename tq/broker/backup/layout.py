@@ -10,8 +10,6 @@ A JSON object holds its `content` and that content's `crc32`.
 Times are log time in Unix milliseconds. Numbers are padded, so that names sort in their order.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple

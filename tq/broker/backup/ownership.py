@@ -1,7 +1,5 @@
 """Decides which generation a cluster may write, so that two clusters never write the same one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Writes one generation while this node leads: the log at each interval, and base backups beside it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The native backend: runs one engine per namespace over a shared log, store and store thread."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, Task, gather, to_thread
 from collections.abc import Callable, Sequence
 

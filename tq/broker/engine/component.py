@@ -1,7 +1,5 @@
 """The life cycle that the engine's components share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ output budget allows. The list of unsent tasks is not persisted: a worker that r
 does not list again.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Decides whether a worker may hold back the results of a delivery, so that they share a commit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tq.broker.machine.records import LiveTask

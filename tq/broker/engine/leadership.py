@@ -4,8 +4,6 @@ A new leader's clock may be ahead of log time, which would expire leases early. 
 lease for its remaining time before the first tick.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply

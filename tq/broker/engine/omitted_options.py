@@ -1,7 +1,5 @@
 """Gives submitted tasks the options that workers declare for their types, where a sender left them out."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
@@ -220,7 +218,7 @@ class _Keys:
         try:
             for part in parts:
                 value = value[int(part) if isinstance(value, list) else part]
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             raise LookupError(f"the payload has no {field}") from None
         if isinstance(value, dict | list):
             raise ValueError(f"{field} is neither a string nor a number")

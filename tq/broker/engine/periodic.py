@@ -1,7 +1,5 @@
 """Jobs that repeat on the event loop."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Which connections follow which names: watched keys or subscribed topics."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from tq.broker.backend import Peer

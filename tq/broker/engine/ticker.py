@@ -1,7 +1,5 @@
 """Proposes a Tick when the machine has something due. Leader only."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Raises the cluster version, and records the state digests that cluster members compare."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b

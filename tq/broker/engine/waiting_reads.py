@@ -1,7 +1,5 @@
 """Holds the reads that wait for something to happen in a task. Those that wake together are paced."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ keys stay with the session until the worker settles the lease again, the session
 has passed. A revoked attempt is listed even without keys, so that its task can be shown as stopping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.broker.machine.flow.keys import KeyId

@@ -1,7 +1,5 @@
 """Takes finished tasks out of the archive, to retry or to delete them."""
 
-from __future__ import annotations
-
 from tq.broker.machine import unique_keys
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
 from tq.broker.machine.old_data import RESTART_COUNT_VERSION, WIND_DOWN_VERSION

@@ -1,7 +1,5 @@
 """Keeps the options that workers declare for their task types; see "Declared options" in `DESIGN.md`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.broker.machine.commands import DeclareOptions

@@ -3,8 +3,6 @@
 Nothing is validated. A logged or stored row was checked when it was accepted, perhaps against other limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import NoneType, UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints

@@ -4,8 +4,6 @@ A platform kills a worker whose drain outlasts its grace period. The task is exc
 After that the usual rules apply, so a task that kills every worker during its drain still ends.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.old_data import DRAIN_KILLS_VERSION
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState

@@ -1,7 +1,5 @@
 """Finishes tasks: archives them, resolves dependents, releases unique keys and updates the meter."""
 
-from __future__ import annotations
-
 from itertools import islice
 from operator import attrgetter
 

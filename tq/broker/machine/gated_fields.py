@@ -3,8 +3,6 @@
 A node of an older release fails on a row with more fields than it knows, however deeply the row is nested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple, get_args, get_type_hints

@@ -4,8 +4,6 @@ A group can serve every queue type there is, so both directions can be spread ov
 links are not stored and change no choice: a group is fully linked before it gets its first free slot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Invariants that hold between entries. Tests check them after every entry."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tq.broker.machine import parking

@@ -1,7 +1,5 @@
 """Runs a task's last attempt after crashes with no other task in its worker process; see `DESIGN.md`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.broker.machine.flow.costs import refund_rates

@@ -4,8 +4,6 @@ Each does a fixed number of point look-ups per field that it names, and no scan.
 (`engine.kv.collector`) and names it in a command, so every replica removes the same fields in the same entry.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine import kv_rows
 from tq.broker.machine.commands import DeleteField, ExpireFields, PutField, ReclaimFields
 from tq.broker.machine.kv_rows import FieldRecord, KeyRecord, KvRows, Totals

@@ -14,8 +14,6 @@ A key gets a new generation each time it is created. Deleting it therefore takes
 fields it has; their rows are reclaimed later.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import NamedTuple, Protocol
 

@@ -3,8 +3,6 @@
 The machine cannot read attempt rows, so the session keeps a copy of each until its worker has reported.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import AmendAttempt
 from tq.broker.machine.old_data import LATE_REPORTS_VERSION
 from tq.broker.machine.records import Lease

@@ -4,8 +4,6 @@ The same entries produce the same state, writes and replies on every node, regar
 clock. See `DESIGN.md`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tq.broker.machine import declared_options, late_reports, parameters, parking

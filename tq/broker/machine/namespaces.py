@@ -3,8 +3,6 @@
 Each namespace has a machine of its own. The applier creates and drops them to match this table.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from tq.broker.machine.commands import AddNamespace, ChangeNamespace, RemoveNamespace

@@ -5,8 +5,6 @@ Types share BUCKETS rows of KV_TABLE by their hash, which bounds the space witho
     p | bucket 2 -> task type -> each ParameterPeriod, oldest first
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 from zlib import crc32

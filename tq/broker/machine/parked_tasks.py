@@ -1,7 +1,5 @@
 """Indexes the parked tasks. It all derives from their rows; `parking` and `exhaustion` have the rules."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from tq.broker.machine.records import LiveTask

@@ -1,7 +1,5 @@
 """Parks a task that its worker's code cannot replay, and gets it to other code. See `DESIGN.md`."""
 
-from __future__ import annotations
-
 from sys import intern
 from typing import NamedTuple
 

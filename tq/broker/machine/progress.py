@@ -6,8 +6,6 @@ and becomes a row in KV_TABLE. In memory, a task has only the flag `TaskExtras.h
     g | seq 8 -> (permille, text)
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from tq.broker.machine.old_data import STORED_PROGRESS_VERSION

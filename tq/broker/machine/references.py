@@ -3,8 +3,6 @@
 A task that has ended needs the result too: the replay of its caller reads it again, and so does a retry.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.state import MachineState
 from tq.broker.tables import Table
 from tq.workflows.results import reference_in

@@ -1,7 +1,5 @@
 """Moves a delayed task to another time. It keeps its id, its keys, its counters and its expiry."""
 
-from __future__ import annotations
-
 from tq.broker.machine import exhaustion, isolation
 from tq.broker.machine.commands import ChangeTask
 from tq.broker.machine.records import LiveTask, TaskExtras

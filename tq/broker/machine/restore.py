@@ -1,7 +1,5 @@
 """Rebuilds the state from stored rows, and hashes it."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Leases ready tasks to free worker slots at the end of every entry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -5,8 +5,6 @@ due times in `FireSchedule`, which applies only to the revision that it was comp
 handled once, whichever leader proposes it and however often.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from hashlib import blake2b

@@ -5,8 +5,6 @@ rows and the log index, so a restarted node, which loads sessions in a different
 as its peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import TypeAlias

@@ -3,8 +3,6 @@
 A heap cannot remove an arbitrary item, so it collects stale ones, and dropping those can stall an entry.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice

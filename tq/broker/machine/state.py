@@ -6,8 +6,6 @@ Rules for this package:
 - Rows are emitted at the end of an entry, so only a task's final state in that entry is written.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from copy import copy

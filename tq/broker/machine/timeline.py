@@ -6,8 +6,6 @@ A task that is neither suspended nor retried manually has none.
     j | seq 8 | slot 2 -> TimelineRecord
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ Due items come out in an order independent of insertion history: a tick stops at
 stop at the same item.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import heappop, heappush
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Decides which task holds a unique key, and what a send that is merged into a task changes."""
 
-from __future__ import annotations
-
 from tq.broker.machine.records import EndedRecord, LiveTask, extras_from_record
 from tq.broker.machine.state import MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import EXPIRY

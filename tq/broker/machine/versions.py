@@ -4,8 +4,6 @@ A rule's constant is the first version in which it holds. The line below it is t
 still needs. Test a rule with `state.version >= RULE` or `state.version < RULE`.
 """
 
-from __future__ import annotations
-
 from tq.errors import Unsupported
 from tq.version import CLUSTER_VERSION
 

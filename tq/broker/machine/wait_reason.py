@@ -1,7 +1,5 @@
 """Explains in one sentence why a live task is waiting, or where it is running."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from itertools import islice

@@ -1,7 +1,5 @@
 """The Prometheus collector. It does no work between scrapes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The name, type, unit and labels of each metric. docs/reference/metrics.md documents them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import accumulate
 

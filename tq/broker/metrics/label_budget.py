@@ -3,8 +3,6 @@
 Each engine caps its own values, because its timings use them too. This applies the limit to their sum.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from operator import add

@@ -1,7 +1,5 @@
 """Renders metric families over several turns of the event loop. Many namespaces make a long page."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from copy import copy

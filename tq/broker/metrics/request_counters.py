@@ -1,7 +1,5 @@
 """Request and connection counters, updated by the API servers and read by the exporter."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tq.messages import Request

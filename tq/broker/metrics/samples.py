@@ -3,8 +3,6 @@
 A histogram has one writer, possibly on another thread. Readers copy its counts to get a consistent view.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -20,8 +20,6 @@ digested, begun, raised, exported, listed, rebuilt, ended or refused. Exits 0, 1
 error.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from base64 import b64encode

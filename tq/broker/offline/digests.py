@@ -1,7 +1,5 @@
 """Per-table hashes of a store. They are equal on nodes at the same log index."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path

@@ -4,8 +4,6 @@ No request can store a step or half of a workflow. A task or workflow that had s
 because it would start over. The members of a workflow and the children of a task go with their root.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, cast

@@ -1,7 +1,5 @@
 """Chooses the generation of a continuous backup to restore. Between two histories, the operator chooses."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.backup.archive import Archive, Contents, Generation

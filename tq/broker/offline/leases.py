@@ -5,8 +5,6 @@ saving steps. Its tasks must run again from that state. The entry depends on not
 node of a cluster makes the same one, and its commands are those of cluster version 1.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import CloseSession, Command, SettleTasks
 from tq.broker.machine.records import PREFETCHED, RESERVED
 from tq.broker.machine.state import MachineState

@@ -1,7 +1,5 @@
 """Downloads objects in order, with several requests in flight. A restore would otherwise wait for each."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -11,9 +9,7 @@ BYTES_MAX = 64 * 1024**2
 """Of the objects that are requested and not yet consumed. A larger object is read alone."""
 
 
-def read_ahead(
-    read: Callable[[str], bytes], objects: Iterable[tuple[str, int]]
-) -> Generator[bytes, None, None]:
+def read_ahead(read: Callable[[str], bytes], objects: Iterable[tuple[str, int]]) -> Generator[bytes]:
     """Yield the content of each (name, size). An error of `read` is raised only in its object's turn.
 
     Closing the generator waits for the requests in flight.

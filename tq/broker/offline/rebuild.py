@@ -1,7 +1,5 @@
 """Builds a store from a continuous backup or a stopped broker's directory, by replaying the log on a copy."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
@@ -133,7 +131,7 @@ def _download(
 
 def _entries(
     generation: Generation, listing: Listing, after: int, on_bytes: Callable[[int], None]
-) -> Generator[records.Entry, None, None]:
+) -> Generator[records.Entry]:
     """Yield the verified entries after an index. Raises ObjectDamaged at the first that cannot be had."""
     segments, previous = listing.segments_after(after), None
     objects = ((each.name, listing.sizes[each.name]) for each in segments)

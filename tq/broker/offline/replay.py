@@ -1,7 +1,5 @@
 """Applies log entries to a store that no broker has open."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

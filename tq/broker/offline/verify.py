@@ -4,8 +4,6 @@ The only modification is truncating a torn write at the journal's end, as start-
 is refused, because writes in progress would look corrupt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple

@@ -11,8 +11,6 @@
 - A namespace that has less than its share of the unread output does not wait for the others; see `Shares`.
 """
 
-from __future__ import annotations
-
 from asyncio import Handle, get_running_loop
 from collections import Counter, deque
 from collections.abc import Callable, Iterable

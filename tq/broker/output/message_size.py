@@ -1,7 +1,5 @@
 """Estimates the encoded size of any reply or push from its annotations, without encoding it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from operator import itemgetter

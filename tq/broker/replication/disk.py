@@ -1,7 +1,5 @@
 """The interface through which logs use the disk thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol, TypeVar

@@ -3,8 +3,6 @@
 It does no I/O, so the simulator runs it too.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum

@@ -4,8 +4,6 @@ With the opt-in `relaxed_ms`, an entry is committed once written and is synced a
 process crash then loses nothing, but a power loss can lose that interval of acknowledged entries.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, Future, TimerHandle, get_running_loop
 from collections.abc import Callable
 from time import monotonic

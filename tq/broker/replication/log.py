@@ -11,8 +11,6 @@
 - Corruption raises StoreDamaged with the file and a remedy. A failed write or sync goes to `on_fatal`.
 """
 
-from __future__ import annotations
-
 from asyncio import Future
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """An in-memory log for tests and `tq.testing`. It commits each entry in the next loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Future
 

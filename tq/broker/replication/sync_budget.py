@@ -1,7 +1,5 @@
 """Decides whether the disk is fast enough for the event loop to wait for a sync."""
 
-from __future__ import annotations
-
 SYNC_NS_MAX = 1_000_000
 """The loop syncs while syncs take at most this long on average."""
 TOLERANCE_NS = 16_000_000

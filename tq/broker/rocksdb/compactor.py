@@ -3,8 +3,6 @@
 A range deletion is one small record, so it would not cause a compaction by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeAlias

@@ -5,8 +5,6 @@ contiguous. A read-only open must reach the marker's sequence number, which dete
 Finally every table block is read, because RocksDB verifies a block's checksum only on read.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Opens RocksDB and translates rocksdict's exceptions."""
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ RocksDB recognizes a torn write only at the end of the file, and reports one tha
 corruption. After a crash, `truncate_torn_write` therefore removes it before the database is opened.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

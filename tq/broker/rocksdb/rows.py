@@ -4,8 +4,6 @@ rocksdict's `items()` stops silently at an unreadable block, so these functions 
 its status. rocksdict's exceptions are not translated here.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice

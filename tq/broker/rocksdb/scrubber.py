@@ -1,7 +1,5 @@
 """Verifies in the background the column families that were too large to verify at start."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from threading import Event, Thread
 from time import monotonic

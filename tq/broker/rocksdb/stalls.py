@@ -4,8 +4,6 @@ RocksDB delays or stops writes while its flushes or compactions are behind. rock
 meanwhile, and so stop the event loop. Every write therefore asks RocksDB to refuse it instead of waiting.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

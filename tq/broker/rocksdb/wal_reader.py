@@ -10,8 +10,6 @@ which exposes such gaps. An empty or torn WAL, as left by a full disk, is valid 
 sequence.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections import deque
 from collections.abc import Iterator

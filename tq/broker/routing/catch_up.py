@@ -3,8 +3,6 @@
 A follower cannot tell from Raft alone, because heartbeats carry no commit index beyond its own log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Handles cluster status and membership requests. They are rare enough to use asyncio tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Task
 from collections.abc import Callable, Coroutine

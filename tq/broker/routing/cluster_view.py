@@ -1,7 +1,5 @@
 """The interface through which routing uses the replication layer."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """One namespace's lasting connections and long polls on this node, and its limit on them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.backend import Peer

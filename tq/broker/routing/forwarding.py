@@ -10,8 +10,6 @@ retried submit creates no duplicates.
 Each worker gets its own connection to the leader (`sessions`). Watchers share one (`watches`).
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A `local` read uses this node's possibly stale state. A `leader` read requires t
 the leader. A `linearizable` read first confirms that with a quorum (ReadIndex), without a log entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Task
 from collections.abc import Sequence

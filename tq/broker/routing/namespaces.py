@@ -4,8 +4,6 @@ The layers of a named namespace are built on first use. It has its own tunnels t
 connection carries requests for one namespace.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Task
 from collections.abc import Callable

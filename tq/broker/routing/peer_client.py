@@ -4,8 +4,6 @@ Requests made in one loop iteration share a write. Each gets exactly one reply, 
 ends first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Task
 from collections.abc import Callable, Container

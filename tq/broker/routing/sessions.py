@@ -4,8 +4,6 @@ Each worker has its own connection to the leader, which therefore sees its disco
 the worker is dismissed, and registers again with its leases within the grace period.
 """
 
-from __future__ import annotations
-
 from tq.broker.backend import Backend, Peer, ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClient, PeerClients

@@ -3,8 +3,6 @@
 The leader is polled once a second while there are subscribers. Task events come from the local log.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Iterator
 

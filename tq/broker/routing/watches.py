@@ -1,7 +1,5 @@
 """Multiplexes this node's task watchers onto one subscription, which follows the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import islice
 

@@ -5,8 +5,6 @@ and its tasks would run twice or reach the crash limit. The pause therefore coun
 timeouts nor towards leases.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 

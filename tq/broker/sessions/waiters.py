@@ -1,7 +1,5 @@
 """Tracks the clients that are waiting for tasks to finish."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, KeysView
 from itertools import chain, islice
 from typing import TypeAlias

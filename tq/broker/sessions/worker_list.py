@@ -1,7 +1,5 @@
 """Lists a worker process as one row, although it has one more session for each batch handler."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from itertools import chain
 from typing import NamedTuple

@@ -5,8 +5,6 @@ a third of `run_in_executor`, and finished jobs share one wake-up of the loop. B
 commits per second.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, Future
 from collections import deque
 from collections.abc import Callable

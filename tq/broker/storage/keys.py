@@ -15,8 +15,6 @@ EXTRA also holds the key-value store; see `machine.kv_rows`. In a shared table, 
 its namespace (4).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from struct import Struct
 

@@ -1,7 +1,5 @@
 """An in-memory store for `tq.testing` and for simulating crashes, I/O errors and full disks."""
 
-from __future__ import annotations
-
 import copy
 import errno
 from bisect import bisect_left

@@ -3,8 +3,6 @@
 The plain tables cannot hold them, because no prefix is free there: task ids are arbitrary bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from tq.broker.storage import keys as key_format

@@ -1,7 +1,5 @@
 """Keeps other users of the machine from reading the tasks in a data directory that was created open."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from glob import glob
 from pathlib import Path

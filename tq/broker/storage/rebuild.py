@@ -3,8 +3,6 @@
 Corrupt data is quarantined. Data that is out of date and fills the disk is discarded.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -8,8 +8,6 @@ The contract, checked by `tests/integration/conformance`:
 - A failed write or sync raises OSError, as does every later one. The process is expected to stop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 

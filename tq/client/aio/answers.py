@@ -1,7 +1,5 @@
 """`client.answers`. `scripts/unasync.py` generates `sync/answers.py` from this file."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 from typing import cast

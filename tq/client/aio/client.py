@@ -1,7 +1,5 @@
 """The async client. `scripts/unasync.py` generates `sync.py` from this file."""
 
-from __future__ import annotations
-
 import os
 import random
 import ssl

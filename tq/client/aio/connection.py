@@ -4,8 +4,6 @@ Everything runs on the loop's thread. `request` queues, and `_flush` writes once
 close goes through `_end`, which fails all waiters and then notifies the owner.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Sequence

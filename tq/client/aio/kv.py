@@ -1,7 +1,5 @@
 """`client.kv`. `scripts/unasync.py` generates `sync/kv.py` from this file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import cast

@@ -5,8 +5,6 @@ runner touches the routing tables; callers queue updates for it. `scripts/unasyn
 `sync/listener.py`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterable

@@ -4,8 +4,6 @@
 too, and why all waiting goes through `aio/waits.py` or the connection, never inside the mutex.
 """
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """`client.published`. `scripts/unasync.py` generates `sync/published.py` from this file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import cast

@@ -1,7 +1,5 @@
 """`client.schedules`. `scripts/unasync.py` generates `sync/schedules.py` from this file."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Unpack, cast
 

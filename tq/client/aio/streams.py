@@ -1,7 +1,5 @@
 """`client.streams`. `scripts/unasync.py` generates `sync/streams.py` from this file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from math import inf

@@ -1,7 +1,5 @@
 """The client's methods that find, count and change the tasks that match filters."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
@@ -221,7 +219,7 @@ async def find_moment(call: Call) -> AsOf | None:
     """Return the broker's present moment, or None if the key may not count or the broker cannot."""
     try:
         counts: TaskCounts = await call(CountTasks())
-    except (PermissionDenied, Unsupported):
+    except PermissionDenied, Unsupported:
         return None
     return counts.as_of
 

@@ -1,7 +1,5 @@
 """`client.topics`. `scripts/unasync.py` generates `sync/topics.py` from this file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Everything that a client owns in one event loop. `scripts/unasync.py` generates `sync/transport.py`."""
 
-from __future__ import annotations
-
 from tq.client.aio.listener import Listener
 from tq.client.aio.pool import ConnectionPool, PoolOptions
 from tq.client.aio.writer import BackgroundWriter

@@ -1,7 +1,5 @@
 """Waiting primitives for the asyncio pool. `sync/waits.py` has the same interface for threads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context

@@ -1,7 +1,5 @@
 """The application's end of a watch or subscription. `scripts/unasync.py` generates `sync/watches.py`."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

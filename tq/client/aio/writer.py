@@ -4,8 +4,6 @@ A key has one write in flight, so retries cannot reorder its writes. `scripts/un
 `sync/writer.py`.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/answers.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import cast

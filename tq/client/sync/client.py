@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/client.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import ssl

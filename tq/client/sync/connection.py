@@ -16,8 +16,6 @@ arrives, it wakes a follower to take over. A single-threaded caller therefore do
   keeps a firewall from forgetting it, and ends it if the broker's host has vanished.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/kv.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import cast

@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/listener.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterable

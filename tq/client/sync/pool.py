@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/pool.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Callable, Sequence

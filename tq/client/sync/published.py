@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/published.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import cast

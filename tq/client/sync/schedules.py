@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/schedules.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Unpack, cast
 

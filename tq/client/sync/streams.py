@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/streams.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from math import inf

@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/task_sets.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -222,7 +220,7 @@ def find_moment(call: Call) -> AsOf | None:
     """Return the broker's present moment, or None if the key may not count or the broker cannot."""
     try:
         counts: TaskCounts = call(CountTasks())
-    except (PermissionDenied, Unsupported):
+    except PermissionDenied, Unsupported:
         return None
     return counts.as_of
 

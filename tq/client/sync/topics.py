@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/topics.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import cast
 

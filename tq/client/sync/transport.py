@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/transport.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from tq.client.sync.listener import Listener
 from tq.client.sync.pool import ConnectionPool, PoolOptions
 from tq.client.sync.writer import BackgroundWriter

@@ -1,7 +1,5 @@
 """Waiting primitives for the blocking pool. `aio/waits.py` has the same interface for asyncio."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import os
 import threading

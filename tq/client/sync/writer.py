@@ -3,8 +3,6 @@
 Generated from `tq/client/aio/writer.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Warns about add-ons that use `broker_url` as the address of a Redis."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """The Celery result backend for `tq://` URLs. It keeps results in the replicated key-value store."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress

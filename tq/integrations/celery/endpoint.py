@@ -1,7 +1,5 @@
 """Turns a `tq://` URL into connection settings and one shared client."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import quote

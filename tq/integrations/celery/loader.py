@@ -1,7 +1,5 @@
 """The `tq.worker.loaders` entry point: lets `tq-worker` serve a Celery application."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The order in which a worker serves its queues, which follows kombu's `queue_order_strategy`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

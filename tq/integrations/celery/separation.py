@@ -6,8 +6,6 @@ warning. It also records the first two combinations, of which one may be to have
 refused if either differs from the caller's, since it would delete the other application's tasks.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

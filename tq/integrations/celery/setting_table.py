@@ -1,7 +1,5 @@
 """What `tq-worker` does with each of Celery's settings. The warnings and the manual use this table."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Names the Celery settings that have no effect on tq."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lets the modules that `backend` imports recognize a backend of tq."""
 
-from __future__ import annotations
-
 from abc import ABCMeta, abstractmethod
 
 from tq import App

@@ -1,7 +1,5 @@
 """The Django application, which provides `send_on_commit` and `manage.py tq_worker`."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 from tq import App

@@ -1,7 +1,5 @@
 """Writes a binary value in parts, because MariaDB and MySQL limit the size of a statement."""
 
-from __future__ import annotations
-
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BinaryField, F, Func, Value
 

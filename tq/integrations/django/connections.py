@@ -1,7 +1,5 @@
 """Middleware that gives each task the database connection handling of a Django request."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async

@@ -1,7 +1,5 @@
 """Reads the setting TQ_DATABASE."""
 
-from __future__ import annotations
-
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS
 

@@ -1,7 +1,5 @@
 """The `tq.worker.loaders` entry point: sets Django up in a worker and in each of its children."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """The Apps that a project's settings describe."""
 
-from __future__ import annotations
-
 import threading
 from pkgutil import resolve_name
 from typing import Any

@@ -1,7 +1,5 @@
 """Converts between Django's tasks and results and tq's."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -5,8 +5,6 @@ gives up when it gets the task again an hour later. It never gives up a task tha
 failing that task would compensate it.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import traceback

@@ -1,7 +1,5 @@
 """What a project's settings mean for its workers: their slots, and databases that they cannot share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What both outboxes must know about particular databases."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

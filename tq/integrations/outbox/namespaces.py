@@ -9,8 +9,6 @@ A row holds one of three labels:
   namespace by key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import time

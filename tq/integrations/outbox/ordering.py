@@ -1,7 +1,5 @@
 """Decides which rows must wait for an earlier row with the same key. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum, auto
 from typing import NamedTuple

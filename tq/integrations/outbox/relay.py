@@ -4,8 +4,6 @@ A relay that dies before it has deleted a row submits the task again under the s
 ignores. The package's docstring has the rules that keep a key's tasks in order.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """How a task is stored in an outbox row."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol, get_args, get_type_hints
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tells `once.step` which rows its function has added to an outbox."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

@@ -4,8 +4,6 @@ A token is `<task id>/<signal>`. If the wait is for tool calls, the signal's nam
 ids, so the sender and the worker can both check an answer before pydantic-ai fails the run over it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import ContextVar

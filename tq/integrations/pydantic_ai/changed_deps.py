@@ -1,7 +1,5 @@
 """Warns when a tool changes `ctx.deps`, because a replay skips the tool and so lacks the change."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field, is_dataclass
 from itertools import islice

@@ -1,7 +1,5 @@
 """The capability that runs an agent's model requests and tool calls as steps."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass

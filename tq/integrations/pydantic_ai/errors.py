@@ -1,7 +1,5 @@
 """Decides what an agent's error does to its task, and where a retry goes on."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ A run may therefore end with fewer requests than are saved, as after too many in
 validator. It then saves how many it took, in the name of an *end marker*, and later runs are held to that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ pydantic-ai refuses a call of such a tool before any hook sees it. So a replayed
 each, whose call finds the saved outcome. No request that is sent has one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Saves the result of an output function, together with the validators and hooks around it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any

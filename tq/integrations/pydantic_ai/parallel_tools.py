@@ -6,8 +6,6 @@ outcomes of the others, and a replay needs to hold nothing back. Nothing is shie
 still stops every tool.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Identifies the agent runs of a task, and names their steps. Saved steps depend on these names."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

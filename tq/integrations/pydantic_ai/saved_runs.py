@@ -4,8 +4,6 @@ A request's name has its mode and model. A replay
 ignores those: it takes the agent run's requests in the order in which they were saved.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import AsyncIterator, Sequence, Set

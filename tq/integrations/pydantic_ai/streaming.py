@@ -1,7 +1,5 @@
 """Emits a model's text to the task's stream."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Sequence
 from typing import Any
 from weakref import WeakSet

@@ -5,8 +5,6 @@ deploy or the time of day can change each answer. So a call that is held back sa
 whichever outcome is saved first stands: a finished call is not repeated, and a refused one does not run.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A replay skips the tool, so the step must hold that usage, or `UsageLimits` woul
 Each call works on a copy, because parallel tools could not tell their shares of one object apart.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import replace

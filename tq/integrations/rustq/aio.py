@@ -1,7 +1,5 @@
 """rustq's Queue and Worker for asyncio. `scripts/unasync.py` generates `sync.py` from this file."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import replace

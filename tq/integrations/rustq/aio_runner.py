@@ -1,7 +1,5 @@
 """Runs AsyncQueue's engine on the caller's event loop. `sync_runner` is the blocking counterpart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Converts a job's JSON to the record type that its handler annotates."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap
@@ -123,7 +121,7 @@ def _is_used_as_dict(function: Callable[[Any], object], name: str, records: list
         return False
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(underlying(function))))
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return False
     nodes = list(ast.walk(tree))
     for node in nodes:

@@ -1,7 +1,5 @@
 """Retry delays in rustq's format."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

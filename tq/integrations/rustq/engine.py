@@ -1,7 +1,5 @@
 """The interface behind `Queue` and `Worker`, implemented for RabbitMQ, for a tq broker and by plugins."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Registers job handlers and runs attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -3,8 +3,6 @@
 tq's extra fields go under the key `tq`, which rustq ignores when reading and drops when writing.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
@@ -247,7 +245,7 @@ def _payload(value: object) -> bytes:
         raise BadJob(f"payload is {type(value).__name__}, not an array of byte numbers")
     try:
         return bytes(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise BadJob("payload is not an array of byte numbers") from None
 
 

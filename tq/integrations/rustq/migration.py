@@ -4,8 +4,6 @@ Every step is idempotent. Jobs keep their ids, and a message is acknowledged onl
 Anything not migrated is counted and left in place.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence

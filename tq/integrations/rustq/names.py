@@ -8,8 +8,6 @@ mail.tq.canary          one transient message, whose absence shows that RabbitMQ
 mail.tq.lock            exclusive to the worker that is checking for lost messages
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Job and worker options."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tq.app.framework import warn_once

@@ -7,8 +7,6 @@
 The built-in Redis, RabbitMQ and tq implementations are registered the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from importlib.metadata import EntryPoint, entry_points
 from typing import cast

@@ -16,8 +16,6 @@ tq adds these, those of a job with a TTL:
 Each script takes a batch as a flat argument list. A key of the wrong type fails only its own job.
 """
 
-from __future__ import annotations
-
 _MOVE = """
 local function move(id, old, new)
   redis.call('SET', 'job:status:' .. id, new)

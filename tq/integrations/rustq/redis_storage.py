@@ -1,7 +1,5 @@
 """The Redis job store, which uses the same keys as rustq."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The stored form of a handler's return value: its JSON, or `!` and the reason why it was not kept."""
 
-from __future__ import annotations
-
 import json
 
 from tq.app.framework import warn_once

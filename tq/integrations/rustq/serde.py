@@ -1,7 +1,5 @@
 """Writes Python values as JSON in the forms that Rust's serde gives their counterparts."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
@@ -21,7 +19,7 @@ def dumps(value: object) -> bytes:
     """Raises TypeError or ValueError, naming the field, or RecursionError."""
     try:
         return encode(value).encode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The encoder neither converts keys nor says where it failed.
         return encode(_plain(value, "")).encode()
 

@@ -1,7 +1,5 @@
 """Reads the two forms of serde that pydantic does not: bytes as a list of numbers, and a Duration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta

@@ -5,8 +5,6 @@ the operation may or may not have been applied. A problem with a single job is r
 instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from enum import IntEnum
 from functools import partial

@@ -3,8 +3,6 @@
 Generated from `tq/integrations/rustq/aio.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import replace

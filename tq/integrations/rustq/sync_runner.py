@@ -1,7 +1,5 @@
 """Runs the blocking Queue's engine on an event loop in a background thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Sequence

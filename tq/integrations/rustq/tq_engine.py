@@ -1,7 +1,5 @@
 """The engine for tq:// URLs, which runs rustq jobs as tasks of a tq broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, cast

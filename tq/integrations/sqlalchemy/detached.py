@@ -3,8 +3,6 @@
 A step closes its session, so that it returns its connection and leaves no stale object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 The code is blocking. With an async driver it runs in SQLAlchemy's greenlet, where it can await the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

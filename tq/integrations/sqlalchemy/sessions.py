@@ -9,8 +9,6 @@
 SQLAlchemy has no public way to tell these apart. A test of every session event covers the private attributes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import cache

@@ -1,7 +1,5 @@
 """The outbox table."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from sqlalchemy import (

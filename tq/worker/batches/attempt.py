@@ -1,7 +1,5 @@
 """A running batch, which the consumer and the executors treat as one attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.app.running import RunningTask

@@ -1,7 +1,5 @@
 """The items that wait for their batch. Decides when a batch is due and what it contains."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Iterable
 from math import inf

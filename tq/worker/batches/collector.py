@@ -1,7 +1,5 @@
 """The session of one batch handler: collects its items, and offers them to the scheduler as batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 

@@ -13,8 +13,6 @@ the first time, at most 3 + log n while retries are left, and n + log n the last
 fewer than n then, because any item may be the only good one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 
 from tq.messages import Delivery

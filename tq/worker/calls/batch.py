@@ -1,7 +1,5 @@
 """One call of a batch handler: decodes the items, and gives each its own result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

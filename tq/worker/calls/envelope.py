@@ -1,7 +1,5 @@
 """Packs a batch into one delivery and one result, so that every executor runs it like a single task."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

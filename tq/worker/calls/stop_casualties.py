@@ -12,8 +12,6 @@ It waits as long after a SIGKILL during a drain, which may be about to reach the
 `executors/child_process` does the same for the death of a child process, and `subprocesses` for a step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Logs where the import of the application is, if it takes long."""
 
-from __future__ import annotations
-
 import _thread
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Notices when a fixed concurrency holds a worker back: its slots are full and its CPU is idle."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Measures whether the machine, and the container if there is one, has room for more tasks."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import NamedTuple

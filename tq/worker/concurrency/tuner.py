@@ -5,8 +5,6 @@ the executors in use, and a task above its executor's limit waits in the worker.
 worker takes nothing more until that executor has room.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -9,8 +9,6 @@ not change what a program does, so a stream is left alone if:
 - descriptors are scarce, or the relay is full or cannot start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess
@@ -148,7 +146,7 @@ def _find_relay(descriptors_max: int) -> RelayLink | None:
             _Capture.relay = None
             try:
                 _Capture.relay = RelayLink(descriptors_max)
-            except (RuntimeError, subprocess.SubprocessError):  # an OSError, such as EAGAIN, may pass
+            except RuntimeError, subprocess.SubprocessError:  # an OSError, such as EAGAIN, may pass
                 _Capture.can_start_relay = False
         return _Capture.relay
 

@@ -1,7 +1,5 @@
 """Names `on_exhausted` when a failure that it would have parked leads to a compensation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.telemetry.logs import get_logger

@@ -1,7 +1,5 @@
 """Logs completed tasks, at a rate that does not slow the worker."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from tq.messages import Delivery

@@ -1,7 +1,5 @@
 """Finds out and describes how a process ended. The lease keeper imports it at start, so it imports little."""
 
-from __future__ import annotations
-
 import signal
 from collections import deque
 from collections.abc import Callable

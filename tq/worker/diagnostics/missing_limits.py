@@ -3,8 +3,6 @@
 The broker adds declared limits at the submit, so a task lacks those that no worker had declared by then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.app.tasks.definition import Registry

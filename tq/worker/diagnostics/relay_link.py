@@ -1,7 +1,5 @@
 """Starts the relay of `relay_process`, and receives its copies of the commands' output."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import socket

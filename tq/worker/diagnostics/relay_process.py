@@ -6,8 +6,6 @@ commands have closed their ends, so a command never dies of SIGPIPE. It never wa
 It runs as a script, with its socket as stdin, and imports only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import selectors

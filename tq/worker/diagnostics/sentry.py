@@ -1,7 +1,5 @@
 """Reports task failures to Sentry if the application has called `sentry_sdk.init`. Never imports the SDK."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads and formats the stack of a running handler. It never includes the value of a variable."""
 
-from __future__ import annotations
-
 import asyncio
 import linecache
 import os

@@ -1,7 +1,5 @@
 """The executor interface. Executors are called on the main loop and never block it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
 

@@ -4,8 +4,6 @@ Each child imports the App anew, so after a deploy in place it runs another vers
 such children would leave the worker without any, and no copy of the modules would cover their data files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

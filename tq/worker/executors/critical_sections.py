@@ -4,8 +4,6 @@ Such an exception between taking a lock and the `try` that releases it leaves th
 import it can do that to the interpreter's import lock, or leave a package half initialized.
 """
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Sequence
 from enum import Enum, auto

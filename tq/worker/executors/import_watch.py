@@ -1,7 +1,5 @@
 """Calls a function once the application has imported a module, which tq thus need not import itself."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec

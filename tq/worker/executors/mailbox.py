@@ -1,7 +1,5 @@
 """Passes results from the handlers' threads to the main loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ The worker sends `[StartupSettings, WorkerFlags]`, then `[ticket, namespace, *De
 `[type, *fields]`. Either may send `[APP_MESSAGE, bytes]` for a FrameworkApp. Nothing is pickled.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import cast
 

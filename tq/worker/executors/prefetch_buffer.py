@@ -1,7 +1,5 @@
 """Holds prefetched tasks until a slot is free."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Container

@@ -12,8 +12,6 @@ Each child has an index below the pool's size. A worn child's replacement has th
 meanwhile, but gets no task until that child has exited, so that the two never use one device together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

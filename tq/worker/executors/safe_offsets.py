@@ -10,8 +10,6 @@ At any other check the exception stays where it is. Programs rely on that place,
 `finally` block of one call.
 """
 
-from __future__ import annotations
-
 import dis
 from bisect import bisect_right
 from collections.abc import Container, Iterator

@@ -1,7 +1,5 @@
 """Matches the threads of a worker's `faulthandler` dump to its tasks, and decides who caused a crash."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The sessions are then left to time out, so the broker still counts the worker as
 was not settled here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

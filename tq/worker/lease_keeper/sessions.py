@@ -1,7 +1,5 @@
 """The worker's sessions, as the lease keeper registers them."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Pulls one task at a time for a session that has no capacity."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import cast

@@ -1,7 +1,5 @@
 """Sends heartbeats, with load and task progress, and lease extensions."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable

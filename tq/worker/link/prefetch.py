@@ -1,7 +1,5 @@
 """Sizes the worker's prefetch from its throughput and commit latency, and keeps the broker informed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -6,8 +6,6 @@ A result is kept until the broker acknowledges it, and resent after a lost conne
 The fencing token makes settling idempotent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

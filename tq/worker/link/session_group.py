@@ -1,7 +1,5 @@
 """A worker's sessions as a whole: one for ordinary tasks, and one for each batch handler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tells the broker which of a `Session`'s tasks have started, so that only those are blamed for a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

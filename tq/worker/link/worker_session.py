@@ -1,7 +1,5 @@
 """One session with the broker: its connection, its leases, and the senders that report on them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence

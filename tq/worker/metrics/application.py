@@ -4,8 +4,6 @@ Each process sends snapshots of its default registry to its parent, which merges
 multiprocess mode would change how the application's metrics behave, and leave a file for every process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A snapshot of a worker's counters."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The worker's Prometheus metrics, computed at scrape time. docs/reference/metrics.md lists them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Routes the application's `logging` records and `print` output into the worker's log."""
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

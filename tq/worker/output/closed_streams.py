@@ -1,7 +1,5 @@
 """Keeps a stopping process from failing on a standard stream that nothing reads any more."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Sends what a process prints to a logger of the application, beside the worker's own capture of it."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable

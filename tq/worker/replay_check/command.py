@@ -1,7 +1,5 @@
 """Runs `tq-worker --check-replay` on a broker's tasks or on saved histories."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Reads the histories of a broker's unfinished durable tasks, and saves them as files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Counts the outcomes of a check, and writes them for a terminal."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Counts the calls that stopped attempts have left running, for `--max-abandoned`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from tq.worker.attempt import RunningAttempt

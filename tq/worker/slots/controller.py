@@ -10,8 +10,6 @@ checked afterwards.
 Growth is unconfirmed until a sample has been accepted. `forgiveness` spares the tasks that fail meanwhile.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf, sqrt
 from typing import NamedTuple, Protocol

@@ -10,8 +10,6 @@ it is. So the rule looks only at the circumstances:
    holds across workers and restarts.
 """
 
-from __future__ import annotations
-
 from tq.messages import Delivery
 from tq.worker.attempt import RunningAttempt
 from tq.worker.calls.envelope import unpack_batch

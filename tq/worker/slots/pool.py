@@ -1,7 +1,5 @@
 """One executor's share of the worker's slots."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from tq.model.limits import CAPACITY_MAX

@@ -9,8 +9,6 @@
    The task behind that one is considered at the next delivery or free slot, which saves a check per task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 

@@ -4,8 +4,6 @@ Warm runs never keep the last free slot of the worker or of their executor. So t
 and needs no rule for them. When a task takes that slot, the run that has waited longest gives way.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ docs/reference/worker-reference.md lists these patches for users, and `disable_s
 turns them off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Ends processes together with their descendants, without blocking the caller."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

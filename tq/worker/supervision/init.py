@@ -5,8 +5,6 @@ reported a crash. And a worker cannot reap orphans itself: it would take the exi
 for. This process starts nothing but the worker, so it may reap every child.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

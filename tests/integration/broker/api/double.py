@@ -1,7 +1,5 @@
 """A minimal in-memory backend for testing the API servers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Capabilities, Peer, ReplyCallback

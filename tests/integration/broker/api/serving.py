@@ -1,7 +1,5 @@
 """A TCP server on a free loopback port, and a test client built on the sans-I/O protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

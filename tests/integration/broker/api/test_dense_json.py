@@ -1,7 +1,5 @@
 """JSON that is slow to parse goes to a subprocess, so it does not block other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Backpressure on many large replies over one connection, as when a follower forwards reads."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.integration.broker.api.serving import ProtocolClient

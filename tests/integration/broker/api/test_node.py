@@ -1,7 +1,5 @@
 """Starting and stopping a complete in-process broker."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

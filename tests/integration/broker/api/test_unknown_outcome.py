@@ -1,7 +1,5 @@
 """The leader is lost while FailJob settles a job that another node dispatched."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

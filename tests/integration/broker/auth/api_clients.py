@@ -3,8 +3,6 @@
 Add a new API to APIS, and a column to `tests.support.samples`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Write a configuration with API keys and TLS, and run a broker process on it."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator, Mapping

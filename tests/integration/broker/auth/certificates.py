@@ -1,7 +1,5 @@
 """Test certificate authorities and the PEM files that they issue."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import NamedTuple

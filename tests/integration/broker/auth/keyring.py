@@ -1,7 +1,5 @@
 """API keys with hashes that are cheap to verify."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

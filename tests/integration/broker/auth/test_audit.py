@@ -1,7 +1,5 @@
 """The audit log, for every request on every API."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

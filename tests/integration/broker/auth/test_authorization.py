@@ -1,7 +1,5 @@
 """Authorization and rate limiting in the service."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Authenticating a token against bcrypt hashes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

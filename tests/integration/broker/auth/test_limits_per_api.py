@@ -1,7 +1,5 @@
 """Per-address rate limits and key revocation on every API."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts

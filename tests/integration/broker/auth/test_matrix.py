@@ -1,7 +1,5 @@
 """Every request on every API, with no key, an invalid key and each permission."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.auth.api_clients import (

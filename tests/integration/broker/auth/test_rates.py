@@ -1,7 +1,5 @@
 """Token bucket rate limits: request costs and which callers share a bucket."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """Repeated authentication failures are delayed, so key guessing does not slow other clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The reload loop survives errors and loses no reload request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """StackDuck's calls ask for keys like all others, though StackDuck has none."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace

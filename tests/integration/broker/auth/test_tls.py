@@ -1,7 +1,5 @@
 """Server certificates, client verification and reloading with open connections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil
@@ -45,7 +43,7 @@ async def is_accepted(api: Serving, trust: ssl.SSLContext) -> bool:
     """With TLS 1.3 a client whose certificate is refused learns it only when it reads."""
     try:
         peer = await api.dial(tls=trust)
-    except (OSError, ConnectionError):
+    except OSError, ConnectionError:
         return False
     return await peer.ask(Ping()) == Done()
 

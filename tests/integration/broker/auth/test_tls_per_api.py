@@ -1,7 +1,5 @@
 """Every API server uses the same reloadable TLS context."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from pathlib import Path

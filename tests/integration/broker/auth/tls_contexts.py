@@ -1,7 +1,5 @@
 """A broker's TLS context on a manual clock, and the log in which it reports."""
 
-from __future__ import annotations
-
 from io import StringIO
 
 from tq.broker.auth.tls import TlsContext, TlsFiles

@@ -1,7 +1,5 @@
 """Shorthand for subscribing to the event bus."""
 
-from __future__ import annotations
-
 from tq.model.ids import to_text
 
 

@@ -1,7 +1,5 @@
 """Creates dead letters for tests."""
 
-from __future__ import annotations
-
 from tests.integration.broker.engine.harness import Engine
 from tq.messages import Settle, SettleItem
 from tq.model.task import Cause, TaskSpec

@@ -1,7 +1,5 @@
 """A native backend with an in-memory store and log, and a manual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

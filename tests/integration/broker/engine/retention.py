@@ -1,7 +1,5 @@
 """Shorthand for letting an engine's retention pass run, and for what it keeps."""
 
-from __future__ import annotations
-
 from tests.integration.broker.engine.harness import Engine
 from tq.broker.engine.backend import EngineSettings
 from tq.messages import ListTasks, TaskPage

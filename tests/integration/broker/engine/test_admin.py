@@ -1,7 +1,5 @@
 """Operator requests: time series, recent failures, task lists and draining."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.failing import fail

@@ -1,7 +1,5 @@
 """Write buffering: when rows reach the store, and reads before they do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

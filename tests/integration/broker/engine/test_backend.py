@@ -1,7 +1,5 @@
 """The native backend, tested through the Backend interface."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

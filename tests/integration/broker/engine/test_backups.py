@@ -1,7 +1,5 @@
 """Online backups."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

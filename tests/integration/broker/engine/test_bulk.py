@@ -1,7 +1,5 @@
 """Dead-letter groups and bulk operations."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The dead-letter grouper, with rows that change between scan steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Large deliveries are sent in chunks, with backpressure and without loss."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

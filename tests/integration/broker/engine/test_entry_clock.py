@@ -1,7 +1,5 @@
 """Stamps follow the wall clock without ever jumping under a running task."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

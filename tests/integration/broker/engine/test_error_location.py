@@ -1,7 +1,5 @@
 """Dead letters are grouped by where their error was raised."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.failing import fail

@@ -1,7 +1,5 @@
 """Subscribers that exclude task events, like the dashboard, cost nothing per task."""
 
-from __future__ import annotations
-
 from tests.integration.broker.engine.events import CallCounter, name
 from tq.broker.events import EventBus
 

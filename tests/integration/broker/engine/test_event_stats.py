@@ -1,7 +1,5 @@
 """Statistics events are large and soon outdated, so they are not retained."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """Task and worker events: ordering, resuming and slow subscribers."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

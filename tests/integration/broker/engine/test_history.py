@@ -1,7 +1,5 @@
 """A week of history and the releases: what they show, and that they survive in bounded space."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import pytest

@@ -1,7 +1,5 @@
 """Registrations that commit after their outcome was reported as unknown."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

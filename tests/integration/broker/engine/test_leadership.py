@@ -1,7 +1,5 @@
 """Being elected and stepping down."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec

@@ -1,7 +1,5 @@
 """Non-urgent settles wait to share the next entry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """A task that is sent alone and awaited needs no store access, and buffered rows stay bounded."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, spec

@@ -1,7 +1,5 @@
 """Long polls get exactly one reply, including on disconnect and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from threading import Event
 

@@ -1,7 +1,5 @@
 """Pages omit results and attempts that exceed their byte budget."""
 
-from __future__ import annotations
-
 from tests.integration.broker.engine.harness import Engine, spec
 from tq.broker.engine.queries.pagination import READ_BYTES_MAX, SHOWN_BYTES_MAX
 from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskPage

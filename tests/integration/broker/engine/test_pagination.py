@@ -1,7 +1,5 @@
 """Pages avoid slow reverse scans over tombstones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Group commit: entry limits, replies and encoding."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgpack

@@ -1,7 +1,5 @@
 """Purges skip tasks that change state after being selected."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Lists, purges, statistics and pauses at the backend."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, running_engine, spec

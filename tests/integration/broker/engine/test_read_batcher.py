@@ -1,7 +1,5 @@
 """Reads share the disk thread fairly with each other and with commits."""
 
-from __future__ import annotations
-
 import asyncio
 from threading import Event
 

@@ -1,7 +1,5 @@
 """Retention scans in short steps and avoids rereading rows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from random import Random

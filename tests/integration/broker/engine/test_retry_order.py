@@ -1,7 +1,5 @@
 """A bulk retry revives dependencies before their dependents, and ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.failing import fail

@@ -1,7 +1,5 @@
 """Searching tasks, and arguments in lists."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

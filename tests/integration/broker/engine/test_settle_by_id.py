@@ -1,7 +1,5 @@
 """A settle without a token applies only to jobs claimed by StackDuck clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer

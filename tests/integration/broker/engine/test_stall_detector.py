@@ -1,7 +1,5 @@
 """Pauses of the broker process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Run times and error rates per task type."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec

@@ -1,7 +1,5 @@
 """Results of already finished tasks are sent to watchers in chunks."""
 
-from __future__ import annotations
-
 import asyncio
 from threading import Event
 

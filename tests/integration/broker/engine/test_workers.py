@@ -1,7 +1,5 @@
 """Worker sessions: grace periods, heartbeats, claims and aborts."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

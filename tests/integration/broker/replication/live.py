@@ -1,7 +1,5 @@
 """Real nodes in one process: RaftLog, journal, disk thread and TCP on loopback; only the state is a list."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager

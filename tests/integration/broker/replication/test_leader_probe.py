@@ -1,7 +1,5 @@
 """A follower's probe of its leader, over real connections with and without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from dataclasses import replace

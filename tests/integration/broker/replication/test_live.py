@@ -1,7 +1,5 @@
 """Three real nodes over loopback: commit, fail over, restart, refuse."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from threading import Event, current_thread, main_thread

@@ -1,7 +1,5 @@
 """Validation of membership changes and leadership transfers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Refused peers learn the reason, log it and abstain from elections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 

@@ -1,7 +1,5 @@
 """Snapshots of a real store: made, sent, verified, installed by a start."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Raft message encoding, authentication and connection limits."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from contextlib import suppress

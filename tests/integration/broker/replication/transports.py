@@ -1,7 +1,5 @@
 """One node's end of the Raft port, without the node behind it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

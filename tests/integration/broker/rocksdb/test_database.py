@@ -4,8 +4,6 @@ Small memtables reproduce days of production use in a few megabytes: rotated WAL
 manifest. The writer is a subprocess that gets killed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Forwarding of requests, sessions and watches to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -96,7 +96,7 @@ class Broker:
                 answer = await http.get(
                     f"https://{self.addresses['rest']}/metrics", headers={"authorization": f"Bearer {token}"}
                 )
-            except (httpx.TransportError, ssl.SSLError):
+            except httpx.TransportError, ssl.SSLError:
                 return False
         return answer.is_success
 

@@ -7,8 +7,6 @@ clients. The slow clients run in a separate process, so they share CPUs with the
 event loop. Their writes are spread evenly over each second.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource
@@ -225,7 +223,7 @@ async def call_with_retries(api: str, address: str) -> int:
 async def _try_call(api: str, address: str) -> bool:
     try:
         await CALLERS[api](address, times=2)
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return False
     return True
 

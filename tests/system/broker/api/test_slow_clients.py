@@ -1,7 +1,5 @@
 """Many idle or slow connections neither lock out other clients nor exhaust memory."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -6,8 +6,6 @@ Starts a broker for each API, times valid requests with and without the flood, a
 keys. The flood runs in one separate process that shares CPUs with the broker.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import subprocess

@@ -1,7 +1,5 @@
 """Reloading API keys and certificates with SIGHUP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from time import monotonic
 

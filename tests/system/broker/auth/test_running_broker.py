@@ -1,7 +1,5 @@
 """Clients, workers and tq-admin against a broker process with API keys and TLS."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

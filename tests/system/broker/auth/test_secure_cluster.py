@@ -1,7 +1,5 @@
 """The sample configuration for a cluster with API keys and TLS."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

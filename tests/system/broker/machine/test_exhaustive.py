@@ -1,7 +1,5 @@
 """Every sequence of a few commands about two tasks and one worker, in entries of their own and in one."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

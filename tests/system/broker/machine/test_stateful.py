@@ -1,7 +1,5 @@
 """Compares the machine with the model under random commands, entry boundaries and restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Tasks for tests of failover: they note that they began, and end when a file says so."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Nodes whose addresses have changed."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

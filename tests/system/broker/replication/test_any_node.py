@@ -1,7 +1,5 @@
 """Every node serves clients on every API."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterator

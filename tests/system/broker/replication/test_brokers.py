@@ -1,7 +1,5 @@
 """Three real brokers: clients find the leader, and nothing acknowledged is lost when it is killed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

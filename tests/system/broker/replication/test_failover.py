@@ -1,7 +1,5 @@
 """Leader changes do not disturb running tasks."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

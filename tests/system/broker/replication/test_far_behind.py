@@ -1,7 +1,5 @@
 """A broker that was down until the others had trimmed the log entries it lacks."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What real nodes tell their clients about the leader, and how soon they replace one that has died."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Nodes of a real cluster that join, leave, lose their disks or find them damaged, while tasks go on."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Health and errors explain refused nodes and lost quorums."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Large payloads over slow links cause no elections."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """StackDuck clients keep their jobs across leader changes and can finish them on any node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node whose clock is a year ahead leads, and nothing happens before its time."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

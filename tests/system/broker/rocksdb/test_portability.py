@@ -1,7 +1,5 @@
 """The journal works with the file API of macOS, emulated here by hiding and adding attributes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Syncs release the GIL. strace slows them down in a subprocess, and records the order of events."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The fault campaign: `python -m tests.system.broker.stackduck --rounds 50`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

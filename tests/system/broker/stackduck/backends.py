@@ -1,7 +1,5 @@
 """One broker on each backend, for behaviour that StackDuck clients must see on all of them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Conditions of brokers and their stores, for tests to wait on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """One Redis and PostgreSQL per test process. Each test gets an empty database and an empty Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A loopback proxy that can delay a statement, or drop the connection before its reply."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress

@@ -3,8 +3,6 @@
 A trigger records every completion. Each acknowledged job must complete exactly once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Short background intervals for tests."""
 
-from __future__ import annotations
-
 from tq.broker.stackduck.backend.intervals import Intervals
 
 EXPIRING = Intervals(alive_ms=1_500, sweep_ms=300, orphan_ms=600, orphans_every_ms=300)

@@ -1,7 +1,5 @@
 """tq-broker with the intervals of `pace` that its first argument names."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from unittest.mock import patch

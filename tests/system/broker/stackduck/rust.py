@@ -1,7 +1,5 @@
 """A model of what a StackDuck server does to its stores, written from its contract."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """In-process brokers on real servers, and direct clients for inspecting the stores."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`tq-admin stackduck adopt` and `check`, run as commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """StackDuck's calls on its own stores, from enqueue to the end."""
 
-from __future__ import annotations
-
 from tests.support.logged import logged
 from tests.system.broker.stackduck.serving import Deployment, Servers, deployed
 from tq.messages import GetTask, Submit

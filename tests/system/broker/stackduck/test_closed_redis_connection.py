@@ -1,7 +1,5 @@
 """Redis dies just as a command is written."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Many concurrent requests to one broker."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.system.broker.stackduck.serving import Servers, deployed

@@ -1,7 +1,5 @@
 """ConsumeJobs flow control on Redis and PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.waiting import DEADLINE_S, async_wait_until

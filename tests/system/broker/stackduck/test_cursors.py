@@ -1,7 +1,5 @@
 """Pagination over rows that share a creation time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.broker.stackduck.serving import Servers, deployed

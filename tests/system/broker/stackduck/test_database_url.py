@@ -1,7 +1,5 @@
 """Parameters in the URL for PostgreSQL that work for StackDuck's servers work here."""
 
-from __future__ import annotations
-
 import asyncpg
 import pytest
 

@@ -1,7 +1,5 @@
 """Dispatch rounds always terminate."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Replies to settles, and recovery from failed ones."""
 
-from __future__ import annotations
-
 import asyncio
 
 import asyncpg

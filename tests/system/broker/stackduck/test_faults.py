@@ -1,7 +1,5 @@
 """The fault campaign in short; `make duckfaults` runs the long one."""
 
-from __future__ import annotations
-
 import random
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rows that StackDuck did not write must not block other jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A Redis at its memory limit stops only pushes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """tq and a StackDuck server can read each other's data."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

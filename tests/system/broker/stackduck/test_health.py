@@ -1,7 +1,5 @@
 """Store outages in /health."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.waiting import async_wait_until

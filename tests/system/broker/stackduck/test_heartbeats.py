@@ -1,7 +1,5 @@
 """Progress reported in heartbeats."""
 
-from __future__ import annotations
-
 import weakref
 
 from tests.system.broker.stackduck.serving import Servers, deployed

@@ -1,7 +1,5 @@
 """Completing a job whose outcome has not reached PostgreSQL yet."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import cast
 

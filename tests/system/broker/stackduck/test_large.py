@@ -1,7 +1,5 @@
 """Many or large jobs are processed in bounded batches, and none is starved."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

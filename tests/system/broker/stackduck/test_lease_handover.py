@@ -1,7 +1,5 @@
 """A worker resumes its leases on another broker."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Rows locked by another transaction."""
 
-from __future__ import annotations
-
 import asyncio
 
 import asyncpg

@@ -1,7 +1,5 @@
 """A connection lost between a statement and its reply gives an unknown outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

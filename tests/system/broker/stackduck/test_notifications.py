@@ -1,7 +1,5 @@
 """Pub/sub notifications between brokers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

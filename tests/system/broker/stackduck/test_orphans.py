@@ -1,7 +1,5 @@
 """Jobs that a store or broker has lost track of."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

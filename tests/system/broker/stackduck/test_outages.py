@@ -1,7 +1,5 @@
 """Guarantees during and after a store outage."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Requests that arrive while an acknowledged outcome is still a pending write."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

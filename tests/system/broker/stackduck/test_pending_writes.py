@@ -1,7 +1,5 @@
 """Pending writes in Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.broker.stackduck.cutting import cutter

@@ -1,7 +1,5 @@
 """The backend behind a real PgBouncer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A PostgreSQL connection that is discarded mid-statement."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

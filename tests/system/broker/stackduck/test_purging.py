@@ -1,7 +1,5 @@
 """What a purge reads of a long dead-letter list, and what it leaves."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.system.broker.stackduck.serving import Servers, deployed

@@ -1,7 +1,5 @@
 """Parameters in the URL for Redis that work for StackDuck's servers work here."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.logged import logged

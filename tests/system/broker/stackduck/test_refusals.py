@@ -1,7 +1,5 @@
 """Stores that are reachable but refuse writes, a user or a key."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

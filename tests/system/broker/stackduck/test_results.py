@@ -1,7 +1,5 @@
 """A read returns the job's result or an error, never a false absence."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A script connection has one timeout per round trip, and reconnects after it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Guarantees of the private test servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Several brokers on one deployment, dead brokers and malformed members."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A broker that resumes after a stall."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

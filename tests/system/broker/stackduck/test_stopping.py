@@ -1,7 +1,5 @@
 """Shutdown with requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

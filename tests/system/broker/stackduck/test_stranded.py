@@ -1,7 +1,5 @@
 """Jobs queued in memory reach Redis even if it recovers mid-operation."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

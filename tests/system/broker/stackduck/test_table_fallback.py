@@ -1,7 +1,5 @@
 """While Redis is down, every broker serves jobs from PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

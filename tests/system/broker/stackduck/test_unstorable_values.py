@@ -1,7 +1,5 @@
 """Values that PostgreSQL rejects, such as NUL in text."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from uuid import uuid4

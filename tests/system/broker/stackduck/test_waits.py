@@ -1,7 +1,5 @@
 """Calls that wait for a job's end, as a local read at REST and gRPC does."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.waiting import DEADLINE_S

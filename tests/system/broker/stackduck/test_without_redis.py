@@ -1,7 +1,5 @@
 """Purging and settling by id during a Redis outage."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.broker.stackduck.conditions import redis_outage

@@ -1,7 +1,5 @@
 """Payloads that look like what tq wraps bytes in."""
 
-from __future__ import annotations
-
 from tests.system.broker.stackduck.serving import Servers, deployed
 
 

@@ -1,7 +1,5 @@
 """Workers that call a test broker's service directly."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.waiting import DEADLINE_S

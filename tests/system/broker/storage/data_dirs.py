@@ -1,7 +1,5 @@
 """Opens data directories as a broker does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tq.broker.replication.journal.rocks import Journal

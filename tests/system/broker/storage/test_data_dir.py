@@ -1,7 +1,5 @@
 """The data directory is created once, locked, and never reinitialized over existing data."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A large history does not slow down lookups or starts, and deleting it frees the disk."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Run the rustq fault campaign. Exits 1 on a violation."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """One Redis, one RabbitMQ and one broker for all tests of a process; every test has a queue of its own."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 

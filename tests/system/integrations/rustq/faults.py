@@ -4,8 +4,6 @@ Every acknowledged job must complete exactly once in the record, and none may be
 around the storage counts the completions that it accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import uuid

@@ -1,7 +1,5 @@
 """Where a test's queue is, and a worker that serves it while a block runs."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable

@@ -3,8 +3,6 @@
 The bytes match what serde writes. aio-pika and redis stand in for lapin and redis-rs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

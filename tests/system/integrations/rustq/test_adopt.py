@@ -1,7 +1,5 @@
 """`tq-admin rustq adopt`: a deployment's jobs become the broker's, once, whatever happens on the way."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Handlers get the type that they annotate."""
 
-from __future__ import annotations
-
 import functools
 import json
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Acknowledgements survive a lost connection and never cover another job's message."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

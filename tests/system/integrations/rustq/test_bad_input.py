@@ -1,7 +1,5 @@
 """What is no job, or a job that was meddled with: set aside with a reason, and the next one runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import traceback

@@ -1,7 +1,5 @@
 """Many jobs added at once: in their order, each once, and what one try did not queue the next one does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Rust workers run every message, so recovery republishes exactly the jobs that have none."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

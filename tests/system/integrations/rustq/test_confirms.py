@@ -1,7 +1,5 @@
 """Messages with confirms: each learns what became of itself, and those of one turn leave in one write."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

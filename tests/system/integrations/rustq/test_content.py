@@ -1,7 +1,5 @@
 """Messages put together from a channel's frames, and everything else left to the library."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

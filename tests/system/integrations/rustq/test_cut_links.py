@@ -1,7 +1,5 @@
 """The client reconnects if RabbitMQ disappears at any step of the handshake."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

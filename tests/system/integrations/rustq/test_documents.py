@@ -1,7 +1,5 @@
 """The parts without servers: documents, delays, options, names."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A short `make faults`: no acknowledged job is lost or completed twice."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

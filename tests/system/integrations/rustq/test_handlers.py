@@ -1,7 +1,5 @@
 """Handlers of unusual kinds, the same on a rustq deployment and on a tq broker."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What RabbitMQ loses, the record brings back; and what it did not lose is not run twice for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """What a Worker counts, the same on a rustq deployment and on a tq broker."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.system.integrations.rustq.places import Place, ended, serving

@@ -1,7 +1,5 @@
 """A queue may be named as RabbitMQ and rustq allow."""
 
-from __future__ import annotations
-
 from tests.system.integrations.rustq.places import Place, ended, serving
 from tq.integrations.rustq import JobOptions
 

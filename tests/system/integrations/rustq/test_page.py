@@ -1,7 +1,5 @@
 """The examples of docs/integrations/rustq.md run as they stand there, with the addresses filled in."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

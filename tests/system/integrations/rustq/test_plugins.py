@@ -1,7 +1,5 @@
 """Stores, engines and job types that other packages bring."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

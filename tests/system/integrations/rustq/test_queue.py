@@ -1,7 +1,5 @@
 """What a Queue and its Worker do, the same on a rustq deployment and on a tq broker."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """What the record in Redis answers workers that ask out of turn, or may not ask everything."""
 
-from __future__ import annotations
-
 import uuid
 
 from tests.system.integrations.rustq.places import Deployment, ended, serving

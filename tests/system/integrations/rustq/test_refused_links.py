@@ -1,7 +1,5 @@
 """RabbitMQ's rejections produce actionable errors, and permanent ones are not retried."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """A Redis that answers and takes no writes is no job's fault: jobs in hand wait until it does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a handler returns is kept, and never fails its job."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from datetime import date

@@ -1,7 +1,5 @@
 """Job data has the forms that serde reads and writes."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone

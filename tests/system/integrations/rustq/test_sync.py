@@ -1,7 +1,5 @@
 """The blocking Queue and Worker: the same, from threads."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import subprocess

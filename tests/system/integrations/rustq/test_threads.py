@@ -1,7 +1,5 @@
 """Plain handlers cannot be stopped: what one of them holds is not promised to the next job."""
 
-from __future__ import annotations
-
 import threading
 
 from tests.support.waiting import async_wait_until

@@ -1,7 +1,5 @@
 """Message bodies, queue arguments and Redis keys match those of the Rust programs."""
 
-from __future__ import annotations
-
 import uuid
 
 import aio_pika

@@ -1,7 +1,5 @@
 """A job store that shows how far a worker's search for overdue jobs has come."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Typed values survive serialization, and JSON is converted to the annotated types."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import OrderedDict

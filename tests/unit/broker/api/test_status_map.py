@@ -1,7 +1,5 @@
 """The one table from errors to status codes."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

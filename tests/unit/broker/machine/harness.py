@@ -1,7 +1,5 @@
 """A machine with in-memory rows that can be replayed and restarted, and is checked after every entry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tq.broker.engine.commit.codec import pack_entry, pack_writes, unpack_ended, unpack_entry, unpack_row

@@ -1,7 +1,5 @@
 """A naive reference model. It does not choose workers; `lease` checks that the machine's choice is valid."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tq.broker.machine.isolation import RESERVED_MS

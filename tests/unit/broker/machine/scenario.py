@@ -1,7 +1,5 @@
 """Shorthand for driving the machine, with numbered tasks and named sessions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.broker.machine.harness import Broker

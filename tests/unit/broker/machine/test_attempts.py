@@ -1,7 +1,5 @@
 """Attempt outcomes, retry accounting and lease deadlines."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, codes, leased, revoked, spec, task_id

@@ -1,7 +1,5 @@
 """Cancel, retry, delete, pause, import and wait reasons."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, imported, leased, spec, task_id

@@ -1,7 +1,5 @@
 """Dependencies: blocked until the last one completes, dead letter when one does not."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id

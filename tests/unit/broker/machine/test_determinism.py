@@ -1,7 +1,5 @@
 """The same log gives the same state, regardless of hash seed, node and restarts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

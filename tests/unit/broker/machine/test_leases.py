@@ -1,7 +1,5 @@
 """Leases and fencing tokens, across worker loss, reconnects and drains."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.machine.scenario import (

@@ -3,8 +3,6 @@
 Signals, cancels, retries and restarts of the node come at every point of the passes that discard its steps.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from itertools import count

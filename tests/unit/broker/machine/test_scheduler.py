@@ -1,7 +1,5 @@
 """Scheduling: priority, FIFO order, fairness between sessions and groups, and cost."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """One task's signals under random waits, selects and cancels, compared with two plain lists."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Submitting: idempotence, all or none, unique keys, schedules, expiry."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id

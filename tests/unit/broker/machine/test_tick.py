@@ -1,7 +1,5 @@
 """Ticks: bounded, complete, and in an order every node agrees on."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec

@@ -1,7 +1,5 @@
 """Chains and groups: passing results, failing, resuming, cancelling, deleting and staging."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

@@ -1,7 +1,5 @@
 """Random workflows under random operations, with several commands per entry and restarts in between."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Durable steps, sleeps, calls and signals."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

@@ -1,7 +1,5 @@
 """Shorthand for driving workflows in the machine, and a check of their rows."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import msgpack

@@ -1,7 +1,5 @@
 """A seeded mix of commands."""
 
-from __future__ import annotations
-
 import random
 
 from tests.unit.broker.machine.scenario import Scenario, imported, open_command, spec, task_id

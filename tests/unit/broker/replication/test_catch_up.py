@@ -1,7 +1,5 @@
 """Catch-up is throttled under load, unless the quorum needs the follower."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

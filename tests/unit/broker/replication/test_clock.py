@@ -1,7 +1,5 @@
 """The time of a cluster when its nodes' clocks disagree."""
 
-from __future__ import annotations
-
 import pytest
 
 from tq.broker.replication.cluster.clock import SILENT_ROUNDS_MAX, TOLERANCE_MS, ClusterClock

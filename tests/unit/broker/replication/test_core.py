@@ -1,7 +1,5 @@
 """What a cluster of cores does, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.replication.virtual_cluster import TIMES, VirtualCluster

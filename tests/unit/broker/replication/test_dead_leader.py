@@ -1,7 +1,5 @@
 """A leader that is found dead is replaced at once, and nothing else causes an election."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 
 import pytest

@@ -1,7 +1,5 @@
 """The files in deploy/ configure a consistent cluster and its workers."""
 
-from __future__ import annotations
-
 import configparser
 import re
 import shlex

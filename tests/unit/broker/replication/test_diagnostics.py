@@ -1,7 +1,5 @@
 """Explanations for a missing leader."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from tq.broker.replication.cluster.diagnostics import diagnose_no_leader

@@ -1,7 +1,5 @@
 """Pre-vote and split-vote avoidance."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.replication import virtual_cluster

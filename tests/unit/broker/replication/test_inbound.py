@@ -1,7 +1,5 @@
 """What one node does with single messages, some of which no correct peer would send."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.manual_core import ManualCore, chain, chunk

@@ -1,7 +1,5 @@
 """The journal: what is durable together, what is verified, what is trimmed."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

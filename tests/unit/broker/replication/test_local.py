@@ -1,7 +1,5 @@
 """The log of one node: failing disks, a store that is ahead or behind, the relaxed mode."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import subprocess

@@ -1,7 +1,5 @@
 """Nodes that come and go, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.replication.virtual_cluster import Node as RigNode

@@ -1,7 +1,5 @@
 """The journal in memory does what the one on the disk does, for everything the core asks of either."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """The pinned library: only the audited source runs, each node has its own, and no closed path opens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

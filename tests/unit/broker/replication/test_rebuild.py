@@ -1,7 +1,5 @@
 """What happens to a data directory that is found damaged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tq.broker.storage.data_dir import DataDir, read_marker

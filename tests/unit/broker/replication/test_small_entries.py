@@ -1,7 +1,5 @@
 """With one small entry at a time, spare followers get entries in batches, and followers apply in batches."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.replication.single_core import SingleCore

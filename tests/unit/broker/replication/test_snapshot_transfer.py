@@ -1,7 +1,5 @@
 """How a node that is too far behind is brought up again, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.broker.replication.virtual_cluster import Node, VirtualCluster

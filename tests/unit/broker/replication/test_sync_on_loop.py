@@ -1,7 +1,5 @@
 """When a single node syncs on the event loop, and when it returns to the disk thread."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """A cluster of Raft cores in virtual time."""
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections import deque

@@ -1,7 +1,5 @@
 """The sync marker's alternating slots and its corruption handling."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

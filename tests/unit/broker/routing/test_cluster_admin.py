@@ -1,7 +1,5 @@
 """What a node tells of its cluster when it knows less than others do."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The disk thread: ordering, callbacks, failures and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Key layout: encoders and decoders agree, and byte order is the order tables are read in."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Fault injection in the in-memory store: crashes, I/O errors and a full disk."""
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

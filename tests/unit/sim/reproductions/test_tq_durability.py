@@ -1,7 +1,5 @@
 """The scenarios of `test_bare_durability` and `test_bare_applying`, run against tq."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The scenarios of `test_bare_elections` and `test_bare_membership`, played to the production core."""
 
-from __future__ import annotations
-
 from tests.sim.manual_core import ManualCore, append, chain
 from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.raft.membership import Configuration, pack_configuration

@@ -1,7 +1,5 @@
 """The scenarios of `test_bare_replication`, played to the production core."""
 
-from __future__ import annotations
-
 from tests.sim.manual_core import ManualCore, ack, append, chain, chunk
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.messages import APPEND_BYTES_MAX, Ack, Append, LeaderHeartbeat, SnapshotAck

@@ -7,8 +7,6 @@ other branch starts a step meanwhile.
 An error is on its way until one of the asyncio tasks above the branch has resumed and survived it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Looks at a run's asyncio tasks before a wait ends it, so that none is cut off unnoticed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from typing import Any

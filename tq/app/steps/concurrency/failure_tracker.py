@@ -11,8 +11,6 @@ applies if the exception `has_only_passed`: a step handles it only inside an `ex
 it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -4,8 +4,6 @@ After each outcome the code gets some iterations of the event loop to react, as 
 race. Then the waiting turn with the lowest rank is next.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ Occurrences of a name are numbered in the order they start. If timing decides th
 branch the saved result of another. Sleeps and compensations have no results to swap.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import takewhile
 

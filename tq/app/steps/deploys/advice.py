@@ -1,7 +1,5 @@
 """Words the warning, or the reason for parking, that a difference leads to."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.app.steps.deploys.verdicts import Code, Difference, Kind

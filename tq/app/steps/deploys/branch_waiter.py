@@ -1,7 +1,5 @@
 """Lets an operation wait for the other branches of its run to reach their saved steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.app.running import RunningTask

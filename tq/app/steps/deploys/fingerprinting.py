@@ -1,7 +1,5 @@
 """Completes the fingerprint of each new operation, with the facts that later runs compare."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Judges the steps of release 0.4.0, which have no fingerprints, by their positions and times."""
 
-from __future__ import annotations
-
 from tq.messages.workflows import Step
 
 

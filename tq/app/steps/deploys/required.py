@@ -27,8 +27,6 @@ Which windows count for a step depends on where it began:
 - Elsewhere in a branch: none, since it may only have been slower than the step that failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

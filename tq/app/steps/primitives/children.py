@@ -1,7 +1,5 @@
 """The children of `ctx.call`, and waits for the results of other tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from operator import methodcaller

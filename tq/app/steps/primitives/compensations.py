@@ -4,8 +4,6 @@ A saved compensation is recognized by its name and its call. One that has neithe
 even if the task has gone past it.
 """
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Converts the workflow of a call, send or compensation to the tree that is sent."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from itertools import islice

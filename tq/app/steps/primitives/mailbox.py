@@ -5,8 +5,6 @@ it is the same step in whichever order branches answer, and whichever wait has r
 broker stores the answer's value apart from the step, so a replay neither loads nor compares it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial

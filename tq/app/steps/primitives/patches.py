@@ -4,8 +4,6 @@ An answer is saved as a step, which no run has to reach. A true answer is final 
 been saved after it. Until then, older code may still take the task past the point.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Stores published values in the background, for the runs that begin no step or wait soon after a publish."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from typing import Protocol

@@ -1,7 +1,5 @@
 """`ctx.publish`: decides when callers may see a run's values. `tq/app/DESIGN.md` has the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import count

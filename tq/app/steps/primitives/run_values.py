@@ -4,8 +4,6 @@ A value is *private* at first. `release` makes it *unsent*, unless the broker ha
 carries all unsent values. So the request with the highest number is complete, in whichever order they arrive.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from hashlib import sha256

@@ -4,8 +4,6 @@ The ids of the tasks and the key of the signal follow from the step's idempotenc
 recognizes a send that was made but not saved. The arguments play no part, because one may be a timestamp.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """What a step needs from its run in order to be a database transaction. `tq.integrations.once` uses it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from types import FunctionType
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Sleeps and signals, and what they have in common with calls."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace

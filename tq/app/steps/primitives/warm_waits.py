@@ -3,8 +3,6 @@
 The wait has been opened as usual. So whenever it gets no outcome here, the run ends as any other does.
 """
 
-from __future__ import annotations
-
 from operator import methodcaller
 
 from tq.app.running import Warmth

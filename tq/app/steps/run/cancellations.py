@@ -4,8 +4,6 @@ A replay then gives them no outcome. The broker passes a cancelled wait's signal
 stops a cancelled call's child.
 """
 
-from __future__ import annotations
-
 from tq.app.running import RunningTask
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import BestEffort, Exchange, request

@@ -1,7 +1,5 @@
 """Remembers which operation has raised each exception of a run."""
 
-from __future__ import annotations
-
 from tq.app.steps.concurrency.failure_tracker import origins
 from tq.app.steps.run.operations import Operation
 

@@ -4,8 +4,6 @@ A failure counts as handled once the task begins another step or wait. If its ex
 all, the saved failure is withdrawn and the retry calls the step again.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Holds an operation back while the error of another branch is on its way; see `BranchErrors`."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tq.app.steps.run.in_progress import StepsInProgress

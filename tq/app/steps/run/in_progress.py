@@ -4,8 +4,6 @@
 their steps would have their effects without being saved, possibly after the compensations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

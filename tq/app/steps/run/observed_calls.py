@@ -1,7 +1,5 @@
 """Calls a step's function for an application that uses OpenTelemetry or SQLAlchemy."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

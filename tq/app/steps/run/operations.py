@@ -4,8 +4,6 @@ The logic of each is written once, as a coroutine that awaits the methods of its
 blocking operation never yield, so `complete` runs such a coroutine without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """Tracks how far one run has followed the saved history, and what it has added."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from zlib import crc32

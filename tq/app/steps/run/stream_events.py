@@ -1,7 +1,5 @@
 """The events of a run that its task's stream depends on. `tq.app.streams` handles them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

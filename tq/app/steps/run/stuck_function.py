@@ -1,7 +1,5 @@
 """Warns of a function that goes on waiting for a branch which a wait or an error has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

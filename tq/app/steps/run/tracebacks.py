@@ -7,8 +7,6 @@ may report it later, as from another thread. The steps forget it instead.
 The frames are not cleared, because that could close a suspended coroutine which is still in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Only plain data counts: scalars, and the lists, tuples and dicts that hold them.
 to every other, since its content may differ from run to run or from one version of its class to the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any
@@ -139,5 +137,5 @@ def _without_classes(payload: bytes) -> list[Any]:
 
     try:
         return [msgpack.unpackb(payload, strict_map_key=False, list_hook=replace_tagged)]
-    except (ValueError, TypeError):  # a tuple is a key
+    except ValueError, TypeError:  # a tuple is a key
         return []

@@ -1,7 +1,5 @@
 """What a step saves about the code that reached it, so that a later run can compare its own with it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from operator import attrgetter

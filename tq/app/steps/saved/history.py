@@ -1,7 +1,5 @@
 """What the earlier runs of a task have saved."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Gives each operation its key, and finds the key under which other code has saved it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import blake2b

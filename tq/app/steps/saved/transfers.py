@@ -1,7 +1,5 @@
 """Writes and reads the offloaded values of a run, as part of an exchange."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A *fact* is a line of text about a decoded value: the member that an enum's numb
 whose value does not have its annotated type. A replay compares its own facts with the saved ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import Enum
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Converts the values of steps between Python objects and the bytes that the broker stores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """One gRPC port: routes calls to their handlers, and enforces call limits and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Limit concurrent unauthenticated streams, and end them at shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

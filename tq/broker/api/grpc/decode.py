@@ -1,7 +1,5 @@
 """Convert protobuf messages to requests. Invalid input raises BadRequest naming each wrong field."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias, TypeVar

@@ -7,8 +7,6 @@ Calls that map to one request use callbacks (`unary_handler`), because a task an
 third to the cost of a submit. Calls that wait or stream are coroutines.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress

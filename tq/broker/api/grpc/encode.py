@@ -1,7 +1,5 @@
 """Convert replies to protobuf messages."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

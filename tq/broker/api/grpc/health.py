@@ -3,8 +3,6 @@
 The stock servicer writes to all watchers under one lock, so one that stops reading would block the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """The gRPC methods that list flow-control keys, reopen them and set operator overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from google.protobuf.json_format import ParseDict

@@ -3,8 +3,6 @@
 An empty item takes two bytes on the wire and up to 200 in memory. Malformed input is left to the parser.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """`grpc.reflection.v1alpha.ServerReflection`, for tools such as grpcurl. It needs no key."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 
 from grpc_reflection.v1alpha import reflection, reflection_pb2

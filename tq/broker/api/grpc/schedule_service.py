@@ -1,7 +1,5 @@
 """The methods of `taskqueue.v1.Schedules`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from tq.broker.api.grpc import decode, encode

@@ -1,7 +1,5 @@
 """The client methods of `taskqueue.v1.TaskQueue`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The peer of a unary call that waits in a long poll."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tq.broker.backend import NullPeer

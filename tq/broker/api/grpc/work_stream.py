@@ -9,8 +9,6 @@
 - However the stream ends, the backend is notified once and the session's grace period starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The methods of `taskqueue.v1.Workflows`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Mapping

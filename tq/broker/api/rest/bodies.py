@@ -1,7 +1,5 @@
 """Reads request bodies within per-request and total size limits."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Rewrites the OpenAPI document into forms that client generators understand. It accepts the same bodies."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

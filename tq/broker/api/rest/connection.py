@@ -7,8 +7,6 @@ Timeouts are checked by the server's periodic sweep, so requests need no timers 
 not raise: the broker stops on an exception in a timer callback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import weakref

@@ -1,7 +1,5 @@
 """JSON responses, and the error body `{error, code, outcome, timestamp}` with its headers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any

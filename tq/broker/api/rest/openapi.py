@@ -1,7 +1,5 @@
 """Builds each route's OpenAPI description: request type, permission, body and errors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from http import HTTPStatus

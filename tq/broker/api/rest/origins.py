@@ -7,8 +7,6 @@ They are also the only protection behind a proxy that signs users in, because th
 the requests of other pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from ipaddress import ip_address
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ The proxy removes its own and names it in `X-Forwarded-Prefix`. Any client can s
 only the links in that client's own response.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

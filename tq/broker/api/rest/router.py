@@ -1,7 +1,5 @@
 """Declares routes. Most only translate their input to one request, and its reply to one view."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace

@@ -4,8 +4,6 @@ It uses uvicorn's protocols but not its `Server`, which installs signal handlers
 has no TLS handshake timeout, and cannot release the port before finishing in-flight requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from email.utils import formatdate

@@ -1,7 +1,5 @@
 """Converts a stream's large values to JSON once for all their readers, and the slowest in another process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -3,8 +3,6 @@
 Without a sign of life, their peers would leave for another node and send their requests again.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from typing import Protocol
 

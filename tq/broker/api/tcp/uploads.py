@@ -10,8 +10,6 @@ begin again.
    and all go on freely until they have buffered another `window_bytes`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Protocol
 

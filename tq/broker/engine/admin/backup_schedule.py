@@ -4,8 +4,6 @@ The backup directory is the only state: a backup's name holds its node and start
 survives restarts and several nodes can share a directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -9,8 +9,6 @@ ends at the newest task that existed when it began, or it would chase tasks that
 A step with `where` delays its reply while tasks are being sent, so that a loop of steps leaves room for them.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

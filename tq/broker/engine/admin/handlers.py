@@ -1,7 +1,5 @@
 """Handles operator requests: statistics, dead letters, bulk changes, imports and pausing."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ The store estimates the size of `default` and that of all the others together. T
 sampling their rows, which is done only while the limit is exceeded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from random import Random
 from typing import TypeAlias

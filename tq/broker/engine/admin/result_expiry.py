@@ -1,7 +1,5 @@
 """Finds the completed tasks whose `result_ttl` has passed, reading only those."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import islice
 

@@ -16,8 +16,6 @@ update time of each span it has read and skips the span until that is old enough
 - The disk thread owns the spans. It owns a search during a step; the loop owns it between steps.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable

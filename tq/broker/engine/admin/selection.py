@@ -1,7 +1,5 @@
 """Describes the tasks that a bulk retry or deletion has selected, each with the run that it is part of."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

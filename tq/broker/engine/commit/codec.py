@@ -9,8 +9,6 @@ Row values are msgpack, except for payloads, results and ids, which are raw. Fie
 written take their defaults. Unknown formats, commands and cluster versions are errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 

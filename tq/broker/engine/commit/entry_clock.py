@@ -5,8 +5,6 @@ Timestamps therefore advance with the monotonic clock and slew towards wall time
 forward only while no task is leased, and never go back.
 """
 
-from __future__ import annotations
-
 from tq.clock import Clock
 
 JUMP_MS = 1_000

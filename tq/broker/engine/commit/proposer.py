@@ -1,7 +1,5 @@
 """How one namespace's components add commands to the log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.backend import ReplyCallback

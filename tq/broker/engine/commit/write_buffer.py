@@ -1,7 +1,5 @@
 """Holds one namespace's applied rows until the store has them, and serves reads from both."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """Logs the task options that workers declare when they register, if those have changed."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from tq.broker.backend import Handler, Peer, ReplyCallback

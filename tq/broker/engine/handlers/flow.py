@@ -1,7 +1,5 @@
 """Handles the requests that list, override and reopen limits, and recalls the tasks of keys that close."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from heapq import nlargest

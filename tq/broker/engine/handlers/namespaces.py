@@ -1,7 +1,5 @@
 """Handles the requests that manage namespaces, from whichever namespace they arrive in."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback

@@ -1,7 +1,5 @@
 """Logs the parameter names that workers declare when they register, if those have changed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import TypeAlias

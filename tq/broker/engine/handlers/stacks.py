@@ -1,7 +1,5 @@
 """Relays requests for a running task's stack to its worker. Leader only."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from typing import NamedTuple
 

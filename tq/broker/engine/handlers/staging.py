@@ -4,8 +4,6 @@ Such a task takes about ten times as long to apply as a plain one, so 10,000 in 
 election. The batch is still accepted by one command. Its parts follow it directly, so nothing overtakes them.
 """
 
-from __future__ import annotations
-
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.commit.group_commit import ENTRY_TASKS_MAX
 from tq.broker.engine.commit.proposer import Proposer

@@ -4,8 +4,6 @@ Readers pull a page at a time, so a slow one costs the broker no memory. A page 
 look-ups, done on the loop. Readers that wake together share one page, and get it over several loop turns.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from operator import call

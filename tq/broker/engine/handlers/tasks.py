@@ -1,7 +1,5 @@
 """Handles requests that create or change tasks by proposing the matching log command."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from functools import partial
 

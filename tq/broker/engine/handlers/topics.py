@@ -7,8 +7,6 @@ room, gets the message from its backlog later. All backlogs share one copy of it
 A full backlog drops messages. If the budget delays a subscriber that keeps reading, publishers wait instead.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, Handle, TimerHandle
 from collections import deque
 from math import inf

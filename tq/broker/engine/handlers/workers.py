@@ -4,8 +4,6 @@ Requests act on the connection's session, except for Register, DrainWorker and a
 without an open session gets LeaseLost and must register again.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections import Counter
 from collections.abc import Callable

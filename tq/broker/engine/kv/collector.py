@@ -1,7 +1,5 @@
 """Finds expired fields and the rows of deleted keys, and proposes their removal in steps. Leader only."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Handles the requests of the key-value store, and runs its watches and expiry."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads pages of the key-value store. It runs on the disk thread, so each page is a consistent snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.broker.machine import kv_rows

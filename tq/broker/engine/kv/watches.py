@@ -6,8 +6,6 @@ reported as stale instead and the watcher reads it again. A slow watcher therefo
 keys.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Iterable, Sequence
 from itertools import islice

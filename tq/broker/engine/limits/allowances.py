@@ -11,8 +11,6 @@ Otherwise such tasks would fill every slot, and wait for room that nobody makes.
 Only the leader counts, and a new leader starts with unused allowances.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tq.broker.backend import ReplyCallback

@@ -7,8 +7,6 @@ Compensations, automatic retries, calls and the sends of running tasks may take 
 That excess counts against the namespace alone, whichever way it arose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 

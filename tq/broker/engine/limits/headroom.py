@@ -11,8 +11,6 @@ A tenant is a queue and a fairness key. The tasks of a queue that have no such k
 Only the leader counts, and a new leader starts with unused headroom. DEPTH_FACTOR_MAX bounds that.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias

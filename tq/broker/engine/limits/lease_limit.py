@@ -1,7 +1,5 @@
 """Limits the number of running tasks to those whose results the disk can still take. Leader only."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Protocol

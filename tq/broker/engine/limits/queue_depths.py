@@ -3,8 +3,6 @@
 The machine counts per queue type only, since a count per queue would slow every task even without a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.broker.machine.ready_queue import ReadyQueue

@@ -1,7 +1,5 @@
 """Counts the waiting tasks that manual retries would add, for the queue limits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 

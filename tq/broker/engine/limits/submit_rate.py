@@ -1,7 +1,5 @@
 """A namespace's limit on how fast callers submit tasks. Each leader starts with a full bucket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 Each namespace adds its own changes, so reading a sum costs the same with any number of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Says in one word what a task is doing, for `TaskView.activity`. The result is empty if its status does."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from tq.broker.machine import parking

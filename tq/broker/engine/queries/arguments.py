@@ -1,7 +1,5 @@
 """Renders payloads as one line, for task lists and search. What a list shows is what a search matches."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import partial

@@ -8,8 +8,6 @@ reply.
 Each namespace has its own batcher, and their batches take turns.
 """
 
-from __future__ import annotations
-
 from asyncio import Future, TimerHandle, get_running_loop
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tells whether a chain's result is msgpack. A chain has no payload that says so; its last task has."""
 
-from __future__ import annotations
-
 from tq.broker.engine.commit.codec import unpack_ended, unpack_metadata
 from tq.broker.engine.queries.runs import workflow_rows
 from tq.broker.machine.records import EndedRecord

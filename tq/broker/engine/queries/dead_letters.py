@@ -8,8 +8,6 @@
   scan are subtracted from its result. That may undercount, so the next request starts a new scan.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds where an error was raised, from the Python traceback in its text."""
 
-from __future__ import annotations
-
 import re
 
 FRAMES_MAX = 50

@@ -1,7 +1,5 @@
 """Shortens errors for display. A text that is cut always ends in an ellipsis."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 
 from tq.broker.machine.handlers.settle import error_summary

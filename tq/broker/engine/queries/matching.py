@@ -1,7 +1,5 @@
 """Decides whether one task matches a filter. It runs on the disk thread, and reads only the rows it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from typing import NamedTuple

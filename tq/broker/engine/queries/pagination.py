@@ -8,8 +8,6 @@ A busy queue leaves many tombstones, and RocksDB skips them about ten times slow
 newest-first page may exhaust is therefore read forwards and reversed in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import islice

@@ -1,7 +1,5 @@
 """Lists parked tasks from their index in memory, however many other tasks are stored."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from heapq import merge
 from itertools import islice

@@ -4,8 +4,6 @@ Live tasks are read on the loop. Rows are read on the disk thread after all earl
 reflects everything acknowledged before the request.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections import deque
 from collections.abc import Callable, Mapping

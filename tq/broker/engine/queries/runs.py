@@ -1,7 +1,5 @@
 """Finds the run that a task is part of: the top-level task, chain or group above it."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tq.broker.engine.commit.codec import unpack_ended

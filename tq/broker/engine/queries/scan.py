@@ -7,8 +7,6 @@ that read contents. The cursor is the last seq examined, so the broker keeps not
 scan can continue on another leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable

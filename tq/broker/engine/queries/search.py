@@ -1,7 +1,5 @@
 """Handles searches and counts, which are scans that show or add up their matches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

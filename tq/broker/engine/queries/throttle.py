@@ -4,8 +4,6 @@ Searches take turns. The time of each turn's reads is measured, and the next tur
 that time, so the limit holds for all searches together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Puts a task's attempts, timeline records and steps in time order, and names the waits between its runs."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from operator import attrgetter

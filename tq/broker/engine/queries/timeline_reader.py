@@ -1,7 +1,5 @@
 """Handles GetTimeline. It reads a bounded number of rows, on the disk thread."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback

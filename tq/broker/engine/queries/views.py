@@ -1,7 +1,5 @@
 """Builds the `TaskView` that clients see, from memory and the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 from itertools import islice
 from typing import Any

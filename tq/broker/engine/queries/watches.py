@@ -5,8 +5,6 @@ and all unknown ids. The rest follows as pushes, one at a time per peer, subject
 output budget. A result that has to wait is not kept in memory, but read again.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Container, Sequence
 from functools import partial

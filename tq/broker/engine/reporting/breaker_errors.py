@@ -3,8 +3,6 @@
 It is kept in memory. After a restart, the next failed probe supplies it again.
 """
 
-from __future__ import annotations
-
 from tq.broker.engine.queries.error_text import summary_line
 from tq.broker.machine.effects import ApplyResult
 from tq.messages.flow import KEYS_SHOWN_MAX

@@ -6,8 +6,6 @@ submitted and pending tasks, are derived by a survey of all queue types: on dema
 there are many.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from operator import add
 from typing import NamedTuple

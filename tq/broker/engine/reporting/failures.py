@@ -4,8 +4,6 @@ Each release has its own list too, so that other failures do not crowd out its o
 only passed on the failure of a member is left out.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from heapq import merge

@@ -1,7 +1,5 @@
 """Handles health checks, and cluster requests sent to a standalone broker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple, Protocol

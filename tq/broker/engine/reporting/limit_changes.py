@@ -1,7 +1,5 @@
 """Warns when a task resizes a limit that is in use, or has a key that looks like a template."""
 
-from __future__ import annotations
-
 from tq.broker.engine.component import Component
 from tq.broker.machine.flow.keys import Size
 from tq.broker.machine.state import MachineState

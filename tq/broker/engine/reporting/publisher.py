@@ -1,7 +1,5 @@
 """Publishes task, worker and statistics events. No event is built unless it has a subscriber."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from tq.broker.engine.component import Component

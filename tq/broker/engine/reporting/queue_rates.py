@@ -1,7 +1,5 @@
 """The rates at which tasks enter and leave each queue, from samples of `TaskCounters`."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs work that grows with the number of queues in short slices, so that other requests run in between."""
 
-from __future__ import annotations
-
 from asyncio import get_running_loop
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable

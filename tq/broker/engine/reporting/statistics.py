@@ -1,7 +1,5 @@
 """Builds broker, queue and worker statistics. Work that grows with the queue types runs in slices."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from operator import attrgetter
 

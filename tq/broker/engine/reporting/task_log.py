@@ -4,8 +4,6 @@ Dead letters and lost workers are errors. Retries, slow tasks and disconnects ar
 never logged, because it may quote the payload; it is stored with the task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.engine.reporting.counters import SLOW_MS

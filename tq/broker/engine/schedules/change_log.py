@@ -1,7 +1,5 @@
 """Warns when a schedule is replaced or retired, which may be one application undoing another's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.messages import ScheduleSpec

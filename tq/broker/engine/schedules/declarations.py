@@ -5,8 +5,6 @@ workers declares is retired, not deleted. If its workers were only stopped or sl
 declaration revives it with its cursor, so its `missed` policy covers the gap.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial

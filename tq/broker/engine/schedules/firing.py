@@ -1,7 +1,5 @@
 """Proposes the runs of schedules when they are due. Leader only."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, Event
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Computes the runs that a schedule is due for."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tq.broker.engine.limits.depth_limits import BROKER

@@ -1,7 +1,5 @@
 """Handles the requests about schedules, and connects their components to the engine's life cycle."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from contextlib import suppress

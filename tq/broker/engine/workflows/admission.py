@@ -5,8 +5,6 @@ large as the limit, until its child ends. Each level of nested calls has its own
 one therefore always drains. A new leader starts with empty allowances and reservations.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

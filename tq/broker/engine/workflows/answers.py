@@ -1,7 +1,5 @@
 """Serves the callers that wait for the answers to their signals."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Recognizes the settle of a task that continues as new, which must not linger: its next round waits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.broker.machine.state import MachineState

@@ -4,8 +4,6 @@ Replying WAITING is always safe while the machine lists the wait, because the ru
 So a hold ends whenever the scheduler might not start the task at once.
 """
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import Counter
 from collections.abc import Callable

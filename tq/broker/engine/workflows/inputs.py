@@ -1,7 +1,5 @@
 """Adds the previous result to a member's payload as it is read, so that a fan-out stores the result once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.machine.records import Member

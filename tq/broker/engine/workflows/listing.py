@@ -1,7 +1,5 @@
 """Lists a task's steps as readers see them: without void rows, and as if a rewind had finished."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice
 

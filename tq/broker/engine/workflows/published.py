@@ -1,7 +1,5 @@
 """Stores published values, and serves their readers. Reading one name looks up the task and one row."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Reads trees, results and steps. A page of steps is a bounded number of look-ups, done on the loop."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import islice
 

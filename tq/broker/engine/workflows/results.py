@@ -3,8 +3,6 @@
 A cursor is the position of the next member in the group, and in each large group inside it, as in `3.17`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Reads the steps of a long task in slices before it is retried from one, so that no entry has to."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 

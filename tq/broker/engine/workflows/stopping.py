@@ -1,7 +1,5 @@
 """Bounds how long compensations wait for a cancelled attempt that its worker never settles."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

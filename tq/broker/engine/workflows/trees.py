@@ -4,8 +4,6 @@ A chain or group keeps its counts. The calls of a durable task are visited in sl
 or row may go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias

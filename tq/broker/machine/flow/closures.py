@@ -1,7 +1,5 @@
 """Pauses and breakers. Both close a key until a time; a tripped key then admits one probe at a time."""
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import RecallTasks
 from tq.broker.machine.flow.control import flow_of

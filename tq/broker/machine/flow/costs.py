@@ -4,8 +4,6 @@ A chosen task that the bucket cannot pay for reserves the key, which closes unti
 tasks from draining the bucket again and again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 from typing import cast

@@ -1,7 +1,5 @@
 """Collapses the sends for one debounce key into the task that has not started yet."""
 
-from __future__ import annotations
-
 from tq.broker.machine.flow.control import flow_of
 from tq.broker.machine.flow.keys import declared_costs
 from tq.broker.machine.records import LiveTask

@@ -1,7 +1,5 @@
 """Checks the keys and the keyed queues against a recount from the tasks."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tq.broker.machine.flow.control import flow_of

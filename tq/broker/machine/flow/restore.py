@@ -1,7 +1,5 @@
 """Rebuilds flow control from its rows and the live tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tq.broker.machine.flow.keys import (

@@ -1,7 +1,5 @@
 """Chooses a session's next task when keyed queues, caps, queue weights or a queue order are involved."""
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heapreplace
 
 from tq.broker.machine.candidates import FAIR, Source

@@ -1,7 +1,5 @@
 """Handlers to cancel, change, retry or delete tasks, pause queues, free queue types and raise the version."""
 
-from __future__ import annotations
-
 from tq.broker.machine import exhaustion, isolation, parking, rescheduling
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import (

@@ -1,7 +1,5 @@
 """Commands that set operator overrides, reopen keys and set a session's queue weights."""
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import ReopenKeys, SetOverride, SetQueueWeights
 from tq.broker.machine.flow.closures import reopen
 from tq.broker.machine.flow.keys import UNLIMITED, OverrideId, Size

@@ -3,8 +3,6 @@
 The leader chooses the names from a fixed set and bounds each row; see `engine.reporting.history`.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import SaveHistory
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.tables import Table

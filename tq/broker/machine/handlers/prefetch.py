@@ -1,7 +1,5 @@
 """Prefetched leases: resizing a session's allowance, confirming starts and returning unstarted tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tq.broker.machine.commands import UpdatePrefetch

@@ -1,7 +1,5 @@
 """Commands for worker sessions: open, close, resize, drain and claim."""
 
-from __future__ import annotations
-
 from itertools import chain, filterfalse, islice
 
 from tq.broker.machine import abandoned, drain_kills, isolation

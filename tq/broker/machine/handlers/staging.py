@@ -1,7 +1,5 @@
 """Batches that take too long for one entry: one command accepts all tasks, and later ones create them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.machine.commands import AddStagedTasks, StageTasks

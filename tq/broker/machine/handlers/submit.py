@@ -3,8 +3,6 @@
 A batch is atomic. Submitting a known id or a held unique key returns the existing task.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 from tq.broker.machine import unique_keys

@@ -1,7 +1,5 @@
 """The Tick command: schedules, retries, expiries, lease deadlines and unique key TTLs."""
 
-from __future__ import annotations
-
 from tq.broker.machine import abandoned, isolation, parking
 from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
 from tq.broker.machine.finalize import expired_reason, finish_task, resolve_deferred

@@ -4,8 +4,6 @@ An answer is stored under its signal's id and not with a step, because retries a
 steps. It counts towards the size of the task's values until `past_signals` takes it over.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import RecordAnswer
 from tq.broker.machine.effects import AnswerDecided
 from tq.broker.machine.state import CommandHandlers, MachineState

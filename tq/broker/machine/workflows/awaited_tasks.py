@@ -4,8 +4,6 @@ A task waits for the result of another through a child that is a chain without m
 cancels and retries of calls apply, and retention keeps the other task meanwhile.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.handlers.submit import find_failed_dependency
 from tq.broker.machine.records import LiveTask

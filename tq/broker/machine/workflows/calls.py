@@ -1,7 +1,5 @@
 """Resolves a task's calls from the state of their children, and enforces their timeouts."""
 
-from __future__ import annotations
-
 from tq.broker.machine.exhaustion import is_intended_failure
 from tq.broker.machine.old_data import FAILED_CALLS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.records import EndedRecord

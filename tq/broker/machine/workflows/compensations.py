@@ -1,7 +1,5 @@
 """Saves a task's compensations, and sends them when it has ended without completing."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tq.broker.machine.commands import AbandonAttempt, AddWorkflowPart, SaveCompensation

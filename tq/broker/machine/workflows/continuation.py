@@ -1,7 +1,5 @@
 """Makes a task continue as new: it gets the payload that it has saved, and drops its steps."""
 
-from __future__ import annotations
-
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState

@@ -1,7 +1,5 @@
 """Updates a workflow when one of its tasks finishes. Anything that takes a pass is left to the agenda."""
 
-from __future__ import annotations
-
 from tq.broker.machine.old_data import (
     FINISHING_CHILDREN_VERSION,
     LEFT_WORK_VERSION,

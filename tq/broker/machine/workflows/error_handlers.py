@@ -1,7 +1,5 @@
 """Sends the error handlers of a chain or group that fails."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from tq.broker.machine.commands import SubmitTasks

@@ -1,7 +1,5 @@
 """Retries a task that `exhaustion` has parked, as `resume` does a dead letter."""
 
-from __future__ import annotations
-
 from tq.broker.machine import exhaustion
 from tq.broker.machine.archive import start_over
 from tq.broker.machine.commands import RetryTask

@@ -3,8 +3,6 @@
 So a reader finds three failures among 50,000 members without a scan.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.records import Member
 from tq.broker.machine.workflows.rows import Composite
 from tq.broker.machine.workflows.table import WorkflowTable

@@ -3,8 +3,6 @@
 Only the child of a call with a compensation gets it. One that is cancelled anyway is named in the reason.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine import isolation
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.left_work import on_call_interrupted

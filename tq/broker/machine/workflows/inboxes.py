@@ -4,8 +4,6 @@ A name has either waits or unread signals. So one step is enough for a wait and 
 step of a wait, and a wait takes over the step of an unread signal. Only version 3 can leave a name with both.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.machine.old_data import INBOX_VERSION, SIGNAL_QUEUES_VERSION

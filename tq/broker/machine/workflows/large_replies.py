@@ -4,8 +4,6 @@ Admission reserves room for a value of the usual size, since room for the larges
 share an entry. A request beyond the bound has had its effect, and is safe to repeat. Replies are not state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

@@ -9,8 +9,6 @@ A task registers a compensation after its call has returned, so it can end in be
   and after it has continued as new.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from tq.broker.machine.old_data import LEFT_WORK_VERSION

@@ -1,7 +1,5 @@
 """Starts, cancels and drops the members of an owner, and walks over them a slice at a time."""
 
-from __future__ import annotations
-
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import CancelTask
 from tq.broker.machine.finalize import finish_task, on_dependency_completed

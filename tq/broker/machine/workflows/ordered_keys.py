@@ -4,8 +4,6 @@ Descendants get a key of their own in its place. So they exclude each other, and
 else. A task that ends without completing keeps the key until it has wound down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tq.broker.machine.flow.keys import CONCURRENCY, declared_keys

@@ -1,7 +1,5 @@
 """Finds the owner row of a task that sends a request."""
 
-from __future__ import annotations
-
 from tq.broker.machine.old_data import INBOX_VERSION, SIGNAL_QUEUES_VERSION
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState

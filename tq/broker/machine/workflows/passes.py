@@ -3,8 +3,6 @@
 A pass looks only at the present state of each member, so a new one can replace it at any point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

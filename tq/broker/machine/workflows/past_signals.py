@@ -5,8 +5,6 @@ cannot displace answers. An answered signal enters the ring of answers, and move
 answer is forgotten. Any other signal enters the ring of ids at once.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.effects import AnswerDecided
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows

@@ -1,7 +1,5 @@
 """Stores the values that a task publishes, and deletes them when it is restarted or deleted."""
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import SetPublished
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows import rows

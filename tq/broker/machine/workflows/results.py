@@ -1,7 +1,5 @@
 """The values of which a group's result consists."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

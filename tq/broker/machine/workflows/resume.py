@@ -1,7 +1,5 @@
 """Manual retries of tasks that have steps or are part of a workflow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

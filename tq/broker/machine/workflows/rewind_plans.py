@@ -1,7 +1,5 @@
 """Decides what a retry from a step discards, or why it is refused."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Container

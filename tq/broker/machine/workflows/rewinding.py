@@ -8,8 +8,6 @@ Other passes cannot read rows with a gap between them. So this one is never repl
 cancelled, restarted or deleted, the pass of that phase follows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.machine.state import MachineState

@@ -1,7 +1,5 @@
 """Finds the exception that has failed a task or workflow. A retry or a deletion removes its row."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.machine.records import EndedRecord

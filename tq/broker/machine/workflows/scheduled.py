@@ -1,7 +1,5 @@
 """The runs of a scheduled chain or group. A run has started once any of its tasks has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 

@@ -8,8 +8,6 @@ A signal that a wait gives back is inserted by age. The search starts at the one
 it, so returning many in their order is not quadratic.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.old_data import SIGNAL_QUEUES_VERSION
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows

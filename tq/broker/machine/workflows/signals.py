@@ -1,7 +1,5 @@
 """The command that sends a signal to a task."""
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import AddSignal
 from tq.broker.machine.old_data import INBOX_VERSION, PLAIN_SIGNALS_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask

@@ -1,7 +1,5 @@
 """Retries a dead-lettered, cancelled or parked task from one of its steps."""
 
-from __future__ import annotations
-
 from tq.broker.machine import exhaustion, parking
 from tq.broker.machine.commands import RetryTask, RewindPlan
 from tq.broker.machine.records import EndedRecord, LiveTask

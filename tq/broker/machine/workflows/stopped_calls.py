@@ -12,8 +12,6 @@
 While children have time to finish, their task begins no pass that could cancel or delete them.
 """
 
-from __future__ import annotations
-
 from tq.broker.machine.references import note_copy
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import members, rows

@@ -1,7 +1,5 @@
 """Stores the values that a task emits, passes them on to a caller that waits, and deletes them with it."""
 
-from __future__ import annotations
-
 from tq.broker.machine.commands import AppendValues
 from tq.broker.machine.effects import StreamExtended
 from tq.broker.machine.old_data import EMPTY_RESTART_VERSION

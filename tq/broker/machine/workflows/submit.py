@@ -1,7 +1,5 @@
 """The command that adds a part of a workflow. Every task is held until the last part starts the root."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

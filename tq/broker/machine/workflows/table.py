@@ -1,7 +1,5 @@
 """Holds the workflow rows that the current entry has changed, and the owners that have work to do."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from itertools import islice, takewhile

@@ -1,7 +1,5 @@
 """Suspends a task that waits for its steps, and wakes it."""
 
-from __future__ import annotations
-
 from tq.broker.machine.effects import WaitDecided
 from tq.broker.machine.old_data import ALL_WAITS_VERSION
 from tq.broker.machine.records import Lease, LiveTask

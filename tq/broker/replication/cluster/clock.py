@@ -5,8 +5,6 @@ and delete history. Nodes therefore exchange their clocks. With an even number t
 because running late is recoverable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.clock import Clock

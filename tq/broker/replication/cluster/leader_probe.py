@@ -6,8 +6,6 @@ every attempt fails promptly, as when nothing listens on the port. A leader that
 the election timeout, however long that is configured to be.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import Task
 from contextlib import suppress

@@ -5,8 +5,6 @@ A node with a new disk has lost its votes and acknowledgements, so it must not c
 the node to observer, or it is removed and added again.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from pathlib import Path

@@ -5,8 +5,6 @@ votes and log, so it is demoted and goes through the same steps (ID1). Pending p
 configuration, so the next leader continues them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import AbstractEventLoop, Task, TimerHandle
 from collections.abc import Awaitable, Callable, Container, Mapping

@@ -3,8 +3,6 @@
 It does no I/O, so the simulator runs it too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from tq.broker.replication.disk_watch import DiskCondition

@@ -15,8 +15,6 @@ swaps the directories before the store opens. A power loss at any point leaves e
 new.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import zlib

@@ -1,7 +1,5 @@
 """Decides when to raise the cluster version, and compares state digests with the other members."""
 
-from __future__ import annotations
-
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Mapping
 from typing import Protocol

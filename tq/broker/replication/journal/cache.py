@@ -1,7 +1,5 @@
 """An in-memory cache of the newest journal entries, and the points at which the journal can be trimmed."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ Numbers are big-endian, and crc is zlib's CRC-32 of the rest of the record. Chec
 detects an entry that survived a truncation or came from another log.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

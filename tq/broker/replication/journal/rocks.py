@@ -9,8 +9,6 @@ Changes accumulate in memory and `sync` writes them as one atomic batch.
 - Only a bounded tail of the log is cached.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias

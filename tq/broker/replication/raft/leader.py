@@ -8,8 +8,6 @@ Every accepted proposal gets one of three outcomes by its deadline:
 - *unknown*: it timed out, a snapshot covered its index, or the node stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from typing import NamedTuple
 

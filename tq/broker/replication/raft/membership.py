@@ -5,8 +5,6 @@ is read back from the log on restart. Each entry lists all members, so applying 
 configurations differ by at most one voter, so their quorums overlap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Messages are released by peer id, in order per peer, followed by commits. Sortin
 since the library iterates over sets.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

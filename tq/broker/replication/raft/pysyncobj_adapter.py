@@ -9,8 +9,6 @@ randomness, journal, node class, serializer, poller and pickle replaced. Nodes i
 clock, the installed package is untouched, and any attempt to unpickle, dump or open a socket fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from hashlib import sha256

@@ -4,8 +4,6 @@ A read records the commit index, waits for a quorum to acknowledge a later messa
 index is applied. The leader must have committed an entry in its own term, or its commit index could be stale.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.replication.raft.interfaces import OnDone

@@ -1,7 +1,5 @@
 """This node's log, the membership derived from it, and its durable and applied indexes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.broker.replication.journal.records import EntryId

@@ -12,8 +12,6 @@ A follower whose ack the quorum did not need is *spare*: its next entries gather
 syncs once for all of them. If another follower stalls, a commit waits at most that long for the spare one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from tq.broker.replication.journal.records import LogSlice

@@ -5,8 +5,6 @@ restarts. The receiver verifies the whole snapshot first, and freezes its log an
 library learns of it only afterwards (M8).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from tq.broker.replication.journal.records import EntryId

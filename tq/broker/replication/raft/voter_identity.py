@@ -15,8 +15,6 @@ A node's identity is its id plus its disk id. With a new disk it has lost its vo
   its disk id was never committed.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.replication.raft.membership import Configuration, Membership

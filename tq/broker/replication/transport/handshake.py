@@ -9,8 +9,6 @@ to the connection, direction and node ids. Without a secret the proofs are empty
 the peer. Later frames are not signed, so use TLS where packets could be altered.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Peer authentication settings: a shared secret, mutual TLS with a private CA, or both."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Statistics, worker lists and bulk operations. PostgreSQL is asked for counts at most once a second."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

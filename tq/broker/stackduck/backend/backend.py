@@ -4,8 +4,6 @@ PostgreSQL is the source of truth, and Redis is the queue. During a Redis outage
 Redis, PostgreSQL is the queue too. Brokers share jobs, and each has its own workers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

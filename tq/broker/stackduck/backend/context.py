@@ -1,7 +1,5 @@
 """State shared by the backend's components, and its event publishing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable

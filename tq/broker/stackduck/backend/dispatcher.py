@@ -8,8 +8,6 @@
   dispatched from memory. Neither applies to a type with a rate limit, which only Redis can enforce.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Jobs that are in PostgreSQL but that Redis could not take, because it was down or full."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 from itertools import islice

@@ -7,8 +7,6 @@ Set REDIS_URL and DATABASE_URL. The output is JSON lines for `tq-admin`, which d
 last `event` is done or refused. Exits with 0, 1 after `refused`, or 2 for invalid arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

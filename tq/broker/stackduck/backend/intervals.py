@@ -1,7 +1,5 @@
 """Intervals of the background jobs. Brokers that share the stores should use the same `alive_ms`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Task reads, lists and waits. They use PostgreSQL, and fall back to Redis while it is down."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 

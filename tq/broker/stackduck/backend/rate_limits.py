@@ -5,8 +5,6 @@
 - A job of a limited type starts only from Redis. While that is down or refuses it, the job waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """This broker's worker sessions, with their leases and capacity. No I/O."""
 
-from __future__ import annotations
-
 import heapq
 from asyncio import Event, TimerHandle
 from collections.abc import Callable, Iterable, Iterator

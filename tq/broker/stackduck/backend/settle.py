@@ -6,8 +6,6 @@
   settled. If Redis is down, it is updated later. If both are down, the settle fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -167,7 +165,7 @@ class Settler:
         for write in pending_writes:
             try:
                 changes.append(Change(read_job(write.text.decode()), result=write.result))
-            except (BadJob, UnicodeDecodeError):
+            except BadJob, UnicodeDecodeError:
                 task_id = to_text(id_of(write.key))
                 _log.error("owed_unreadable", "a pending write is malformed", task_id=task_id)
         redis = self._context.redis

@@ -4,8 +4,6 @@ If Redis is down, jobs are kept in memory for it. If PostgreSQL is down, submits
 In a deployment without Redis, the insert alone enqueues a job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

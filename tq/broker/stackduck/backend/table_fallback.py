@@ -6,8 +6,6 @@
   dispatcher checks every entry against its row, in case that broker is dead or still catching up.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress

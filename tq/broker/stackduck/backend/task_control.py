@@ -4,8 +4,6 @@ A StackDuck client may finish a job on another broker, after a restart, or after
 it. PostgreSQL decides, and Redis follows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -61,7 +59,7 @@ class TaskControl:
                 raise
             try:
                 return read_job(text.decode())
-            except (BadJob, UnicodeDecodeError):
+            except BadJob, UnicodeDecodeError:
                 return None
 
     async def known(self, job_id: bytes) -> StoredJob:

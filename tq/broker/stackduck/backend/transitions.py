@@ -1,7 +1,5 @@
 """Pure state transitions at the end of an attempt, following StackDuck's rules where it has any."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.stackduck.model.enqueue import retry_delay_s

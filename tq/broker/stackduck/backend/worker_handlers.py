@@ -1,7 +1,5 @@
 """Handlers for worker requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

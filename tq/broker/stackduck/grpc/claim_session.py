@@ -4,8 +4,6 @@ StackDuck clients declare no slots and finish jobs by id, so the session registe
 are also unaware of sessions: after a leader change, the session re-registers with their leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ has no ownership and also accepts these calls after the lease is gone (a broken 
 fallbacks here approximate that, and never rerun a job reported as complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

@@ -4,8 +4,6 @@ A job sent to a consumer stays leased while the stream is open, and for the sess
 closes, because CompleteJob is a separate call. Unsent jobs are requeued as soon as the stream closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Lists, reads and deletes the dead letters of StackDuck's queue, with requests that any backend serves."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse

@@ -4,8 +4,6 @@ Reading a letter changes nothing, and marking it deletes its job. Nothing else i
 serve any call. Every failure is a gRPC status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

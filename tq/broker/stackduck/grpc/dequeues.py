@@ -5,8 +5,6 @@ therefore limits neither job types nor running jobs. Idle sessions without lease
 worker list shows only active ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

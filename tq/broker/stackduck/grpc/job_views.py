@@ -1,7 +1,5 @@
 """Converts deliveries to the jobs that StackDuck clients receive."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

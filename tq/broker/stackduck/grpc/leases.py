@@ -1,7 +1,5 @@
 """Maps job ids to sessions and fencing tokens, because StackDuck clients send only the id."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.stackduck.grpc.claim_session import ClaimSession

@@ -4,8 +4,6 @@ Invalid input and failures of the key or the namespace are gRPC statuses. Every 
 `success = false`, which is what StackDuck clients check.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial

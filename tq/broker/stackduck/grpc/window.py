@@ -4,8 +4,6 @@ A successful write does not mean that the consumer has read the job: gRPC client
 window. Finished jobs are the only evidence of progress, so they decide how far a stream may run ahead.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

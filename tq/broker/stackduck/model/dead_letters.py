@@ -1,7 +1,5 @@
 """Converts dead-lettered tasks to jobs, and decides when a stream sends one again. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypeAlias
 

@@ -1,7 +1,5 @@
 """Converts an EnqueueJob request to a task, with StackDuck's validation and defaults."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Converts tasks to the jobs and notification types that StackDuck consumers receive."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tq.broker.stackduck.model.enqueue import (

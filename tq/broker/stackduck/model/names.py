@@ -3,8 +3,6 @@
 Control characters and `%` are percent-encoded, and the empty string becomes a single `%`.
 """
 
-from __future__ import annotations
-
 import re
 
 QUEUE = "stackduck"

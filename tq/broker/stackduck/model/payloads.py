@@ -4,8 +4,6 @@ Keys are sorted, whitespace is removed, and the last duplicate key wins. Integer
 Other numbers become doubles, written in their shortest round-trip form.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

@@ -3,8 +3,6 @@
 Redis, PostgreSQL and each broker have a copy. The highest revision wins, so any copy can restore the others.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -4,8 +4,6 @@ Key order matters: StackDuck finds a job by the prefix `{"id":"<uuid>"` in a que
 running set. Times here are Unix microseconds or None; they are stored as RFC 3339 with `Z`.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any, NamedTuple

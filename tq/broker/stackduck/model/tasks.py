@@ -5,8 +5,6 @@ that use them are rejected. A payload that is not JSON is stored as `{"tq:bytes"
 for tq workers.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json
@@ -142,7 +140,7 @@ def payload_text(payload: bytes) -> str:
     """Return the payload as normalised JSON, wrapping it if necessary."""
     try:
         text = normalise(payload.decode())
-    except (InvalidJson, UnicodeDecodeError):
+    except InvalidJson, UnicodeDecodeError:
         return wrapped(payload)
     if text.startswith(_WRAP_START) and payload_bytes(text) != text.encode():
         return wrapped(text.encode())  # Otherwise it would be mistaken for a wrapper.
@@ -161,7 +159,7 @@ def payload_bytes(text: str) -> bytes:
             found = json.loads(text)
             if len(found) == 1:
                 return base64.b64decode(found[_WRAP], validate=True)
-        except (ValueError, binascii.Error):
+        except ValueError, binascii.Error:
             pass
     return NormalisedJson(text.encode())
 

@@ -4,8 +4,6 @@ Rows are written in the background, in batches, so that dispatching waits for no
 key: it would add triggers to `jobs`, and need a grant on it.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tracks whether a store is reachable, for the log, health and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tq.clock import Clock

@@ -4,8 +4,6 @@ A store that is silent for a few seconds counts as down, and a payload can be me
 bounded in both jobs and bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

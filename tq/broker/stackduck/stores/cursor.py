@@ -5,8 +5,6 @@ encodes a 10 ms tick and the number of that tick's rows still ahead, in any stat
 visited ones is safe. Deleting an unvisited row of the same tick can repeat a row, but never skips one.
 """
 
-from __future__ import annotations
-
 from tq.broker.stackduck.stores.postgres import PostgresRows
 from tq.broker.stackduck.stores.postgres_connection import FIRST_US
 

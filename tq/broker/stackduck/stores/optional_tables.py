@@ -1,7 +1,5 @@
 """Tables that a broker can run without, because its user may have only the grants of an older release."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Outcomes acknowledged during a PostgreSQL outage, kept in Redis until they can be written."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from hashlib import sha1
 from typing import NamedTuple, cast

@@ -5,8 +5,6 @@
 - Rows are marked running by id. StackDuck marks an arbitrary row of the type, so its marks are not trusted.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

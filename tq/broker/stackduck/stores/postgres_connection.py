@@ -4,8 +4,6 @@ URLs written for sqlx, StackDuck's driver, must work here. sqlx ignores unknown 
 sends them as server settings and fails, so they are separated first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

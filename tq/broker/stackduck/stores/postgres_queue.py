@@ -8,8 +8,6 @@
 Methods raise StoreUnavailable; the operation may then have taken effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 

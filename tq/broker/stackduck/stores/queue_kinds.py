@@ -4,8 +4,6 @@ A broker with Redis and one without do not see each other's leases, so they woul
 such brokers, the one that joined later stops.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from tq.broker.lifecycle import EXIT_CONFIGURATION, CannotStart

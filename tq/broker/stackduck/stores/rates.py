@@ -1,7 +1,5 @@
 """The copies of the rate limits in Redis and in PostgreSQL. Async methods raise StoreUnavailable."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Removes finished jobs from Redis before their rows are deleted; without a row, they would run again."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Set
 

@@ -4,8 +4,6 @@ Methods raise StoreUnavailable if Redis is unreachable, refuses or times out; th
 taken effect. Nothing is retried automatically.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress

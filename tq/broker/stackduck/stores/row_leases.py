@@ -9,8 +9,6 @@ The table has no column for a lease, so a running row encodes one:
 Methods raise StoreUnavailable; the operation may then have taken effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@
 - Migration takes sqlx's advisory lock, so both kinds of server can start concurrently.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 

@@ -1,7 +1,5 @@
 """Consumes tq queues for a kombu channel."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Which queues exist, for passive declarations. The broker itself knows a queue only by its tasks."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from tq import BadRequest, Client, PermissionDenied, QueueFull, Unsupported
@@ -36,7 +34,7 @@ class Declarations:
             return tasks.total > 0 or self._exchanges.has_binding(queue)
         except BadRequest:  # no queue can have this name
             return False
-        except (PermissionDenied, Unsupported):  # the key or the broker cannot tell
+        except PermissionDenied, Unsupported:  # the key or the broker cannot tell
             return True
 
     def _record(self, queue: str, value: bytes, ttl_s: int | None) -> None:

@@ -1,7 +1,5 @@
 """AMQP-style routing. Durable bindings are in the key-value store; everything else uses topics."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """Polls a tq queue for kombu's `basic_get`."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -4,8 +4,6 @@ The order belongs to the queue, and a publisher need not have declared the queue
 it is stored beside the bindings, under a key of its own.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

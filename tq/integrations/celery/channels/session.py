@@ -4,8 +4,6 @@ It has a native thread, so heartbeats continue while a task blocks the solo pool
 reconnects by itself: if Celery saw the error, it would drop its leases.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import sys

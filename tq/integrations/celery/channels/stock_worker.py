@@ -1,7 +1,5 @@
 """Checks and controls the `celery worker` of this process."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """Queues that exist only while their channel is open: control commands, replies, events and broadcasts."""
 
-from __future__ import annotations
-
 import logging
 import uuid
 from collections import deque

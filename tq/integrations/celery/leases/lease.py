@@ -1,7 +1,5 @@
 """Decides when and how the lease of a received message is settled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Any, Protocol

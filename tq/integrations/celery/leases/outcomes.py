@@ -1,7 +1,5 @@
 """How a Celery task's ending is settled with tq."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from billiard.einfo import ExceptionWithTraceback

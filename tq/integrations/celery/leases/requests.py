@@ -3,8 +3,6 @@
 `task_failure` and its relatives fire in the pool's processes, so each request's pool callbacks are wrapped.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Tells the processes of Celery's own pools which lease a task runs under, for the allowance of its sends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

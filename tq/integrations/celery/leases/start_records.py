@@ -4,8 +4,6 @@ tq holds a lease until the task ends, so it delivers the task again after a cras
 store, with one field per lease, tells the next worker that the task had already started.
 """
 
-from __future__ import annotations
-
 import json
 
 from billiard.exceptions import WorkerLostError

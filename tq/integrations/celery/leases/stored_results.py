@@ -1,7 +1,5 @@
 """Reads what Celery itself has stored for a task, in any result backend."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import states

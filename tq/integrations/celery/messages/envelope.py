@@ -7,8 +7,6 @@ A JSON body is spliced in unchanged, so it is never parsed twice. The last line 
 bodies go into `body_base64`; their `argsrepr` and `kwargsrepr` headers remain readable.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from dataclasses import dataclass
 from typing import Any
@@ -50,7 +48,7 @@ def encode(envelope: Envelope) -> bytes:
         fields["body_base64"] = b64encode(envelope.body).decode()
     try:
         text = _dumps(fields)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # Celery passes every unknown option of apply_async as a property.
         fields["properties"] = {name: value for name, value in envelope.properties.items() if _fits(value)}
         text = _dumps(fields)
@@ -97,6 +95,6 @@ def _dumps(value: object) -> bytes:
 def _fits(value: object) -> bool:
     try:
         _dumps(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

@@ -1,7 +1,5 @@
 """Finds the tq task of a Celery id, and the messages and workers of a queue."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, OrderedDict
 from contextlib import suppress
@@ -84,5 +82,5 @@ UNFINISHED = UnfinishedIds()
 def _get_task(client: Client, task_id: str, timeout_s: float) -> TaskInfo | None:
     try:
         return client.get_task(task_id, call_timeout=timeout_s)
-    except (TaskNotFound, BadRequest):  # the latter if it is not a UUID
+    except TaskNotFound, BadRequest:  # the latter if it is not a UUID
         return None

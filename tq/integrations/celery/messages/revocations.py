@@ -1,7 +1,5 @@
 """Durable revocations. Celery only broadcasts them, which misses workers that are not connected."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Submits a kombu message as a tq task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -98,7 +96,7 @@ def _submit_as(client: Client, spec: TaskSpec) -> bool:
         return False  # the key decides, in the second submit
     try:
         found = client.get_task(ids.to_text(spec.task_id), with_payload=True, call_timeout=SUBMIT_SECONDS)
-    except (PermissionDenied, TaskNotFound):
+    except PermissionDenied, TaskNotFound:
         return False  # a duplicate is better than a loss
     return found.payload == spec.payload
 
@@ -129,6 +127,6 @@ def _unique_key(celery_id: object, queue: str) -> str:
 def _priority(priority: Any, is_high_first: bool) -> int:
     try:
         offset = int(priority or 0)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         offset = 0
     return min(max(DEFAULT_PRIORITY + (offset if is_high_first else -offset), 0), PRIORITY_MAX)

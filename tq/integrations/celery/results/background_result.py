@@ -3,8 +3,6 @@
 The task is settled only after the write has been acknowledged.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

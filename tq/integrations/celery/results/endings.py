@@ -3,8 +3,6 @@
 Readers ask the broker about a task that has no result. They store nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Workers do this, because it works with every result backend, and because it also
 chord and calls its error callbacks.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Waits for Celery results by watching their keys."""
 
-from __future__ import annotations
-
 import os
 import time
 import weakref
@@ -127,7 +125,7 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
         while self._watches.get(os.getpid()) is watch:  # a fork copies a greenlet that is in this loop
             try:
                 key, _, value = watch.get(timeout)
-            except (TimeoutError, BrokerUnavailable):  # the latter ends the watch, which is then replaced
+            except TimeoutError, BrokerUnavailable:  # the latter ends the watch, which is then replaced
                 return
             timeout = 0
             if value is not None and key in watch.names:

@@ -1,7 +1,5 @@
 """Records which result objects wait for each key. Before 5.7, Celery knows only one object for each task."""
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Any

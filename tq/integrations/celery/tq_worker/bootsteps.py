@@ -3,8 +3,6 @@
 Every process creates them, as a forked one would inherit them. Only the main process starts them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Celery's events under `tq-worker`. The main process publishes them all, so they share one pid and clock."""
 
-from __future__ import annotations
-
 import logging
 import queue
 import threading

@@ -1,7 +1,5 @@
 """Shows the tasks of all the worker's processes as requests in `celery.worker.state`, where commands look."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

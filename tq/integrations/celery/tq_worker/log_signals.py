@@ -3,8 +3,6 @@
 Records still go to tq's log, unless the application prints them itself.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What an application's receivers, bootsteps and commands see of `tq-worker`."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

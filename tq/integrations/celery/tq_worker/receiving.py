@@ -1,7 +1,5 @@
 """Turns a message into a Celery request, as Celery's consumer and default strategy do."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, NamedTuple
 

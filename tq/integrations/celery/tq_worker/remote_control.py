@@ -3,8 +3,6 @@
 Celery's own handlers produce the replies, so these have the shape of the installed version.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -3,8 +3,6 @@
 Celery's prefork pool refuses such a wait. It works here.
 """
 
-from __future__ import annotations
-
 from celery import _state, result
 
 from tq.app.framework import warn_once

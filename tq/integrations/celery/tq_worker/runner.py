@@ -1,7 +1,5 @@
 """Runs one Celery message under `tq-worker`, with Celery's own Request and tracer."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -4,8 +4,6 @@ A message is a JSON array. Children send `started`, `event` and `revoked`; the m
 and `revoked`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 A strategy that keeps requests and calls the pool itself, as celery-batches does, needs `celery worker`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence

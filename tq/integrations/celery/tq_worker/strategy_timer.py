@@ -1,7 +1,5 @@
 """The `consumer.timer` of a custom Strategy, and the receipt of one message, which may wait for it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context

@@ -1,7 +1,5 @@
 """Celery's time limits and rate limits under `tq-worker`."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Applies Celery's worker settings to `tq-worker`, and names those that it cannot follow."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 
@@ -93,7 +91,7 @@ def _limit(app: Any, name: str) -> int | None:
     try:
         if (number := int(value)) > 0:
             return number
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         pass
     log.warning("tq-worker ignores %s = %r: it must be a positive number", name, value)
     return None

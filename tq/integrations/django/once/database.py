@@ -1,7 +1,5 @@
 """The statements of one step. Django imports this module before it can load models."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The Django application. Installing it routes every submit-on-commit through the outbox."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 

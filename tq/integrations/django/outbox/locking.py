@@ -1,7 +1,5 @@
 """Keeps the relay's row locks from blocking producers or other relays, on each database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 

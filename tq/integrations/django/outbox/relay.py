@@ -1,7 +1,5 @@
 """The outbox relay on Django's ORM."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence

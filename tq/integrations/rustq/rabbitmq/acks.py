@@ -4,8 +4,6 @@ The order is always: publish and confirm any retry or dead letter, update the st
 message. A crash in between can duplicate a message but never lose one, and the store identifies duplicates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar

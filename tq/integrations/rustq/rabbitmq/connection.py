@@ -4,8 +4,6 @@ aio-pika opens the connection. Channels use the underlying aiormq, which costs h
 Library errors become BrokerUnavailable (nothing happened) or ConnectionLost (outcome unknown).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -4,8 +4,6 @@ Delivery tags are valid only on their channel, and RabbitMQ redelivers when it c
 carries its `ConsumerChannel`, which discards acknowledgements once closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Starts jobs in priority order as slots become free, claiming each in the store first."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

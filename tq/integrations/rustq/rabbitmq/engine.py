@@ -1,7 +1,5 @@
 """The `Engine` of a rustq deployment: messages in RabbitMQ, documents in a job store."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import uuid

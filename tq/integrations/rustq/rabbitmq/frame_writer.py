@@ -5,8 +5,6 @@ disconnect. A cumulative ack that overtook a nack would lose a message, so a sin
 and is cancelled when the channel closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from aiormq.abc import ChannelFrame

@@ -5,8 +5,6 @@ published. Workers detect a restart by a transient message of their own, the can
 when recovery is complete. The store's recovery lease does the same for a deletion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Publishes durably: persistent, mandatory messages with publisher confirms."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence

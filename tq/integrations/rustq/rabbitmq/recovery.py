@@ -15,8 +15,6 @@ too often. `_is_lost_by_restart` has the limits after a restart.
 One worker checks at a time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass

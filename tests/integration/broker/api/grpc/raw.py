@@ -4,8 +4,6 @@
 that was sent in a single iteration.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections import Counter

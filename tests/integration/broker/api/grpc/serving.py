@@ -1,7 +1,5 @@
 """A gRPC server on an in-memory native backend, and clients built only from the .proto files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Shorthands for StackDuck's unary calls."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.integration.broker.api.grpc.serving import Serving

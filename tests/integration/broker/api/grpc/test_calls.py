@@ -1,7 +1,5 @@
 """How the gRPC server accepts and finishes calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Draining a worker that uses the gRPC Work stream."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.api.grpc.serving import serving

@@ -1,7 +1,5 @@
 """How tq errors map to gRPC statuses and trailers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from io import StringIO

@@ -1,7 +1,5 @@
 """Arbitrary input to any method returns a status and leaves the server working."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

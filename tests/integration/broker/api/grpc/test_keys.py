@@ -1,7 +1,5 @@
 """API keys over gRPC: `authorization: Bearer KEY` metadata on every call and stream."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 
@@ -84,7 +82,7 @@ async def outcome_of(client: Client, service: str, method: str) -> grpc.StatusCo
         worker = client.work()
         try:
             await worker.register("echo", capacity=1)
-        except (EOFError, grpc.aio.AioRpcError):
+        except EOFError, grpc.aio.AioRpcError:
             return await worker.read_to_end()
         return grpc.StatusCode.OK
     request = REQUESTS[method].SerializeToString() if method in REQUESTS else b""

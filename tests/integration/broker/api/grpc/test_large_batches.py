@@ -1,7 +1,5 @@
 """SubmitTasks at the maximum batch size."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.integration.broker.api.grpc.serving import refused, serving

@@ -1,7 +1,5 @@
 """Clients that cancel early, send incomplete or malformed requests, or do not read."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

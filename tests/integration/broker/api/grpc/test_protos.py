@@ -1,7 +1,5 @@
 """StackDuck's message definitions and its dedicated port."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

@@ -1,7 +1,5 @@
 """The gRPC server's health and reflection services, TLS, ports and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

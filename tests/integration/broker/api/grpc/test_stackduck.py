@@ -1,7 +1,5 @@
 """StackDuck's unary calls on the native backend."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -1,7 +1,5 @@
 """ConsumeJobs streams, and recovery of the jobs of disconnected consumers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The session pool behind DequeueJob."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

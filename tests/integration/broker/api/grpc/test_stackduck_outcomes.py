@@ -1,7 +1,5 @@
 """CompleteJob and RetryJob: leader changes, permissions and call cleanup."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

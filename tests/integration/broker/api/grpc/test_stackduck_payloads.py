@@ -1,7 +1,5 @@
 """Golden tests of StackDuck's handling of JSON, timestamps and names."""
 
-from __future__ import annotations
-
 import json
 import math
 

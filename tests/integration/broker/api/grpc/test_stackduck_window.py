@@ -1,7 +1,5 @@
 """ConsumeJobs flow control, and which jobs count as lost when a consumer disconnects."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -1,7 +1,5 @@
 """The unary TaskQueue methods."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

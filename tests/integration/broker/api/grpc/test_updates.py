@@ -1,7 +1,5 @@
 """StreamTaskUpdates sends each change of a task and closes when the task finishes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

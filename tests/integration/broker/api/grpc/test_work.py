@@ -1,7 +1,5 @@
 """The Work stream, the complete worker protocol for other languages."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

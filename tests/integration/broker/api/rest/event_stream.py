@@ -1,7 +1,5 @@
 """Publishes events, and reads them from the WebSocket of a scripted server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """REST servers for tests: an in-process broker, or a server over a scripted backend."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

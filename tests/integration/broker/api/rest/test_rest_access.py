@@ -1,7 +1,5 @@
 """Authentication, permissions and rate limiting on every route."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Eviction, health probes and floods at the connection limit."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

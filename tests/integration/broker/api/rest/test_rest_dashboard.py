@@ -1,7 +1,5 @@
 """Serving the dashboard: caching, security policy and routing."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """Exact limits, repeated parameters, and the format and logging of rejections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

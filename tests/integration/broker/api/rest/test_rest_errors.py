@@ -1,7 +1,5 @@
 """Error responses: status codes and the body {error, code, outcome, timestamp}."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The event stream: delivery, filters, resumption and close codes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import urlsafe_b64encode

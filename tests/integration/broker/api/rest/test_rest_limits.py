@@ -1,7 +1,5 @@
 """Size limits, timeouts, pipelining and request smuggling."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

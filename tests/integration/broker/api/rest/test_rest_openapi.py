@@ -1,7 +1,5 @@
 """Rules that keep the whole OpenAPI document usable by client generators, which `make interop` runs."""
 
-from __future__ import annotations
-
 import re
 
 import jsonschema_rs

@@ -1,7 +1,5 @@
 """Protection against DNS rebinding."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.broker.api.rest.serving import Keys, scripted

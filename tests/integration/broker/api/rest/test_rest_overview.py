@@ -1,7 +1,5 @@
 """Overview, bulk and drain endpoints against a real broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote

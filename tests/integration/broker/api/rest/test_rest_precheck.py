@@ -1,7 +1,5 @@
 """Validation stops early on a body with thousands of errors."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

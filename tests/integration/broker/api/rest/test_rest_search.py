@@ -1,7 +1,5 @@
 """The search and timings endpoints against a real broker."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from tests.integration.broker.api.rest.serving import failed, get, running

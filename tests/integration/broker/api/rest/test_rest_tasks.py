@@ -1,7 +1,5 @@
 """Submit, cancel and retry against a real broker."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from pathlib import Path
 

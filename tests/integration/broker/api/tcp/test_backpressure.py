@@ -1,7 +1,5 @@
 """A connection reports a slow reader to the backend, which can then defer output."""
 
-from __future__ import annotations
-
 from tests.integration.broker.api.serving import serving
 from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import MIB, Limits

@@ -1,7 +1,5 @@
 """TCP server limits: connections, bytes and requests in flight, and unread replies."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

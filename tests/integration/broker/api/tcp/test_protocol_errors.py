@@ -1,7 +1,5 @@
 """The TCP server disconnects peers that violate the protocol, without affecting others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

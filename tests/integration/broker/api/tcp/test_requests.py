@@ -1,7 +1,5 @@
 """The TCP server: handshake, requests, replies and pushes."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

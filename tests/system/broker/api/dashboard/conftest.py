@@ -1,7 +1,5 @@
 """One browser per package, one broker and worker per module, and one tab per test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Takes the screenshots for docs/operations/dashboard.md. `make pictures` runs it, in five minutes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

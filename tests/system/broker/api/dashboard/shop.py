@@ -4,8 +4,6 @@ The tasks really run. To fit the hour into minutes, they and the broker's clock 
 `python -m tests.system.broker.api.dashboard.shop PRESENT_MS FLAGS...` runs such a broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

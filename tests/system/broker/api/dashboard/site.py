@@ -1,7 +1,5 @@
 """A real broker, worker and browser, and a tab that records errors and third-party requests."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

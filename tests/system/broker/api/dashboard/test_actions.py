@@ -1,7 +1,5 @@
 """Every dashboard action takes effect in the broker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.waiting import wait_until

@@ -1,7 +1,5 @@
 """A clone has every option of its original, except those that belong to that one task."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.waiting import wait_until

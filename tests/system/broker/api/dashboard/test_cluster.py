@@ -1,7 +1,5 @@
 """The cluster page against three real brokers."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

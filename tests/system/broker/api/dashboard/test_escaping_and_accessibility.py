@@ -1,7 +1,5 @@
 """Escaping of untrusted data, accessibility, keyboard use and phone layouts."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

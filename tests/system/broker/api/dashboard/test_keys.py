@@ -1,7 +1,5 @@
 """With authentication on, the dashboard prompts for a key and offers only permitted actions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

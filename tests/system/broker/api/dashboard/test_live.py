@@ -1,7 +1,5 @@
 """Pages report a lost event stream or broker, and recover without a reload."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Unit tests of the JavaScript modules, run in the browser."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """Every page shows the broker's state, at a URL that can be shared and reloaded."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """docs/images has the screenshots that `make pictures` takes, and the dashboard's page shows them all."""
 
-from __future__ import annotations
-
 import re
 import struct
 

@@ -1,7 +1,5 @@
 """The dashboard and tq-admin name the flag when a worker's fixed concurrency makes tasks wait."""
 
-from __future__ import annotations
-
 import subprocess
 
 from lab.processes import program

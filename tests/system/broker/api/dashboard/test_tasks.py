@@ -1,7 +1,5 @@
 """Sorting, selection and payload display."""
 
-from __future__ import annotations
-
 from random import Random
 from time import monotonic
 

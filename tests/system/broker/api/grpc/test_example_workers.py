@@ -1,7 +1,5 @@
 """The example gRPC worker against a real broker, across a restart."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Loaded by Schemathesis: what no schema can say of a body."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 
@@ -102,5 +100,5 @@ def _is_well_formed(dependencies: object) -> bool:
         return False
     try:
         return len({UUID(each) for each in dependencies}) == len(dependencies)
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return False

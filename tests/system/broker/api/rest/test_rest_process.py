@@ -1,7 +1,5 @@
 """The REST API of a broker process: ports, TLS, shutdown and OpenAPI conformance."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Randomly misbehaving peers neither disturb a valid client nor leak resources in the TCP server."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

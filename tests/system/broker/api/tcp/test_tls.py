@@ -1,7 +1,5 @@
 """The TCP server with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Messages of the event stream are written once for all who listen, and few of them are kept."""
 
-from __future__ import annotations
-
 import json
 
 from tq.broker.api.rest.routes.events import EventEncoder

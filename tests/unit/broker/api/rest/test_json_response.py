@@ -1,7 +1,5 @@
 """Responses encode every kind of task as the standard library would."""
 
-from __future__ import annotations
-
 import json
 
 from hypothesis import given, settings

@@ -7,8 +7,6 @@
   only `LOOKAHEAD_BYTES` of others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress

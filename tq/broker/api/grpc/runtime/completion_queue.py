@@ -7,8 +7,6 @@ While a reply is imminent, the thread stays parked for up to HOLD_S: waking it w
 disk thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

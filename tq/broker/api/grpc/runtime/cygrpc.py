@@ -8,8 +8,6 @@ Each operation's tag is a callable that receives its completion event. The core 
 and completes every operation, with `success` false if the call has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

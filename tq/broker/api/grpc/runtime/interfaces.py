@@ -1,7 +1,5 @@
 """What the gRPC server needs from grpcio. Every method and callback runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol, TypeAlias

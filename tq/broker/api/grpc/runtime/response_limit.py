@@ -3,8 +3,6 @@
 Small responses are bounded by the stream limit, and streamed messages by flow control.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Protocol

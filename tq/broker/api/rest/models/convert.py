@@ -1,7 +1,5 @@
 """Converts submit bodies to TaskSpecs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """The filters that select tasks, as query parameters and in bodies."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, TypeAlias
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints, WithJsonSchema

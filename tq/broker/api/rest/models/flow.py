@@ -1,7 +1,5 @@
 """The flow-control fields of a submitted task, and the bodies of the limits endpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import itemgetter
 from typing import Annotated, Any, Literal, Self, TypeAlias

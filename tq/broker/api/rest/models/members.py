@@ -4,8 +4,6 @@ Parsed JSON takes up to thirty times its size. This scan keeps only the open bra
 contain escapes, so it does not replace the checks after parsing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

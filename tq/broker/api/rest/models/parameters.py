@@ -1,7 +1,5 @@
 """Path and query parameters. Unknown ones are rejected."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from typing import Annotated, Literal, TypeAlias, TypeVar

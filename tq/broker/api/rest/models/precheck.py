@@ -4,8 +4,6 @@ It checks what can repeat without bound: unknown fields, non-string metadata and
 of ids and delays use `FailFast` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any

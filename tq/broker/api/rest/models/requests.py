@@ -3,8 +3,6 @@
 Validation is strict, and unknown fields are rejected so that a typo such as `max_retires` is not ignored.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, TypeAlias, get_args
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, FailFast, Field

@@ -1,7 +1,5 @@
 """The views that only the REST API uses. `tq.json_views` has those it shares with `tq-admin`."""
 
-from __future__ import annotations
-
 import inspect
 from operator import attrgetter
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Error messages never echo the value, which may be a payload or a key.
 """
 
-from __future__ import annotations
-
 import binascii
 from base64 import b64decode
 from contextlib import suppress
@@ -86,7 +84,7 @@ def _base64(value: object) -> bytes | None:
         if isinstance(value, str):
             has_lines = "\n" in value or "\r" in value  # far quicker than a `replace` that finds nothing
             return b64decode(value.replace("\r", "").replace("\n", "") if has_lines else value, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         pass
     raise ValueError("should be base64 with padding; or send payload_json")
 

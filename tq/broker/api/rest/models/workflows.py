@@ -3,8 +3,6 @@
 Nodes are counted before the body is parsed, and validated one at a time, because a model takes 2 KB.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import count, islice
 from typing import Annotated, Any, Literal, TypeAlias

@@ -1,7 +1,5 @@
 """Operator endpoints: statistics, workers, queues, purging, failures and dead letters."""
 
-from __future__ import annotations
-
 from starlette.requests import Request
 from starlette.responses import Response
 

@@ -1,7 +1,5 @@
 """The endpoint that asks a running task and returns its answer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Annotated, Any

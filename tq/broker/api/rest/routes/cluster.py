@@ -1,7 +1,5 @@
 """Cluster status, membership and leadership endpoints."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from fastapi import Path

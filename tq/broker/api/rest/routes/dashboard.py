@@ -6,8 +6,6 @@
 - Each page preloads its modules, which saves about a dozen round trips.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator, Mapping

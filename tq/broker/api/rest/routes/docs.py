@@ -1,7 +1,5 @@
 """Serves `/openapi.json` and Swagger UI at `/docs`. The page loads nothing from other hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

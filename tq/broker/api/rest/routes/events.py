@@ -4,8 +4,6 @@ A slow client holds at most the event buffer's capacity in references and never 
 closed with the sequence number to resume from.
 """
 
-from __future__ import annotations
-
 import asyncio
 import binascii
 import json
@@ -300,7 +298,7 @@ def _offered_key(socket: WebSocket) -> str | None:
     text = offered[0].removeprefix(BEARER)
     try:
         return urlsafe_b64decode(text + "=" * (-len(text) % 4)).decode()
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise AuthenticationFailed(f"the subprotocol {BEARER}... is not base64url of a key") from None
 
 

@@ -1,7 +1,5 @@
 """Health probes, which need no key, and Prometheus metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Endpoints that list flow-control keys, reopen them and set operator overrides."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import Path

@@ -1,7 +1,5 @@
 """Endpoints that create, list, change and delete namespaces."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from fastapi import Path

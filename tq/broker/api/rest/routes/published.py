@@ -1,7 +1,5 @@
 """The endpoints that read a task's published values."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated
 

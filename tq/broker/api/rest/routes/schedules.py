@@ -1,7 +1,5 @@
 """Schedule endpoints and their models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """Endpoints for searching and counting tasks, and comparing task types."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The values that a task emits: as server-sent events, and a page at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

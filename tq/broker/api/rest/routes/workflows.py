@@ -1,7 +1,5 @@
 """Workflow, step and signal endpoints, and their smaller models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """What happened in one interval of log time, and the row of bounded size that it is saved as."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import TypeAlias
 

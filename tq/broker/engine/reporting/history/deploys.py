@@ -8,8 +8,6 @@ Workers also come and go when they restart, and a rolling deploy runs two releas
 - If that one is back just as soon, beside the other, both only restarted and the mark is withdrawn.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import astuple, dataclass

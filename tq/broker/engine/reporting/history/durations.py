@@ -4,8 +4,6 @@ Each bucket is a tenth wider than the one before, as in DDSketch. Saved rows hol
 buckets must never change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Counts applied entries into the history on every node, and saves it through the log on the leader."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container
 from itertools import islice

@@ -1,7 +1,5 @@
 """Answers requests for series, timings and releases. Each reads at most one ring."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from tq.broker.backend import HandlerTable

@@ -1,7 +1,5 @@
 """Three rings of rows, which cover an hour, a day and a week. A new step replaces the oldest."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ When a whole cluster stops, its last leader may have no quorum to save them. Eve
 each keeps its own copy, and whichever is elected next saves it. Losing the file loses only those counts.
 """
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 from typing import NamedTuple

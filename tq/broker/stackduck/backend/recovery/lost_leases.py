@@ -1,7 +1,5 @@
 """Restores leases that Redis lacks, because they began during an outage or Redis lost its data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 The names of the job functions appear in the `chore_failed` log event, so they are stable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

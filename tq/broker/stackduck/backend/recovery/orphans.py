@@ -4,8 +4,6 @@ A row is requeued when two consecutive scans find it. Each scan covers ROWS_MAX 
 on when it finds none, so that jobs scheduled far ahead do not hide later ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from tq.broker.stackduck.backend.context import BackendContext
@@ -106,5 +104,5 @@ def _id_in(member: bytes) -> bytes:
     """Parse a member whose first key is not the id. Returns empty bytes if it is malformed."""
     try:
         return read_job(member.decode()).job_id
-    except (BadJob, UnicodeDecodeError):
+    except BadJob, UnicodeDecodeError:
         return b""

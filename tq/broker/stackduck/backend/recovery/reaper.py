@@ -6,8 +6,6 @@
   accordingly, and any other has lost its worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """`manage.py tq_worker`: `tq-worker` for the project's App."""
 
-from __future__ import annotations
-
 import os
 import site
 import sys

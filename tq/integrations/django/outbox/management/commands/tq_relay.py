@@ -1,7 +1,5 @@
 """`manage.py tq_relay`: runs the outbox relay."""
 
-from __future__ import annotations
-
 import signal
 from argparse import ArgumentParser
 from contextlib import suppress
