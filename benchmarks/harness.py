@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from lab.processes import Process, broker_address, start_broker, start_worker
 
@@ -21,8 +21,6 @@ SCRATCH = ROOT / "build" / "bench"
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 DEPTH_MAX = 5_000_000
 """High enough that no benchmark reaches the queue depth limit."""
-
-T = TypeVar("T")
 
 
 class Target(NamedTuple):
@@ -162,7 +160,7 @@ def median(values: Sequence[float]) -> float:
     return statistics.median(values)
 
 
-def in_turns(cases: Sequence[T], rounds: int) -> Iterator[T]:
+def in_turns[T](cases: Sequence[T], rounds: int) -> Iterator[T]:
     """Yield each case once per round. Every other round is reversed, so that drift favours no case."""
     for number in range(rounds):
         yield from reversed(cases) if number % 2 else cases

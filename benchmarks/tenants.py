@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from benchmarks.cluster_lab import ClusterLab, cluster_lab
 from benchmarks.harness import HEADER, Row, Target, median
@@ -29,7 +29,6 @@ BATCH = 1_000
 FLOODERS, FLOOD_BATCH = 100, 10
 INTERVAL_S = 0.01
 BASELINE_S = 3
-Result = TypeVar("Result")
 
 
 class Sends(NamedTuple):
@@ -41,7 +40,7 @@ class Sends(NamedTuple):
     start_ms: float
 
 
-async def beside(client: AsyncClient, work: Awaitable[Result]) -> tuple[Result, Sends]:
+async def beside[Result](client: AsyncClient, work: Awaitable[Result]) -> tuple[Result, Sends]:
     """Send as another tenant until the work ends."""
     began_s, running = time.monotonic(), asyncio.ensure_future(work)
     sent, started, failed = [], [], 0

@@ -1,11 +1,11 @@
 """Node addresses and the interface of a test network."""
 
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from lab.ports import IS_LINUX, LOOPBACK, ReservedPort
 
-Direction: TypeAlias = tuple[str, str]
+type Direction = tuple[str, str]
 """(from, to): one direction between two nodes, or between a node and CLIENTS."""
 
 CLIENTS = "clients"

@@ -10,7 +10,6 @@ The proxies run in their own thread, so that a busy test does not look like a sl
 import asyncio
 import threading
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from typing import TypeAlias, TypeVar
 
 import uvloop
 
@@ -24,8 +23,7 @@ HELLO_SECONDS = 5.0
 """The peers' own handshake timeout."""
 CALL_SECONDS = 10.0
 
-_T = TypeVar("_T")
-_Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[None, None, None]]
+type _Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[None, None, None]]
 
 
 class ProxyNetwork:
@@ -64,7 +62,7 @@ class ProxyNetwork:
         self._thread.join(CALL_SECONDS)
         self._loop.close()
 
-    def _call(self, work: Coroutine[None, None, _T]) -> _T:
+    def _call[T](self, work: Coroutine[None, None, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_SECONDS)
 
     async def _open(self, node: str, host: str, advertised_host: str) -> NodeAddress:

@@ -6,7 +6,7 @@ the state about as large as it found it.
 
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from benchmarks.growth.state import DAY_MS, Broker, Peer, own_keys
 from tq import messages as m
@@ -44,7 +44,7 @@ class Trial(NamedTuple):
     paced: Awaitable[object] | None = None
 
 
-Prepare: TypeAlias = Callable[[Broker], Awaitable[Trial]]
+type Prepare = Callable[[Broker], Awaitable[Trial]]
 
 
 class Case(NamedTuple):

@@ -3,14 +3,11 @@
 import os
 import tempfile
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from benchmarks.harness import SCRATCH
 
-T = TypeVar("T")
 
-
-def alternate(trials: Sequence[T], rounds: int) -> Iterator[tuple[str, T]]:
+def alternate[T](trials: Sequence[T], rounds: int) -> Iterator[tuple[str, T]]:
     """Yield each trial once per round, with a label such as "[2/5]".
 
     Every second round runs backwards, so that drift favours no system.

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from threading import Timer
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import typer
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 EXIT_DONE, EXIT_REFUSED, EXIT_USAGE, EXIT_UNREACHABLE, EXIT_UNKNOWN = 0, 1, 2, 3, 4
 EXIT_INTERRUPTED = 130
 
-_Reply = TypeVar("_Reply", bound=messages.Reply)
 
 NO_LEADER_HINT_SECONDS = 3.0
 """After this long, a command that is waiting for a leader says so."""
@@ -122,7 +121,7 @@ def reject_watch(options: Options) -> None:
         raise typer.BadParameter("--watch works only with read-only queries")
 
 
-def call(client: Client, request: messages.Request, reply_type: type[_Reply]) -> _Reply:
+def call[Reply: messages.Reply](client: Client, request: messages.Request, reply_type: type[Reply]) -> Reply:
     """Send a request and return its reply with a static type."""
     reply = client.call(request)
     assert isinstance(reply, reply_type), reply  # guaranteed by the reply schema

@@ -20,8 +20,8 @@ from typing import TypeAlias
 from tq.app.context import TaskContext, context_of
 from tq.app.running import RunningTask
 
-AsyncCall: TypeAlias = Callable[[], Awaitable[object]]
-SyncCall: TypeAlias = Callable[[], object]
+type AsyncCall = Callable[[], Awaitable[object]]
+type SyncCall = Callable[[], object]
 AsyncMiddleware: TypeAlias = Callable[[AsyncCall, TaskContext], Awaitable[object]]
 SyncMiddleware: TypeAlias = Callable[[SyncCall, TaskContext], object]
 

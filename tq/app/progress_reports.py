@@ -3,11 +3,9 @@
 import math
 from collections.abc import Callable, Sequence
 from functools import wraps
-from typing import Any, NamedTuple, ParamSpec
+from typing import Any, NamedTuple
 
 from tq.model.limits import PROGRESS_CHARS_MAX
-
-P = ParamSpec("P")
 
 EXPECTED_FORM = 'write ctx.progress(done / total, "text"), with a fraction from 0.0 to 1.0'
 ROUNDING = 0.001
@@ -25,7 +23,7 @@ class Report(NamedTuple):
     problem: str = ""
 
 
-def with_doubled_arguments(method: Callable[P, None]) -> Callable[P, None]:
+def with_doubled_arguments[**P](method: Callable[P, None]) -> Callable[P, None]:
     """Accept a keyword whose position is taken, as in `progress(3, 10, text="rows")`."""
 
     @wraps(method)

@@ -3,12 +3,10 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any
 
 
-async def awaited(begin: Callable[[Callable[[Result | Any], None]], None]) -> Result:
+async def awaited[Result](begin: Callable[[Callable[[Result | Any], None]], None]) -> Result:
     """Call `begin(callback)` and return the callback's argument, or raise it if it is an exception.
 
     Cancelling the wait does not cancel the operation.
@@ -21,7 +19,7 @@ async def awaited(begin: Callable[[Callable[[Result | Any], None]], None]) -> Re
         del waiter  # its exception would form a cycle with this frame
 
 
-def _resolve(waiter: asyncio.Future[Result], result: Any) -> None:
+def _resolve[Result](waiter: asyncio.Future[Result], result: Any) -> None:
     if waiter.done():
         return
     if isinstance(result, Exception):

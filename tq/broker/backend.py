@@ -8,7 +8,7 @@ from tq.messages import Push, Reply, Request
 from tq.model.namespaces import DEFAULT_NAMESPACE
 from tq.model.task import TaskSpec
 
-ReplyCallback: TypeAlias = Callable[[Reply | TqError], None]
+type ReplyCallback = Callable[[Reply | TqError], None]
 """Called exactly once per request, on the event loop."""
 TENANT_PROBLEM = "sends are refused: "
 """Begins a health problem that names a tenant. Only callers who may read tasks see it."""
@@ -37,7 +37,7 @@ class NullPeer:
 
 
 Handler: TypeAlias = Callable[[Peer, Any, ReplyCallback], None]
-HandlerTable: TypeAlias = dict[type[Request], Handler]
+type HandlerTable = dict[type[Request], Handler]
 
 
 @runtime_checkable

@@ -3,7 +3,6 @@
 from asyncio import get_running_loop
 from collections import deque
 from collections.abc import Callable
-from typing import TypeVar
 
 from tq.panics import failures
 
@@ -11,8 +10,6 @@ TURN_NS = 5_000_000
 """No further job starts in a turn once its jobs have taken this long."""
 RESUMED_JOBS_MAX = 100
 """Waiting jobs per turn, however short they are. Each wakes a client, whose further work is not timed."""
-
-T = TypeVar("T")
 
 
 class LoopBudget:
@@ -32,7 +29,7 @@ class LoopBudget:
         else:
             self._run_now(job)
 
-    async def call(self, namespace: str, job: Callable[[], T]) -> T:
+    async def call[T](self, namespace: str, job: Callable[[], T]) -> T:
         """Like `run`, but return the job's result or raise its exception."""
         if not self._is_spent:
             return self._run_now(job)
@@ -49,7 +46,7 @@ class LoopBudget:
         result: T = await future
         return result
 
-    def _run_now(self, job: Callable[[], T]) -> T:
+    def _run_now[T](self, job: Callable[[], T]) -> T:
         began_ns = self._elapsed_ns()
         try:
             return job()

@@ -1,13 +1,12 @@
 """One service per namespace, each created when a caller first selects it."""
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from tq.broker.routing.namespaces import NamespaceRouter, Routes
 from tq.broker.service import FindNamespace, SelectCallback, Service, no_namespaces
 from tq.errors import NamespaceNotFound, TqError
 
-BuildService: TypeAlias = Callable[[Routes, FindNamespace], Service]
+type BuildService = Callable[[Routes, FindNamespace], Service]
 
 
 class ServiceDirectory:

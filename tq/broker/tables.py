@@ -1,7 +1,6 @@
 """The tables that the state machine writes and the store persists."""
 
 from enum import Enum
-from typing import TypeAlias
 
 
 class Table(Enum):
@@ -66,4 +65,4 @@ class SharedTable(Enum):
 
 
 SHARED_TABLE_OF = {table: SharedTable[table.name] for table in Table}
-AnyTable: TypeAlias = Table | SharedTable
+type AnyTable = Table | SharedTable

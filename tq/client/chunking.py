@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import TypeAlias, TypeVar
 
 from tq.client.task import Task
 from tq.errors import BadRequest, Outcome, PayloadTooLarge, TqError
@@ -16,8 +15,7 @@ SUBMIT_BYTES_MAX = FRAME_BYTES_MAX // 2
 """Target size of a Submit, unless one task is larger. Half a frame leaves a margin for brokers with a lower
 limit and still holds 8,000 tasks of 1 KB.
 """
-RandomBytes: TypeAlias = Callable[[int], bytes]
-_Task = TypeVar("_Task")
+type RandomBytes = Callable[[int], bytes]
 
 _FIELDS_BYTES_MAX = 256
 """Upper bound on the encoded size of a task's fixed-size fields."""
@@ -69,9 +67,9 @@ def chunk_imports(tasks: Sequence[EndedTask]) -> Iterator[Import]:
     return (Import(part) for part in _chunks(tasks, _ended_bytes_max, CHANGE_TASKS_MAX))
 
 
-def _chunks(
-    tasks: Sequence[_Task], bytes_max_of: Callable[[_Task], int], tasks_max: int
-) -> Iterator[tuple[_Task, ...]]:
+def _chunks[Item](
+    tasks: Sequence[Item], bytes_max_of: Callable[[Item], int], tasks_max: int
+) -> Iterator[tuple[Item, ...]]:
     """Split by count and size. An oversized task gets its own chunk."""
     start, size = 0, 0
     for at, task in enumerate(tasks):

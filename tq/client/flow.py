@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from tq.errors import BadRequest
 from tq.messages.flow import WEIGHT_MAX, SetLimit
@@ -129,10 +129,9 @@ class Debounce:
                 raise BadRequest(f"{name} is {value!r}; it must be from 1 ms to a year, as in {example}")
 
 
-ConcurrencyLike: TypeAlias = Concurrency | int | Sequence[Concurrency | int]
-RateLike: TypeAlias = Rate | str | Sequence[Rate | str]
-DebounceLike: TypeAlias = Debounce | Duration
-_Limit = TypeVar("_Limit", Concurrency, Rate)
+type ConcurrencyLike = Concurrency | int | Sequence[Concurrency | int]
+type RateLike = Rate | str | Sequence[Rate | str]
+type DebounceLike = Debounce | Duration
 
 
 def flow_spec(
@@ -190,7 +189,7 @@ _LIST_EXAMPLES = {
 }
 
 
-def listed(option: Any, cls: type[_Limit]) -> list[_Limit]:
+def listed[Limit: (Concurrency, Rate)](option: Any, cls: type[Limit]) -> list[Limit]:
     """Return the limits of a `concurrency` or `rate` option, in any of its forms. Raises BadRequest."""
     given: Sequence[Any] = () if option is None else option if isinstance(option, list | tuple) else (option,)
     return [one if isinstance(one, cls) else cls(one) for one in given]

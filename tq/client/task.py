@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import Protocol, TypeAlias, TypedDict, Unpack
+from typing import Protocol, TypedDict, Unpack
 from uuid import UUID
 
 from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flow_spec
@@ -38,9 +38,9 @@ class HasPolicy(Protocol):
     def policy(self) -> RetryPolicy: ...
 
 
-PriorityLike: TypeAlias = int | str
+type PriorityLike = int | str
 """0-255 (so a `Priority` too), or "high", "normal", "low"."""
-RetryLike: TypeAlias = RetryPolicy | HasPolicy | Sequence[Duration]
+type RetryLike = RetryPolicy | HasPolicy | Sequence[Duration]
 """A policy, an object that provides one, or a list of delays."""
 
 WARNINGS_REMEMBERED_MAX = 1_024

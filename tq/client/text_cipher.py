@@ -1,10 +1,6 @@
 """Lets an App that has keys decrypt the errors and breaker keys in its client's replies."""
 
-from typing import TypeVar
-
 from tq.messages import Limits
-
-T = TypeVar("T")
 
 KEY_PREFIX = "encrypted-key:"
 
@@ -15,7 +11,7 @@ class TextCipher:
     See `tq.app.values.encrypted_text`.
     """
 
-    def decrypt(self, reply: T) -> T:
+    def decrypt[T](self, reply: T) -> T:
         return reply
 
     def encrypt_key(self, key: str) -> str:

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from math import inf
 from types import BuiltinFunctionType
-from typing import TypeVar
 
 from tq.clock import monotonic_s
 from tq.dialling.lookups import literal, look_up_in_background, record_answer
@@ -19,7 +18,6 @@ from tq.host import socket_error
 LAST_POLL_S = 0.02
 """Added to a timeout once it has passed, so that a loop that was blocked first sees what has arrived."""
 
-_T = TypeVar("_T")
 _Opened = tuple[socket.socket, Endpoint]
 
 
@@ -96,7 +94,7 @@ async def _look_up_on_loop(route: Route) -> Sequence[Endpoint]:
     return record_answer(route, rows, began_s)
 
 
-async def _within(seconds: float, step: Awaitable[_T]) -> _T:
+async def _within[T](seconds: float, step: Awaitable[T]) -> T:
     """Raises TimeoutError."""
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(None) as timeout:

@@ -3,12 +3,11 @@
 from collections.abc import Callable, Mapping
 from itertools import accumulate
 from types import SimpleNamespace
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 Document: TypeAlias = dict[str, object]
 Converter: TypeAlias = Callable[[Any], object]
 
-T = TypeVar("T")
 
 _REQUIRED = object()
 
@@ -45,7 +44,7 @@ class Field(NamedTuple):
     only_if: str | Converter = ""
 
 
-class View(Generic[T]):
+class View[T]:
     """The JSON object that represents a `T`. It can be the type of a field in another view.
 
     name: the schema's name in OpenAPI, which generated clients use as a class name.
@@ -88,7 +87,7 @@ def or_null(base: JsonType | View[Any]) -> JsonType:
     return nullable(JsonType(base.schema, base.encode, base.definitions, is_null_if_empty=True))
 
 
-def itself(source: T) -> T:
+def itself[T](source: T) -> T:
     """The source of a nested view that reads the same object."""
     return source
 

@@ -4,7 +4,7 @@ Such a request has fields of its own for some filters, and `where` for all. A br
 ignore it, so it is never a hint: the sender refuses to send it there.
 """
 
-from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeAlias
 
 from tq.errors import BadRequest
 from tq.model import limits
@@ -18,7 +18,6 @@ ENTRIES_MAX = 8
 _Entries: TypeAlias = Annotated[
     tuple[Annotated[str, Bounds(1, SEARCH_CHARS_MAX)], ...], Bounds(0, ENTRIES_MAX)
 ]
-_Request = TypeVar("_Request", bound=tuple[Any, ...])
 
 
 class AsOf(NamedTuple):
@@ -96,7 +95,7 @@ Where: TypeAlias = Annotated[TaskFilter | None, Since(9)]
 _IGNORED_WITH_IDS = ("state", "task_type", "queue", "fingerprint")
 
 
-def with_filter(request: _Request, wanted: TaskFilter) -> _Request:
+def with_filter[Request: tuple[Any, ...]](request: Request, wanted: TaskFilter) -> Request:
     """Put a filter into a request. It uses `where` only for what a broker without it would get wrong."""
     fields: dict[str, Any] = request._asdict()  # type: ignore[attr-defined]
     rest = wanted.given

@@ -4,11 +4,9 @@ They are plain data: `tq.protocol.schemas` turns them into validators. Construct
 """
 
 from enum import Enum, auto
-from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeAlias
 
 from tq.model import limits
-
-_Marker = TypeVar("_Marker")
 
 
 class Bounds(NamedTuple):
@@ -78,7 +76,7 @@ class Option(NamedTuple):
     label: str = ""
 
 
-def marker_of(hint: Any, cls: type[_Marker]) -> _Marker | None:
+def marker_of[Marker](hint: Any, cls: type[Marker]) -> Marker | None:
     """Return the outermost `Annotated` marker of this class, if any."""
     return next((each for each in reversed(getattr(hint, "__metadata__", ())) if type(each) is cls), None)
 

@@ -6,7 +6,7 @@ again to collect the rest.
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import TypeVar, cast
+from typing import cast
 
 from tq.errors import BadRequest, TqError
 from tq.messages import Request, Submit
@@ -19,10 +19,8 @@ ERRORS_SHOWN_MAX = 50
 
 _TASKS = request_schema(Submit).fields[0]
 
-R = TypeVar("R", bound=Request)
 
-
-def check_request(request: R) -> R:
+def check_request[R: Request](request: R) -> R:
     """Validate a request as the TCP decoder would, and return it normalized.
 
     Int subclasses become ints, lists become tuples and long error texts are truncated. Raises BadRequest,

@@ -9,7 +9,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from http import HTTPStatus
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import generate_latest
@@ -38,9 +38,9 @@ class ScrapeRejection(NamedTuple):
     text: str
 
 
-ScrapeVerdict: TypeAlias = CollectorRegistry | Callable[[str], Awaitable[MetricsPage]] | ScrapeRejection
+type ScrapeVerdict = CollectorRegistry | Callable[[str], Awaitable[MetricsPage]] | ScrapeRejection
 """The metrics that a client may see, or what renders them for an Accept header, or why it may see none."""
-ScrapeAuthorizer: TypeAlias = Callable[[str, str], Awaitable[ScrapeVerdict]]
+type ScrapeAuthorizer = Callable[[str, str], Awaitable[ScrapeVerdict]]
 """Takes the Authorization header and the client's host."""
 
 

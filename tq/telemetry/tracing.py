@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from tq.messages import Delivery
 from tq.model import ids
@@ -37,9 +37,9 @@ _BAGGAGE_LIBRARY, _BAGGAGE = "opentelemetry.baggage", "baggage"
 _PROVIDER_VARIABLE = "OTEL_PYTHON_TRACER_PROVIDER"
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.FATAL})
 
-OutcomeRecorder: TypeAlias = Callable[[int], None]
+type OutcomeRecorder = Callable[[int], None]
 """Takes the Cause that an attempt ended with."""
-_Raised: TypeAlias = tuple[type[BaseException], Callable[[], str]]
+type _Raised = tuple[type[BaseException], Callable[[], str]]
 _RAISED: ContextVar[list[_Raised] | None] = ContextVar("tq_raised", default=None)
 """Set inside the span of an attempt."""
 

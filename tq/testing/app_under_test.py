@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from tq.app.app import App
 from tq.app.running import RUNNING, RunningTask
@@ -60,8 +60,6 @@ from tq.worker.diagnostics.missing_limits import MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
 from tq.worker.results import FAILURES, AttemptResult, as_stored, failed_steps_of
 
-R = TypeVar("R")
-
 RUNS_MAX = 10_000
 """`drain` assumes an infinite loop after this many tasks."""
 TIMERS_MAX = 10_000
@@ -70,7 +68,7 @@ SCHEDULE_STOPS_MAX = 100
 """After moving the clock this many times, `finish` passes the due times of schedules as an outage would."""
 
 AnyTask = TaskFunction[Any, Any, Any]
-CallPlain: TypeAlias = "Callable[[Callable[[], AttemptResult]], Awaitable[AttemptResult]]"
+type CallPlain = Callable[[Callable[[], AttemptResult]], Awaitable[AttemptResult]]
 """Calls a sync function outside any running event loop, in a copy of the context."""
 
 
@@ -191,7 +189,7 @@ class AppUnderTest:
             clients[app.encryption] = give_keys(client, app.encryption)
         return clients[app.encryption]
 
-    def register_members(self, workflow: Workflow[R]) -> Workflow[R]:
+    def register_members[R](self, workflow: Workflow[R]) -> Workflow[R]:
         """Called before a workflow is sent. Its tasks may belong to Apps that send nothing."""
         for app in workflow.apps():
             self._register(app)
@@ -239,7 +237,7 @@ class AppUnderTest:
         """`drain` for async tests. Sync handlers run in another thread."""
         return await self._drain(asyncio.to_thread, raise_on_failure)
 
-    def finish(self, handle: Handle[R], *, within: Duration = "365d") -> R:
+    def finish[R](self, handle: Handle[R], *, within: Duration = "365d") -> R:
         """Drain, and move the clock from timer to timer, until a task or workflow ends. Return its result.
 
         Raises TaskFailed if the task fails, after its compensations have ended, or if the task or a child is
@@ -249,7 +247,7 @@ class AppUnderTest:
             self.drain()
         return handle.result()
 
-    async def afinish(self, handle: Handle[R], *, within: Duration = "365d") -> R:
+    async def afinish[R](self, handle: Handle[R], *, within: Duration = "365d") -> R:
         """`finish` for async tests."""
         for _ in self._timers(handle, within):
             await self.adrain()

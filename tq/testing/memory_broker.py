@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
@@ -30,8 +30,6 @@ START_SECONDS = 10.0
 CALL_SECONDS = 60.0
 """Timeout for calls into the broker's thread. It does no disk I/O, so only a bug can reach this."""
 EVENTS_KEPT = 1_000
-
-T = TypeVar("T")
 
 
 class MemoryBroker:
@@ -181,7 +179,7 @@ class MemoryBroker:
         self._failure = self._failure or error
         self._stop.set()
 
-    def _in_thread(self, work: Coroutine[Any, Any, T]) -> T:
+    def _in_thread[T](self, work: Coroutine[Any, Any, T]) -> T:
         self._raise_failure()
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_SECONDS)
 

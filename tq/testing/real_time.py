@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tq.clock import monotonic_s, sleep_interruptibly
 
 if TYPE_CHECKING:
     import asyncio
 
-Loop = TypeVar("Loop", bound="asyncio.AbstractEventLoop")
 
 POLL_S = 0.01
 
 
-def with_real_time(loop: Loop) -> Loop:
+def with_real_time[Loop: "asyncio.AbstractEventLoop"](loop: Loop) -> Loop:
     """Make a new loop ignore freezegun. uvloop does so anyway, and is left as it is."""
     import asyncio  # deferred, because pytest loads this module in every test run
 

@@ -4,13 +4,13 @@ import inspect
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import wraps
-from typing import Any, TypeAlias
+from typing import Any
 
 from tq.app.app import App
 from tq.app.sending.connection import apps_with_tasks
 from tq.app.tasks.definition import Definition
 
-Served: TypeAlias = tuple[App, Definition]
+type Served = tuple[App, Definition]
 
 
 class Stubs:

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import amqp
 
@@ -18,8 +18,6 @@ from lab import network_namespaces, shell
 from lab.network_namespaces import Namespaces
 from lab.processes import READY_SECONDS_MAX, Process, ProcessFailed, wait_until
 from lab.servers import binary, prepare_rabbit_home
-
-T = TypeVar("T")
 
 
 class RabbitCluster(Cluster):
@@ -173,5 +171,5 @@ class RabbitCluster(Cluster):
         return reply.removeprefix("{ok, ").removesuffix("}") if reply.startswith("{ok, ") else ""
 
 
-def _wait(condition: Callable[[], T], failure: str) -> T:
+def _wait[T](condition: Callable[[], T], failure: str) -> T:
     return wait_until(condition, READY_SECONDS_MAX, what=lambda: failure, every=0.2)

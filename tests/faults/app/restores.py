@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import TypeVar
 from uuid import uuid4
 
 import tq
@@ -22,8 +21,6 @@ from tests.faults.app.faults import EFFECT_SECONDS_MAX, pause
 RESTORE = "cluster restored while its workers run"
 SURVIVED = "tasks that outlived a restore and ran again"
 _PASSING = (TimeoutError, tq.BrokerUnavailable, tq.OutcomeUnknown, tq.NotLeader, tq.QueueFull)
-
-T = TypeVar("T")
 
 
 class Restores:
@@ -95,7 +92,7 @@ def _read_stream(handle: tq.TaskHandle[list[str]]) -> list[str]:
     return values
 
 
-def _persist(request: Callable[[], T]) -> T:
+def _persist[T](request: Callable[[], T]) -> T:
     """Repeat a request until its outcome is known."""
 
     def attempt() -> list[T]:

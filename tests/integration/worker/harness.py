@@ -6,7 +6,6 @@ import threading
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from time import monotonic
-from typing import TypeVar
 
 from tests.integration.worker.broker_double import BrokerDouble
 from tests.support.waiting import DEADLINE_S, async_wait_until
@@ -21,8 +20,6 @@ from tq.worker.runtime import Worker, WorkerOptions
 
 POLL_S, POLL_S_MAX = 0.01, 0.05
 """The polling interval, and the longest gap between polls that does not count as a stall."""
-
-T = TypeVar("T")
 
 
 class RunningWorker:
@@ -78,7 +75,7 @@ async def worker_of_broker(
         await ended
 
 
-async def seconds_of(waiting: Awaitable[T]) -> tuple[T, float]:
+async def seconds_of[T](waiting: Awaitable[T]) -> tuple[T, float]:
     """Return the result and the elapsed seconds, excluding stalls of this process."""
     with _Stopwatch() as watch:
         result = await waiting

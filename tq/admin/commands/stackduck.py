@@ -13,7 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -34,7 +34,6 @@ from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX,
 if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
-_Task = TypeVar("_Task", TaskSpec, EndedTask)
 PROGRAM = (sys.executable, "-m", "tq.broker.stackduck.backend.inspection")
 BATCH_MAX = 200
 QUEUE = "stackduck"
@@ -162,7 +161,7 @@ class Adopter:
             changed = call(self._client, request, messages.Changed)
             self._count(changed.done, changed.skipped)
 
-    def _valid(self, tasks: list[_Task]) -> list[_Task]:
+    def _valid[Task: (TaskSpec, EndedTask)](self, tasks: list[Task]) -> list[Task]:
         from tq.client.chunking import validation_problem
 
         valid = []

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakSet
 
 from tq import host
@@ -37,11 +37,8 @@ from tq.telemetry.logs import get_logger
 
 log = get_logger("worker")
 
-T = TypeVar("T")
-Fake = TypeVar("Fake")
 
-
-class Resource(Generic[T]):
+class Resource[T]:
     """Gives tasks a shared value, such as a connection pool. `@app.resource` returns a Resource."""
 
     def __init__(
@@ -109,7 +106,7 @@ class Resource(Generic[T]):
                 close_if_unused(value)
 
     @contextmanager
-    def override(self, fake: Fake) -> Iterator[Fake]:
+    def override[Fake](self, fake: Fake) -> Iterator[Fake]:
         """Within the block, give `fake` to every thread and event loop of this process, and open nothing."""
         self._overrides.append(fake)
         try:

@@ -17,7 +17,7 @@ from tq.app.interpreter.shared_locks import new_shared_lock
 from tq.app.sending.address_hints import cure_for, warn_if_module_name
 from tq.app.sending.hooks import SendHooks
 from tq.app.sending.namespace_checks import Destination
-from tq.app.values.encrypted_text import AnyClient, give_keys
+from tq.app.values.encrypted_text import give_keys
 from tq.app.values.large_results import ResultReader
 from tq.client.environment import address_of_environment, key_of_environment
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, TqError
@@ -205,7 +205,7 @@ class AppConnection:
                 self._async_client = self._own_client(AsyncClient(**self.dialing()))
             return self._async_client
 
-    def _own_client(self, client: AnyClient) -> AnyClient:
+    def _own_client[AnyClient: Client | AsyncClient](self, client: AnyClient) -> AnyClient:
         self._is_connected = True
         _CONNECTED.add(self)
         on_outage = partial(_warn_of_outage, self._broker_addr, client._options.addresses)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, overload
 
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.running import RUNNING
@@ -34,10 +34,6 @@ if TYPE_CHECKING:
     from tq.client.info import Restarted, TaskInfo
     from tq.client.sync.client import Client
     from tq.messages import WorkflowTree
-
-R = TypeVar("R")
-T = TypeVar("T")
-D = TypeVar("D")
 
 
 class ClientProvider(Origin, Protocol):
@@ -88,7 +84,7 @@ class Progress(_Counts):
         return f"Progress(done={self.done}, total={self.total}{failed}{report})"
 
 
-class Handle(Generic[R]):
+class Handle[R]:
     """Lets you wait for, inspect and control a task, chain or group whose result has the type R.
 
     `send` returns a handle. In another process, get one with `App.handle(id)`.
@@ -283,7 +279,7 @@ class Handle(Generic[R]):
         await self._app.async_client.signal(self._id, name, stored, **key_keyword(key))
 
     @overload
-    def ask(
+    def ask[T](
         self,
         name: str,
         value: object = ...,
@@ -324,7 +320,7 @@ class Handle(Generic[R]):
         return question.read(self._app.client.answers.ask(self._id, name, question.store(), timeout, key=key))
 
     @overload
-    async def aask(
+    async def aask[T](
         self,
         name: str,
         value: object = ...,
@@ -361,9 +357,11 @@ class Handle(Generic[R]):
         )
 
     @overload
-    def read(self, name: str, timeout: Duration | None = ..., *, type: type[T]) -> T: ...
+    def read[T](self, name: str, timeout: Duration | None = ..., *, type: type[T]) -> T: ...
     @overload
-    def read(self, name: str, timeout: Duration | None = ..., *, default: D, type: type[T]) -> T | D: ...
+    def read[D, T](
+        self, name: str, timeout: Duration | None = ..., *, default: D, type: type[T]
+    ) -> T | D: ...
     @overload
     def read(
         self, name: str, timeout: Duration | None = ..., *, default: object = ..., type: object = ...
@@ -384,9 +382,9 @@ class Handle(Generic[R]):
         return reading.value_of(reply, self._app.encryption, self._types)
 
     @overload
-    async def aread(self, name: str, timeout: Duration | None = ..., *, type: type[T]) -> T: ...
+    async def aread[T](self, name: str, timeout: Duration | None = ..., *, type: type[T]) -> T: ...
     @overload
-    async def aread(
+    async def aread[D, T](
         self, name: str, timeout: Duration | None = ..., *, default: D, type: type[T]
     ) -> T | D: ...
     @overload
@@ -439,7 +437,7 @@ class Handle(Generic[R]):
         return f"Handle({self._id})"
 
 
-class _BlockingHandle(Handle[R]):
+class _BlockingHandle[R](Handle[R]):
     """What a blocking send returns on an event loop. Python quotes its name in the TypeError of an `await`.
 
     An `__await__` that raises would make `inspect.isawaitable` true, and so break code that tests for that.

@@ -6,7 +6,7 @@ accepted signal always belongs to a task that can still receive it.
 
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.app.sending.handle import ClientProvider, Handle
 from tq.clock import sleep_interruptibly
@@ -16,9 +16,6 @@ from tq.messages.answers import message_id
 from tq.model import ids
 from tq.model.parsing import Duration, duration_s
 from tq.protocol.validate import check_request
-
-T = TypeVar("T")
-H = TypeVar("H", bound=Handle[Any])
 
 WAIT_SECONDS_MIN, WAIT_SECONDS_MAX = 0.02, 1.0
 """The wait for a closed task is cut into pieces, because the task may continue as new instead of ending."""
@@ -37,7 +34,9 @@ class StartOrSignal:
         self._wait_s = WAIT_SECONDS_MIN / 2
         self._ended_ids: list[str] = []
 
-    def run(self, app: ClientProvider, start: Callable[[], H], send: Callable[[H, float | None], T]) -> T:
+    def run[H: Handle[Any], T](
+        self, app: ClientProvider, start: Callable[[], H], send: Callable[[H, float | None], T]
+    ) -> T:
         """Start the task or find it, and send it the signal, until a task accepts that.
 
         send: takes the task and the seconds that are left.
@@ -55,7 +54,7 @@ class StartOrSignal:
             else:
                 sleep_interruptibly(self._pause_s(handle.id, None))
 
-    async def arun(
+    async def arun[H: Handle[Any], T](
         self,
         app: ClientProvider,
         start: Callable[[], Awaitable[H]],

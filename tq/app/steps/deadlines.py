@@ -2,7 +2,6 @@
 
 import time
 from datetime import UTC, datetime, timedelta
-from typing import TypeAlias
 
 from tq.app.steps.keys import Key, refusal
 from tq.clock import Clock
@@ -11,7 +10,7 @@ from tq.messages.workflows import SLEEP
 from tq.model.parsing import Duration, duration_ms, parse_timestamp
 from tq.model.retry import DELAY_MS_MAX
 
-Deadline: TypeAlias = "Duration | datetime | None"
+type Deadline = Duration | datetime | None
 
 NO_TIMEOUT = -1
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -7,7 +7,7 @@ The requests use the App's clients, are fenced by the lease token and are idempo
 from asyncio import CancelledError
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 from tq.app.control import Stopped, Suspended
 from tq.app.running import RunningTask
@@ -27,8 +27,6 @@ from tq.errors import (
 from tq.messages import Request
 from tq.messages.workflows import CALL
 
-T = TypeVar("T")
-
 REQUEST_SECONDS = 5.0
 """Deadline of one try of a request. Between tries the attempt checks whether it must stop."""
 REQUEST_TRIES_MAX = 24
@@ -36,8 +34,8 @@ REQUEST_TRIES_MAX = 24
 POSTPONE_MS = 5_000
 """A task whose request the broker cannot take frees its slot and resumes after this delay."""
 
-ClientCall: TypeAlias = Callable[[Any], Any]
-Exchange: TypeAlias = Generator[ClientCall, Any, T]
+type ClientCall = Callable[[Any], Any]
+type Exchange[T] = Generator[ClientCall, Any, T]
 """Yields calls on a blocking or async client, and receives their results. A rejection is raised in it."""
 
 
@@ -97,7 +95,7 @@ class Exchanges:
         self._context = context
         self._app = app
 
-    def run(self, key: Key, exchange: Exchange[T], *, is_save: bool = False) -> T:
+    def run[T](self, key: Key, exchange: Exchange[T], *, is_save: bool = False) -> T:
         try:
             call, tries = next(exchange), 0
             while True:
@@ -110,7 +108,7 @@ class Exchanges:
         except StopIteration as finished:
             return finished.value  # type: ignore[no-any-return]
 
-    async def arun(
+    async def arun[T](
         self,
         key: Key,
         exchange: Exchange[T],

@@ -1,12 +1,10 @@
 """Builds a part of a run only if the run uses it. Most have no branch, stream, patch or published value."""
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class lazy(Generic[T]):  # noqa: N801  it is a decorator
+class lazy[T]:  # noqa: N801  it is a decorator
     """Works like `functools.cached_property`, except that threads which race all get the same object."""
 
     def __init__(self, build: Callable[[Any], T]) -> None:

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from tq.app.tasks.function import TaskFunction
 
-T = TypeVar("T")
-C = TypeVar("C")
-R = TypeVar("R")
 
-
-class BatchFunction(TaskFunction[[T], C, R], Generic[T, C, R]):
+class BatchFunction[T, C, R](TaskFunction[[T], C, R]):
     """A batch handler. `send`, `s` and the other methods of a `TaskFunction` take one item.
 
     A direct call takes a list. T is the type of an item, C that of a direct call, and R that of an item's
@@ -28,18 +24,18 @@ class BatchDecorator(Protocol):
     """The return type of `app.batch(...)`. Derives the types of an item and of its result."""
 
     @overload
-    def __call__(  # type: ignore[overload-overlap]  # R cannot be inferred from None
+    def __call__[T](  # type: ignore[overload-overlap]  # R cannot be inferred from None
         self, function: Callable[[list[T]], Coroutine[Any, Any, None]], /
     ) -> BatchFunction[T, Coroutine[Any, Any, None], None]: ...
     @overload
-    def __call__(
+    def __call__[T, R](
         self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | BaseException] | None]], /
     ) -> BatchFunction[T, Coroutine[Any, Any, Sequence[R | Exception]], R]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[T](  # type: ignore[overload-overlap]
         self, function: Callable[[list[T]], None], /
     ) -> BatchFunction[T, None, None]: ...
     @overload
-    def __call__(
+    def __call__[T, R](
         self, function: Callable[[list[T]], Sequence[R | BaseException] | None], /
     ) -> BatchFunction[T, Sequence[R | Exception], R]: ...

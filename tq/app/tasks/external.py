@@ -5,7 +5,7 @@ Such a worker has no signature to bind a call with, so every argument is sent by
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack
+from typing import Any, NoReturn, Unpack
 
 from tq.app.hints import warn_once
 from tq.app.tasks.definition import Definition
@@ -19,9 +19,6 @@ from tq.errors import BadRequest
 from tq.messages.workflows import AS_ARGUMENT
 from tq.model.metadata import INPUT_NAME, with_entries
 from tq.workflows.tree import Call
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 def external_definition(definition: Definition) -> Definition:
@@ -43,7 +40,7 @@ def external_definition(definition: Definition) -> Definition:
     return replace(definition, is_external=True)
 
 
-class ExternalSender(Sender[P, R]):
+class ExternalSender[**P, R](Sender[P, R]):
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         return ExternalSender(self._app, self._definition, self._options.merged(changes))
 
@@ -82,12 +79,12 @@ class ExternalSender(Sender[P, R]):
         return {**defaults, **dict(zip(parameters, args, strict=False)), **kwargs}
 
 
-class ExternalFunction(ExternalSender[P, R], TaskFunction[P, R, R], Generic[P, R]):
+class ExternalFunction[**P, R](ExternalSender[P, R], TaskFunction[P, R, R]):
     def __call__(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         raise TypeError(f"{self.name} is external, so it cannot run in this process; use send or ctx.call")
 
 
-class _ExternalSignature(Signature[R]):
+class _ExternalSignature[R](Signature[R]):
     """A call of an external task, for use in a workflow.
 
     with_input: the parameter that a previous result stands for, and the call without it.

@@ -11,11 +11,7 @@ from operator import attrgetter
 from typing import (
     TYPE_CHECKING,
     Any,
-    Generic,
-    ParamSpec,
     Protocol,
-    TypeVar,
-    TypeVarTuple,
     Unpack,
     cast,
     overload,
@@ -44,51 +40,35 @@ from tq.model import ids
 from tq.model.metadata import LIMITS_OFF, with_entries
 from tq.model.task import TaskSpec
 
-P = ParamSpec("P")
-Rest = ParamSpec("Rest")
-C = TypeVar("C")
-R = TypeVar("R")
-T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
 
-
-class _TakesFirst(Protocol[T_contra, Rest, R]):
+class _TakesFirst[T, **Rest, R](Protocol):
     """Splits off a sender's first parameter. mypy infers nothing from `Concatenate` in a type of `self`."""
 
-    def send(self, first: T_contra, /, *args: Rest.args, **kwargs: Rest.kwargs) -> Handle[R]: ...
-
-
-T1_contra = TypeVar("T1_contra", contravariant=True)
-T2_contra = TypeVar("T2_contra", contravariant=True)
-T3_contra = TypeVar("T3_contra", contravariant=True)
-T1 = TypeVar("T1")
-T2 = TypeVar("T2")
-T3 = TypeVar("T3")
-Ts = TypeVarTuple("Ts")
+    def send(self, first: T, /, *args: Rest.args, **kwargs: Rest.kwargs) -> Handle[R]: ...
 
 
 # These check the tuples of `send_many`. The last one alone would require every optional parameter.
-class _TakesNone(Protocol[R]):
+class _TakesNone[R](Protocol):
     def send(self) -> Handle[R]: ...
 
 
-class _TakesOne(Protocol[T1_contra, R]):
-    def send(self, a: T1_contra, /) -> Handle[R]: ...
+class _TakesOne[T1, R](Protocol):
+    def send(self, a: T1, /) -> Handle[R]: ...
 
 
-class _TakesTwo(Protocol[T1_contra, T2_contra, R]):
-    def send(self, a: T1_contra, b: T2_contra, /) -> Handle[R]: ...
+class _TakesTwo[T1, T2, R](Protocol):
+    def send(self, a: T1, b: T2, /) -> Handle[R]: ...
 
 
-class _TakesThree(Protocol[T1_contra, T2_contra, T3_contra, R]):
-    def send(self, a: T1_contra, b: T2_contra, c: T3_contra, /) -> Handle[R]: ...
+class _TakesThree[T1, T2, T3, R](Protocol):
+    def send(self, a: T1, b: T2, c: T3, /) -> Handle[R]: ...
 
 
-class _TakesAll(Protocol[R, *Ts]):
+class _TakesAll[R, *Ts](Protocol):
     def send(self, *args: *Ts) -> Handle[R]: ...
 
 
-class Sender(Generic[P, R]):
+class Sender[**P, R]:
     """Sends calls of one function with fixed options. Immutable."""
 
     def __init__(self, app: Submitter, definition: Definition, options: SubmitOptions) -> None:
@@ -172,7 +152,7 @@ class Sender(Generic[P, R]):
     @overload
     def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]: ...
     @overload  # `|` checks the first member of the union; the second lets a variable hold other signatures
-    def s(
+    def s[T, **Rest](
         self: _TakesFirst[T, Rest, R], /, *args: Rest.args, **kwargs: Rest.kwargs
     ) -> Signature[R, T] | Signature[R]: ...
     def s(self, /, *args: Any, **kwargs: Any) -> Signature[Any]:
@@ -190,15 +170,15 @@ class Sender(Generic[P, R]):
     @overload
     def send_many(self: _TakesNone[R], calls: Iterable[tuple[()]]) -> list[Handle[R]]: ...
     @overload
-    def send_many(self: _TakesOne[T1, R], calls: Iterable[tuple[T1]]) -> list[Handle[R]]: ...
+    def send_many[T1](self: _TakesOne[T1, R], calls: Iterable[tuple[T1]]) -> list[Handle[R]]: ...
     @overload
-    def send_many(self: _TakesTwo[T1, T2, R], calls: Iterable[tuple[T1, T2]]) -> list[Handle[R]]: ...
+    def send_many[T1, T2](self: _TakesTwo[T1, T2, R], calls: Iterable[tuple[T1, T2]]) -> list[Handle[R]]: ...
     @overload
-    def send_many(
+    def send_many[T1, T2, T3](
         self: _TakesThree[T1, T2, T3, R], calls: Iterable[tuple[T1, T2, T3]]
     ) -> list[Handle[R]]: ...
     @overload
-    def send_many(self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
+    def send_many[*Ts](self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
     def send_many(self, calls: Iterable[tuple[Any, ...]]) -> list[Handle[R]]:
         """Submit one task per tuple of positional arguments, in one bulk submit.
 
@@ -209,15 +189,17 @@ class Sender(Generic[P, R]):
     @overload
     async def asend_many(self: _TakesNone[R], calls: Iterable[tuple[()]]) -> list[Handle[R]]: ...
     @overload
-    async def asend_many(self: _TakesOne[T1, R], calls: Iterable[tuple[T1]]) -> list[Handle[R]]: ...
+    async def asend_many[T1](self: _TakesOne[T1, R], calls: Iterable[tuple[T1]]) -> list[Handle[R]]: ...
     @overload
-    async def asend_many(self: _TakesTwo[T1, T2, R], calls: Iterable[tuple[T1, T2]]) -> list[Handle[R]]: ...
+    async def asend_many[T1, T2](
+        self: _TakesTwo[T1, T2, R], calls: Iterable[tuple[T1, T2]]
+    ) -> list[Handle[R]]: ...
     @overload
-    async def asend_many(
+    async def asend_many[T1, T2, T3](
         self: _TakesThree[T1, T2, T3, R], calls: Iterable[tuple[T1, T2, T3]]
     ) -> list[Handle[R]]: ...
     @overload
-    async def asend_many(self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
+    async def asend_many[*Ts](self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
     async def asend_many(self, calls: Iterable[tuple[Any, ...]]) -> list[Handle[R]]:
         """`send_many` for async code."""
         specs = await self._astored(self._batch(calls))
@@ -338,7 +320,7 @@ class Sender(Generic[P, R]):
         return cls(self._app, task_id, is_raw=definition.is_raw, types=definition.types, unpack=self._unpack)
 
 
-class TaskFunction(Sender[P, R], Generic[P, C, R]):
+class TaskFunction[**P, C, R](Sender[P, R]):
     """A function registered as a task. Send it to a worker with `send`, or call it directly.
 
     In its type, P is the parameters, C the type of a direct call and R the task's result type. For an `async

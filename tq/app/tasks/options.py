@@ -106,7 +106,7 @@ class OptionChanges(_SharedOptions, total=False):
 
 ReplayMode: TypeAlias = Literal["lenient", "strict"]
 OnExhausted: TypeAlias = Literal["dead_letter", "park"]
-ExceptionTypes: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
+type ExceptionTypes = type[BaseException] | Sequence[type[BaseException]]
 
 
 class TaskDefaults(_SharedOptions, total=False):

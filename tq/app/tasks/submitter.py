@@ -1,7 +1,7 @@
 """What task functions and signatures hand to their App, and what they need from it."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from tq.app.sending.handle import ClientProvider, Handle
 from tq.app.sending.hooks import SendHooks
@@ -17,10 +17,8 @@ from tq.errors import BadRequest
 from tq.model.task import TaskSpec
 from tq.workflows.tree import Node
 
-R = TypeVar("R")
 
-
-class Prepared(Generic[R]):
+class Prepared[R]:
     """A validated, serialized call with its task id, ready for `App.submit_many`.
 
     upload: offloads a large call and returns its payload, as `Definition.store_call` does. Until then,
@@ -66,7 +64,7 @@ class Prepared(Generic[R]):
             self._has_run_hooks = True
 
 
-def prepared_calls(calls: Iterable[Prepared[R]]) -> list[Prepared[R]]:
+def prepared_calls[R](calls: Iterable[Prepared[R]]) -> list[Prepared[R]]:
     """Return the calls as a list, if `prepare` has made all of them.
 
     Raises BadRequest for anything else, such as a signature.
@@ -81,7 +79,7 @@ def prepared_calls(calls: Iterable[Prepared[R]]) -> list[Prepared[R]]:
     return prepared
 
 
-def upload_calls(calls: Iterable[Prepared[R]]) -> None:
+def upload_calls[R](calls: Iterable[Prepared[R]]) -> None:
     """Offload the large calls. Blocks, and raises OffloadFailed."""
     uploads = Uploads()
     payloads = [(call, upload(uploads=uploads)) for call in calls if (upload := call.upload) is not None]
@@ -91,7 +89,7 @@ def upload_calls(calls: Iterable[Prepared[R]]) -> None:
         call.upload = None
 
 
-def check_calls(sender: Origin, calls: Sequence[Prepared[R]], sent_with: str) -> None:
+def check_calls[R](sender: Origin, calls: Sequence[Prepared[R]], sent_with: str) -> None:
     """Note a plain send, and apply `check_task` to the calls that other Apps have prepared."""
     plain = (call.draft for call in calls if call._has_random_id and not _keeps_key(call.draft))
     if (task := next(plain, None)) is not None:
@@ -127,7 +125,7 @@ class Submitter(ClientProvider, Protocol):
 
     async def asubmit_specs(self, specs: list[TaskSpec], *, is_start: bool = False) -> list[str]: ...
 
-    def submit_on_commit(self, call: Prepared[R]) -> Handle[R]: ...
+    def submit_on_commit[R](self, call: Prepared[R]) -> Handle[R]: ...
 
     def submit_workflow(self, root: Node) -> str: ...
 

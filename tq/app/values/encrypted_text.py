@@ -8,7 +8,7 @@ A is as much of the message as fits into such a copy, and B is everything after 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from tq.app.values.encryption import TEXT_OVERHEAD_BYTES, Encryption, decrypt_text, encrypt_text
 from tq.client.text_cipher import KEY_PREFIX, TextCipher
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from tq.client.aio.client import AsyncClient
     from tq.client.sync.client import Client
 
-T = TypeVar("T")
-AnyClient = TypeVar("AnyClient", bound="Client | AsyncClient")
 
 SUMMARY_CHARS_MAX = 200
 """The broker's copies are this long."""
@@ -63,13 +61,13 @@ def encrypt_key(key: str, encryption: Encryption) -> str:
     return fit_key(KEY_PREFIX + encrypt_text(key, encryption, is_deterministic=True))
 
 
-def give_keys(client: AnyClient, encryption: Encryption | None) -> AnyClient:
+def give_keys[AnyClient: Client | AsyncClient](client: AnyClient, encryption: Encryption | None) -> AnyClient:
     if encryption is not None:
         client._cipher = _Cipher(encryption)
     return client
 
 
-def decrypt_reply(value: T, encryption: Encryption | None) -> T:
+def decrypt_reply[T](value: T, encryption: Encryption | None) -> T:
     """Decrypt the texts in a reply, at any depth."""
     if isinstance(value, str):
         return cast("T", decrypt_text(value, encryption))
@@ -83,7 +81,7 @@ class _Cipher(TextCipher):
     def __init__(self, encryption: Encryption) -> None:
         self._encryption = encryption
 
-    def decrypt(self, reply: T) -> T:
+    def decrypt[T](self, reply: T) -> T:
         return decrypt_reply(reply, self._encryption)
 
     def encrypt_key(self, key: str) -> str:

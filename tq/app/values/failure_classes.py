@@ -2,11 +2,9 @@
 
 from abc import ABCMeta
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.errors import TaskFailed
-
-E = TypeVar("E", bound=BaseException)
 
 CLASSES_MAX = 1_024
 """A class that is defined in a function is new in each call, and must not be kept for ever."""
@@ -63,7 +61,7 @@ def failure_class(cls: Any) -> Any:
     return type(cls)(TaskFailed.__name__, bases, {"__module__": TaskFailed.__module__})
 
 
-def untyped(error: E) -> E | TaskFailed:
+def untyped[E: BaseException](error: E) -> E | TaskFailed:
     """Return a typed failure as a plain one with the same marks, and any other exception as it is.
 
     What tq does with an uncaught failure must not depend on the other task's exception.

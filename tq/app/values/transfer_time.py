@@ -3,13 +3,11 @@
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from typing import TypeVar
 
 from tq.app.running import RunningTask
 from tq.model.limits import OFFLOADED_BYTES_MAX
 from tq.object_stores.access import start_thread
 
-T = TypeVar("T")
 Deadline = RunningTask | float | None
 """The attempt that transfers a value, or a sender's own limit in seconds."""
 Progress = Callable[[], None]
@@ -38,7 +36,7 @@ class TransferTime:
         self.attempt = None if isinstance(deadline, float | int) else deadline
         self._kept_s = 0.0 if self.attempt is None else max(self.attempt.remaining, EXTEND_SECONDS)
 
-    def run(self, work: Callable[[Progress], T], write_bytes: int = 0) -> tuple[Future[T], float]:
+    def run[T](self, work: Callable[[Progress], T], write_bytes: int = 0) -> tuple[Future[T], float]:
         """Return the work's future, which is not done if time ran out, and the seconds since any progress."""
         progressed_s = time.monotonic()  # real time, because the clock of `tq_app` stands still
 
@@ -81,7 +79,7 @@ class TransferTime:
             self.attempt.extend(self._kept_s)
 
 
-def at_once(transfers: Sequence[Callable[[], T]], bytes_max: int) -> list[T]:
+def at_once[T](transfers: Sequence[Callable[[], T]], bytes_max: int) -> list[T]:
     """Run transfers of up to `bytes_max` each, and return their results. After a failure, no other starts."""
     if len(transfers) <= 1:
         return [each() for each in transfers]

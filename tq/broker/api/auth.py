@@ -4,7 +4,6 @@ import asyncio
 from copy import copy
 from functools import partial
 from http import HTTPStatus
-from typing import Generic, TypeVar
 
 from tq.broker.api.errors import status_of
 from tq.broker.auth.permissions import Principal, denial
@@ -19,8 +18,6 @@ from tq.telemetry.metrics_server import REQUEST_WAIT_S, ScrapeRejection, ScrapeV
 
 WAIT_S_MAX = 30.0
 """A key check can take seconds with many hashes and a long queue."""
-
-T = TypeVar("T")
 
 
 async def authenticate_token(
@@ -60,7 +57,7 @@ def bearer_of(authorization: str) -> str:
     return token
 
 
-class _Verdict(Generic[T]):
+class _Verdict[T]:
     """Receives the result, creating a future only if it does not arrive inline."""
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """Principals and their permissions. The operation table says which permission each request needs."""
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from tq.config.reach import Reach, reach_of
 from tq.errors import AuthenticationFailed, PermissionDenied, TqError
@@ -112,7 +112,7 @@ def denial(who: Principal, request_type: type[Request]) -> PermissionDenied:
     )
 
 
-AuthCallback: TypeAlias = Callable[[Principal | TqError], None]
+type AuthCallback = Callable[[Principal | TqError], None]
 """Receives a Principal, AuthenticationFailed, or BrokerUnavailable if the key check queue is full."""
 
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
-from typing import TypeVar
 
 import msgpack
 
@@ -25,7 +24,6 @@ SAMPLED_QUEUE_TYPES = 32
 SAMPLED_SESSIONS = 8
 
 _log = get_logger("broker")
-_Item = TypeVar("_Item")
 
 
 class VersionManager(Component):
@@ -165,6 +163,6 @@ def _digest_parts(state: MachineState) -> Iterator[object]:
         yield state.live_tasks[min(session.held)].record() if session.held else None
 
 
-def _sample(items: Sequence[_Item], count: int, index: int) -> list[_Item]:
+def _sample[Item](items: Sequence[Item], count: int, index: int) -> list[Item]:
     """Return up to `count` consecutive items, from a start that rotates with the log index."""
     return [items[(index * count + offset) % len(items)] for offset in range(min(count, len(items)))]

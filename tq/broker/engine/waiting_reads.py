@@ -4,18 +4,15 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar
 
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import ReadAnswer, ReadPublished, ReadStream, Reply
 
-R = TypeVar("R", ReadStream, ReadAnswer, ReadPublished)
-
 
 @dataclass(eq=False)
-class _Poll(Generic[R]):
+class _Poll[R: (ReadStream, ReadAnswer, ReadPublished)]:
     peer: Peer
     key: Hashable
     request: R
@@ -24,7 +21,7 @@ class _Poll(Generic[R]):
     stop_waiting: Callable[[], None] | None = None
 
 
-class WaitingReads(Generic[R]):
+class WaitingReads[R: (ReadStream, ReadAnswer, ReadPublished)]:
     """Repeats each read once its key is notified, its task has ended or its `wait_ms` is over.
 
     count: how many are waiting.

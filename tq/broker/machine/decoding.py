@@ -5,12 +5,10 @@ Nothing is validated. A logged or stored row was checked when it was accepted, p
 
 from collections.abc import Callable
 from types import NoneType, UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
-
-T = TypeVar("T")
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
 
-def row_decoder(cls: type[T]) -> Callable[[tuple[Any, ...]], T]:
+def row_decoder[T](cls: type[T]) -> Callable[[tuple[Any, ...]], T]:
     """Return the decoder of a NamedTuple. Fields added since a row was written take their defaults."""
     decoders = enumerate(map(_field_decoder, get_type_hints(cls).values()))
     nested = [(position, decode) for position, decode in decoders if decode is not None]

@@ -7,41 +7,40 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 CHUNK_ITEMS_MAX = 512
-_Item = TypeVar("_Item", bound=str | tuple[Any, ...])
 _last = itemgetter(-1)
 
 
-class SortedSet(Generic[_Item]):
+class SortedSet[Item: str | tuple[Any, ...]]:
     """The items are in consecutive sorted chunks, none of which is empty."""
 
     __slots__ = ("_chunks",)
 
-    def __init__(self, items: Iterable[_Item] = ()) -> None:
+    def __init__(self, items: Iterable[Item] = ()) -> None:
         """The items must be distinct."""
-        self._chunks: list[list[_Item]] = []
+        self._chunks: list[list[Item]] = []
         if items:
             ordered, size = sorted(items), CHUNK_ITEMS_MAX
             self._chunks += [ordered[start : start + size] for start in range(0, len(ordered), size)]
 
-    def __iter__(self) -> Iterator[_Item]:
+    def __iter__(self) -> Iterator[Item]:
         return chain.from_iterable(self._chunks)
 
-    def first(self) -> _Item | None:
+    def first(self) -> Item | None:
         return self._chunks[0][0] if self._chunks else None
 
-    def pop_first(self) -> _Item | None:
+    def pop_first(self) -> Item | None:
         chunks = self._chunks
         if not chunks:
             return None
         return chunks[0].pop(0) if len(chunks[0]) > 1 else chunks.pop(0)[0]
 
-    def page(self, start: _Item, limit: int, *, end: _Item | None = None) -> list[_Item]:
+    def page(self, start: Item, limit: int, *, end: Item | None = None) -> list[Item]:
         """Return the first `limit` items from `start` up to, but excluding, `end`."""
         chunks = self._chunks
-        found: list[_Item] = []
+        found: list[Item] = []
         for index in range(bisect_left(chunks, start, key=_last), len(chunks)):
             chunk = chunks[index]
             stop = len(chunk) if end is None else bisect_left(chunk, end)
@@ -50,22 +49,22 @@ class SortedSet(Generic[_Item]):
                 break
         return found[:limit]
 
-    def ascending_from(self, start: _Item) -> Iterator[_Item]:
+    def ascending_from(self, start: Item) -> Iterator[Item]:
         """The set must not change during the iteration."""
         for chunk in self._chunks[bisect_left(self._chunks, start, key=_last) :]:
             yield from islice(chunk, bisect_left(chunk, start), None)
 
-    def descending_below(self, end: _Item) -> Iterator[_Item]:
+    def descending_below(self, end: Item) -> Iterator[Item]:
         """The set must not change during the iteration."""
         for chunk in reversed(self._chunks[: bisect_left(self._chunks, end, key=_last) + 1]):
             yield from reversed(chunk[: bisect_left(chunk, end)])
 
-    def count_from(self, start: _Item) -> int:
+    def count_from(self, start: Item) -> int:
         """Count the items that are not below `start`. This takes a step per chunk."""
         chunks = self._chunks[bisect_left(self._chunks, start, key=_last) :]
         return sum(map(len, chunks)) - bisect_left(chunks[0], start) if chunks else 0
 
-    def add(self, item: _Item) -> None:
+    def add(self, item: Item) -> None:
         chunks = self._chunks
         if not chunks:
             self._chunks = [[item]]
@@ -84,7 +83,7 @@ class SortedSet(Generic[_Item]):
             half = len(chunk) // 2
             chunks[index : index + 1] = chunk[:half], chunk[half:]
 
-    def discard(self, item: _Item) -> None:
+    def discard(self, item: Item) -> None:
         chunks = self._chunks
         index = position = 0
         if not chunks or chunks[0][0] != item:

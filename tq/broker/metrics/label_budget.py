@@ -6,16 +6,12 @@ Each engine caps its own values, because its timings use them too. This applies 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from operator import add
-from typing import TypeVar
 
 from tq.broker.metrics.samples import LABELS_MAX, OTHER, BackendSamples, Histogram
 from tq.model.namespaces import DEFAULT_NAMESPACE
 
 LABELS_MIN = 5
 """A namespace may have this many labels, whatever the others have."""
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class LabelBudget:
@@ -98,7 +94,9 @@ class SharedLabels:
         )
 
 
-def _merged(values: Mapping[K, V], relabel: Callable[[K], K], combine: Callable[[V, V], V]) -> dict[K, V]:
+def _merged[K, V](
+    values: Mapping[K, V], relabel: Callable[[K], K], combine: Callable[[V, V], V]
+) -> dict[K, V]:
     merged: dict[K, V] = {}
     for key, value in values.items():
         label = relabel(key)

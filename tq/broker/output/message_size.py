@@ -4,12 +4,12 @@ from collections.abc import Callable
 from functools import cache
 from operator import itemgetter
 from types import NoneType, UnionType
-from typing import Any, TypeAlias, Union, get_args, get_origin, get_type_hints
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
 FIELD_BYTES = 4
 """Counted per field, for a number or a length prefix."""
 
-_Measure: TypeAlias = Callable[[Any], int]
+type _Measure = Callable[[Any], int]
 
 
 def message_bytes(message: tuple[Any, ...]) -> int:

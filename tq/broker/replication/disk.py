@@ -2,11 +2,9 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tq.broker.awaiting import awaited
-
-Result = TypeVar("Result")
 
 
 class Disk(Protocol):
@@ -17,11 +15,11 @@ class Disk(Protocol):
 
     def run(self, job: Callable[[], object]) -> None: ...
 
-    def run_on_loop(self, job: Callable[[], Result]) -> Result: ...
+    def run_on_loop[Result](self, job: Callable[[], Result]) -> Result: ...
 
-    def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None: ...
+    def call[Result](self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None: ...
 
 
-async def run_on_disk(disk: Disk, job: Callable[[], Result]) -> Result:
+async def run_on_disk[Result](disk: Disk, job: Callable[[], Result]) -> Result:
     """Run job on the disk thread and wait for it; raises what it raised."""
     return await awaited(partial(disk.call, job))

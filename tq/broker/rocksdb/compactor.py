@@ -5,11 +5,10 @@ A range deletion is one small record, so it would not cause a compaction by itse
 
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeAlias
 
 from tq.broker.rocksdb.database import Database
 
-KeyRange: TypeAlias = tuple[str, bytes, bytes]
+type KeyRange = tuple[str, bytes, bytes]
 """(column family, start, stop)"""
 
 

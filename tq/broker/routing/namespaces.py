@@ -7,7 +7,7 @@ connection carries requests for one namespace.
 import asyncio
 from asyncio import Task
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tq.broker.backend import Backend, NullPeer
 from tq.broker.engine.backend import NativeBackend
@@ -51,7 +51,7 @@ class ClusterRouting(NamedTuple):
     now_ms: Callable[[], int]
 
 
-FindCallback: TypeAlias = Callable[[Routes | TqError], None]
+type FindCallback = Callable[[Routes | TqError], None]
 
 
 class NamespaceRouter:

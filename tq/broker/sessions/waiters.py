@@ -2,11 +2,10 @@
 
 from collections.abc import Callable, KeysView
 from itertools import chain, islice
-from typing import TypeAlias
 
 from tq.broker.backend import Peer
 
-WaitCallback: TypeAlias = Callable[[], None]
+type WaitCallback = Callable[[], None]
 
 
 class Waiters:

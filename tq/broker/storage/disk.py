@@ -10,11 +10,10 @@ from collections import deque
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.telemetry.logs import get_logger
 
-Result = TypeVar("Result")
 Done = Callable[[Any], None]
 """Takes the job's result, or the exception it raised."""
 
@@ -71,11 +70,11 @@ class DiskThread:
         """Queue a job without a callback. An exception is fatal."""
         self._put(job, None)
 
-    def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None:
+    def call[Result](self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None:
         """Queue a job; `done` is called on the loop with its result or exception."""
         self._put(job, done)
 
-    def run_on_loop(self, job: Callable[[], Result]) -> Result:
+    def run_on_loop[Result](self, job: Callable[[], Result]) -> Result:
         """Run a job now, which saves two thread switches. The thread must be idle, and reports a stall."""
         assert self.is_idle, "jobs must not overlap"
         self._blocking = object()

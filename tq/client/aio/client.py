@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from types import TracebackType
-from typing import Self, TypeVar, Unpack
+from typing import Self, Unpack
 from uuid import UUID
 
 from tq import messages
@@ -51,7 +51,6 @@ from tq.workflows.tree import Node, plan, plan_compensation
 
 RESCHEDULE_TRIES_MAX = 3
 """How often a reschedule is sent while its outcome is unknown."""
-_Reply = TypeVar("_Reply", bound=messages.Reply)
 
 
 class AsyncClient(AsyncTaskSets):
@@ -604,16 +603,16 @@ class AsyncClient(AsyncTaskSets):
         with submit_span(submit.tasks) as tasks:
             return await self._call(Submit(tasks), Submitted, call_timeout)
 
-    def _call(
-        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
-    ) -> Awaitable[_Reply]:
+    def _call[Reply: messages.Reply](
+        self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
+    ) -> Awaitable[Reply]:
         """`reply_type` is only for type checking; the decoder guarantees it."""
         pool = self._pools.get(current_scope()) or self._pool()
         return pool.call(request, self._timeout_for(call_timeout))  # type: ignore[return-value]
 
-    async def _read(
-        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
-    ) -> _Reply:
+    async def _read[Reply: messages.Reply](
+        self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
+    ) -> Reply:
         """`_call` for a reply that may have errors or breaker keys."""
         return self._cipher.decrypt(await self._call(request, reply_type, call_timeout))
 

@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import zip_longest
-from typing import Any, TypeAlias, TypeVar, Unpack
+from typing import Any, TypeAlias, Unpack
 from uuid import UUID
 
 from tq import messages
@@ -29,7 +29,6 @@ STEP_TRIES_MAX = 3
 
 Call: TypeAlias = Callable[[Any], Awaitable[Any]]
 Change: TypeAlias = messages.CancelMany | messages.RetryMany | messages.ReplayMany | messages.Purge
-_Reply = TypeVar("_Reply", bound=messages.Reply)
 
 
 class AsyncTaskSets:
@@ -41,9 +40,9 @@ class AsyncTaskSets:
     ) -> messages.Reply: ...
 
     @abstractmethod
-    async def _read(
-        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
-    ) -> _Reply: ...
+    async def _read[Reply: messages.Reply](
+        self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
+    ) -> Reply: ...
 
     async def list_tasks(
         self,

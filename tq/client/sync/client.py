@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from types import TracebackType
-from typing import Self, TypeVar, Unpack
+from typing import Self, Unpack
 from uuid import UUID
 
 from tq import messages
@@ -54,7 +54,6 @@ from tq.workflows.tree import Node, plan, plan_compensation
 
 RESCHEDULE_TRIES_MAX = 3
 """How often a reschedule is sent while its outcome is unknown."""
-_Reply = TypeVar("_Reply", bound=messages.Reply)
 
 
 class Client(TaskSets):
@@ -593,16 +592,16 @@ class Client(TaskSets):
         with submit_span(submit.tasks) as tasks:
             return self._call(Submit(tasks), Submitted, call_timeout)
 
-    def _call(
-        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
-    ) -> _Reply:
+    def _call[Reply: messages.Reply](
+        self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
+    ) -> Reply:
         """`reply_type` is only for type checking; the decoder guarantees it."""
         pool = self._pools.get(current_scope()) or self._pool()
         return pool.call(request, self._timeout_for(call_timeout))  # type: ignore[return-value]
 
-    def _read(
-        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
-    ) -> _Reply:
+    def _read[Reply: messages.Reply](
+        self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
+    ) -> Reply:
         """`_call` for a reply that may have errors or breaker keys."""
         return self._cipher.decrypt(self._call(request, reply_type, call_timeout))
 

@@ -7,7 +7,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import zip_longest
-from typing import Any, TypeAlias, TypeVar, Unpack
+from typing import Any, TypeAlias, Unpack
 from uuid import UUID
 
 from tq import messages
@@ -32,7 +32,6 @@ STEP_TRIES_MAX = 3
 
 Call: TypeAlias = Callable[[Any], Any]
 Change: TypeAlias = messages.CancelMany | messages.RetryMany | messages.ReplayMany | messages.Purge
-_Reply = TypeVar("_Reply", bound=messages.Reply)
 
 
 class TaskSets:
@@ -42,9 +41,9 @@ class TaskSets:
     def call(self, request: messages.Request, *, call_timeout: Duration | None = None) -> messages.Reply: ...
 
     @abstractmethod
-    def _read(
-        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
-    ) -> _Reply: ...
+    def _read[Reply: messages.Reply](
+        self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
+    ) -> Reply: ...
 
     def list_tasks(
         self,

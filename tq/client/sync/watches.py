@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from math import inf
 from types import TracebackType
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from tq.client.changes import Change
 from tq.client.sync.waits import Signal, clock, current_scope
@@ -28,7 +28,6 @@ WAIT_SECONDS_MAX = 3600.0
 """Longest single wait of a `get`."""
 
 _log = logging.getLogger("tq.client")
-_Item = TypeVar("_Item", Change, TopicMessage)
 
 
 class Source(Protocol):
@@ -39,7 +38,7 @@ class Source(Protocol):
     def unfollow(self, stream: Stream[Any], names: list[str]) -> None: ...
 
 
-class Stream(Generic[_Item]):
+class Stream[Item: (Change, TopicMessage)]:
     """The base class of `Watch` and `Subscription`. It delivers items to your callback.
 
     Without a callback, it queues them for `get` and iteration. It survives reconnects and failovers, until
@@ -51,17 +50,17 @@ class Stream(Generic[_Item]):
 
     request: type[KvWatch | Subscribe]
 
-    def __init__(self, source: Source, callback: Callable[[_Item], object] | None, timeout_s: float) -> None:
+    def __init__(self, source: Source, callback: Callable[[Item], object] | None, timeout_s: float) -> None:
         self.error: TqError | None = None
         self.dropped = 0
         self.is_closed = False
         self.names: set[str] = set()
         self._source = source
-        self._callback: Callable[[_Item], object] | None = callback
+        self._callback: Callable[[Item], object] | None = callback
         self._timeout_s = timeout_s
         self._scope = current_scope()
         self._mutex = threading.Lock()
-        self._items: deque[_Item] = deque()
+        self._items: deque[Item] = deque()
         self._bytes = 0
         self._bytes_max = QUEUE_BYTES_MAX
         self._sleepers: dict[Signal, None] = {}
@@ -74,7 +73,7 @@ class Stream(Generic[_Item]):
     ) -> None:
         self.close()
 
-    def __iter__(self) -> Iterator[_Item]:
+    def __iter__(self) -> Iterator[Item]:
         """Yield items until the stream is closed. Raises `error` if that ended it."""
         while (item := self._next(inf)) is not None:
             yield item
@@ -107,7 +106,7 @@ class Stream(Generic[_Item]):
         self.names.difference_update(unwanted)
         self._source.unfollow(self, unwanted)
 
-    def get(self, timeout: Duration | None = None) -> _Item:
+    def get(self, timeout: Duration | None = None) -> Item:
         """Return the next item. Raises TimeoutError, `error`, or BadRequest once it is closed and empty."""
         item = self._next(inf if timeout is None else duration_s(timeout, "timeout"))
         if item is None:
@@ -130,7 +129,7 @@ class Stream(Generic[_Item]):
             self.close()
             raise
 
-    def deliver(self, item: _Item) -> None:
+    def deliver(self, item: Item) -> None:
         if item[0] not in self.names:
             return
         if self._callback is not None:
@@ -160,7 +159,7 @@ class Stream(Generic[_Item]):
         while self._bytes > self._bytes_max:
             self._bytes -= _size(self._items.popleft())
 
-    def _next(self, timeout_s: float) -> _Item | None:
+    def _next(self, timeout_s: float) -> Item | None:
         self._check_scope()
         if self._callback is not None:
             raise BadRequest("this stream has a callback, so it queues nothing")

@@ -26,7 +26,7 @@ ENQUEUED_AT_KEY = "django_enqueued_at"
 CLASS_NOTE = "Exception class: "
 """Starts the note that carries an exception's import path in the stored traceback."""
 
-DjangoTask: TypeAlias = "base.Task[..., Any]"
+type DjangoTask = base.Task[..., Any]
 TaskResult: TypeAlias = "base.TaskResult[..., Any]"
 
 _CLASS_NOTE_LINE = re.compile(rf"^[ |]*{CLASS_NOTE}([\w.]+)$\n?", re.MULTILINE)

@@ -2,11 +2,8 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from tq.errors import BadRequest
-
-T = TypeVar("T")
 
 
 class Runner:
@@ -16,7 +13,7 @@ class Runner:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
 
-    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Raises BadRequest after `close`."""
         if self._is_closed:
             raise BadRequest("this queue is closed; create a new one")

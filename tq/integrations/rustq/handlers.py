@@ -7,7 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from tq.errors import BadRequest
 from tq.integrations.rustq.annotations import AnnotationDecoder
@@ -15,10 +15,10 @@ from tq.integrations.rustq.job import Job
 from tq.integrations.rustq.results import encode_result
 from tq.model.task import NAME_CHARS_MAX
 
-Decode: TypeAlias = Callable[[Any], Any]
+type Decode = Callable[[Any], Any]
 """Converts the JSON value to the handler's argument. An exception dead-letters the job."""
-AsyncHandler: TypeAlias = Callable[[Any], Awaitable[object]]
-SyncHandler: TypeAlias = Callable[[Any], object]
+type AsyncHandler = Callable[[Any], Awaitable[object]]
+type SyncHandler = Callable[[Any], object]
 
 
 class OutcomeKind(Enum):

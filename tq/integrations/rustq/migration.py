@@ -8,7 +8,7 @@ import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from aiormq import spec
 from aiormq.channel import Channel
@@ -110,7 +110,6 @@ def remaining_backoff(backoff: BackoffStrategy, retries: int) -> BackoffStrategy
     return backoff
 
 
-Each = TypeVar("Each", Task, EndedTask)
 BATCH_MAX = 500
 Submit = Callable[[Sequence[Task]], Awaitable[int]]
 """Submits tasks; returns how many of them existed."""
@@ -282,7 +281,9 @@ class QueueMigration:
         except Unsupported:
             return {}
 
-    def _convert_valid(self, jobs: Sequence[Job], task_for: Callable[[Job], Each]) -> list[Each]:
+    def _convert_valid[Each: (Task, EndedTask)](
+        self, jobs: Sequence[Job], task_for: Callable[[Job], Each]
+    ) -> list[Each]:
         """Convert jobs, recording invalid ones in `refused`."""
         tasks = []
         for job in jobs:

@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, cast
 
 import hiredis
 from redis import exceptions
@@ -35,7 +35,6 @@ ARGUMENTS_MAX = 6_000
 _TRACE = re.compile(rb"(\d{1,10}) (\d{1,15}) ([01]) (.*)")
 
 Argument: TypeAlias = bytes | str | int
-_T = TypeVar("_T")
 _UNAVAILABLE = (
     exceptions.ConnectionError,
     exceptions.TimeoutError,
@@ -260,7 +259,7 @@ class RedisStorage:
     async def _run(self, script: AsyncScript, arguments: Sequence[Argument]) -> Sequence[int]:
         return cast("Sequence[int]", await self._call(script(args=arguments)))
 
-    async def _call(self, call: Awaitable[_T]) -> _T:
+    async def _call[T](self, call: Awaitable[T]) -> T:
         """Map redis-py errors to BrokerUnavailable, BadRequest, or BadJob for a key of the wrong type."""
         try:
             return await call

@@ -4,13 +4,11 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import CancelledError, Future
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from tq import host
 from tq.errors import BadRequest, OutcomeUnknown
-
-T = TypeVar("T")
 
 CANCEL_SECONDS = 30.0
 """Time allowed for an interrupted call to clean up."""
@@ -41,7 +39,7 @@ class Runner:
         _inherited.append((self._loop, self._thread, self._engine))
         self._reset()
 
-    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run the work and wait for it. KeyboardInterrupt cancels it and propagates after its cleanup.
 
         Raises BadRequest after `close` or on the background thread, and OutcomeUnknown if `close` interrupts
@@ -135,7 +133,7 @@ def _cancel(calls: Sequence[Future[Any]], loop: asyncio.AbstractEventLoop) -> No
         asyncio.run_coroutine_threadsafe(_wait_for_cancelled(), loop).result(CANCEL_SECONDS)
 
 
-async def _awaited(work: Callable[[], Awaitable[T]]) -> T:
+async def _awaited[T](work: Callable[[], Awaitable[T]]) -> T:
     return await work()
 
 

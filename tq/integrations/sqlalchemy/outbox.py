@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import count
 from threading import Event
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, MetaData, Table, event
@@ -33,7 +33,6 @@ from tq.model.parsing import Duration
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
-R = TypeVar("R")
 
 COMMIT_PAUSE_S = 5.0
 """After a commit has failed to submit, the following ones leave their rows to the relay for this long."""
@@ -42,7 +41,7 @@ _APP_OF_TABLE: WeakKeyDictionary[Table, ref[App]] = WeakKeyDictionary()
 _send_numbers = count()
 
 
-class AwaitableHandle(Handle[R]):
+class AwaitableHandle[R](Handle[R]):
     """Makes `await` optional in `outbox.send(async_session, ...)`. Awaiting it returns the handle at once."""
 
     __slots__ = ()
@@ -83,14 +82,16 @@ class Outbox:
         watch_sessions()
 
     @overload
-    def send(self, session: Session | scoped_session[Any] | Connection, call: Prepared[R]) -> Handle[R]: ...
+    def send[R](
+        self, session: Session | scoped_session[Any] | Connection, call: Prepared[R]
+    ) -> Handle[R]: ...
     @overload
-    def send(
+    def send[R](
         self, session: AsyncSession | async_scoped_session[Any], call: Prepared[R]
     ) -> AwaitableHandle[R]: ...
     @overload
-    def send(self, session: AsyncConnection, call: Prepared[R]) -> Coroutine[Any, Any, Handle[R]]: ...
-    def send(self, session: Any, call: Prepared[R]) -> Handle[R] | Coroutine[Any, Any, Handle[R]]:
+    def send[R](self, session: AsyncConnection, call: Prepared[R]) -> Coroutine[Any, Any, Handle[R]]: ...
+    def send[R](self, session: Any, call: Prepared[R]) -> Handle[R] | Coroutine[Any, Any, Handle[R]]:
         """Add a call built with `.prepare(...)` to the transaction of a session or a connection.
 
         With a session this does no I/O, and the commit submits the task, or leaves it to `relay` if that
@@ -173,7 +174,7 @@ class Outbox:
         values = {name: value for name, value in vars(row).items() if name in self.table.c}
         return storage.complete(connection, self.table, storage.insert(connection, self.table, values), row)
 
-    async def _ainsert(self, connection: AsyncConnection, row: Any, handle: Handle[R]) -> Handle[R]:
+    async def _ainsert[R](self, connection: AsyncConnection, row: Any, handle: Handle[R]) -> Handle[R]:
         await connection.run_sync(self._insert, row)
         return handle
 

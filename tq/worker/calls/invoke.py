@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from tq.app.context import new_steps
 from tq.app.control import (
@@ -63,8 +63,6 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.steps.runner import Steps
     from tq.app.tasks.definition import Definition
-
-T = TypeVar("T")
 
 
 async def invoke_async(
@@ -294,7 +292,7 @@ def _is_final(result: AttemptResult, definition: Definition, context: RunningTas
     return is_final
 
 
-def _refusing_repeats(call: Callable[[], T], context: RunningTask) -> Callable[[], T]:
+def _refusing_repeats[T](call: Callable[[], T], context: RunningTask) -> Callable[[], T]:
     """A second call in one run numbers its steps after those of the first, so it does not replay them."""
     reached_before: int | None = None
 
@@ -391,7 +389,7 @@ def _undecodable(definition: Definition, error: BadRequest | OffloadFailed) -> E
     return RetryLater(text) if is_temporary else mark_final(Fatal(text))
 
 
-def run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
+def run_until_done[T](loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
     """Run the loop until `task` is done.
 
     SystemExit in an asyncio task that a handler created stops the loop. It still reaches the code awaiting

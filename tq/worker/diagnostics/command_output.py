@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, TypeAlias
+from typing import Any
 
 from tq import host
 from tq.app.interpreter.shared_locks import new_shared_lock
@@ -26,7 +26,7 @@ from tq.worker.diagnostics.relay_link import RelayLink
 STARTING_MAX = 32
 """The pipes that this process holds at once, for commands that are starting."""
 
-Keep: TypeAlias = Callable[[RunningTask, str, str, int], None]
+type Keep = Callable[[RunningTask, str, str, int], None]
 """Takes the attempt, the name of the stream, some text, and a number that tells concurrent streams apart."""
 
 

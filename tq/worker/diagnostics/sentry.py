@@ -5,18 +5,16 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.app.running import RUNNING, RunningTask
-
-T = TypeVar("T")
 
 REPORTS_IN_FLIGHT_MAX = 32
 """While the SDK is blocked on this many timeouts and crashes, further ones are only logged."""
 _report_slots = threading.BoundedSemaphore(REPORTS_IN_FLIGHT_MAX)
 
 
-def scoped(inner: AbstractContextManager[T], context: RunningTask) -> AbstractContextManager[T]:
+def scoped[T](inner: AbstractContextManager[T], context: RunningTask) -> AbstractContextManager[T]:
     """Wrap `inner` in the attempt's own Sentry scope, so that tags and breadcrumbs do not leak."""
     sdk = _active_sdk() if "sentry_sdk" in sys.modules else None
     return inner if sdk is None else _task_scope(sdk, context, inner)
@@ -56,7 +54,7 @@ def _active_sdk() -> Any:
 
 
 @contextmanager
-def _task_scope(sdk: Any, context: RunningTask, inner: AbstractContextManager[T]) -> Iterator[T]:
+def _task_scope[T](sdk: Any, context: RunningTask, inner: AbstractContextManager[T]) -> Iterator[T]:
     with sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         scope.set_tag("tq.task_id", context.task_id)

@@ -1,7 +1,7 @@
 """The executor interface. Executors are called on the main loop and never block it."""
 
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from tq.worker.attempt import RunningAttempt
 from tq.worker.results import RELEASED, AttemptResult
@@ -17,7 +17,7 @@ REQUEUE_DELAY_MS = 5_000
 """Requeue delay when the App failed to start in an executor, so that another worker can take the task."""
 NOT_STARTED = AttemptResult(RELEASED, error="stopped before it started", delay_ms=0)
 
-FinishedCallback: TypeAlias = Callable[[RunningAttempt, AttemptResult], None]
+type FinishedCallback = Callable[[RunningAttempt, AttemptResult], None]
 """Called on the main loop when a handler finishes, possibly after its attempt was abandoned."""
 
 

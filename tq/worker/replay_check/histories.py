@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgpack
 
@@ -27,8 +27,6 @@ from tq.messages import (
 from tq.model import ids
 from tq.model.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, TaskView
 from tq.worker.replay_check.dry_run import History
-
-Row = TypeVar("Row", Delivery, Step)
 
 PAGE_TASKS = 500
 READS_MAX = 16
@@ -155,6 +153,6 @@ def _load(path: Path) -> History:
     return History(_row(Delivery, document["task"]), steps, int(document["depth"]), failed_steps)
 
 
-def _row(cls: type[Row], fields: dict[str, Any]) -> Row:
+def _row[Row: (Delivery, Step)](cls: type[Row], fields: dict[str, Any]) -> Row:
     """A later release may have more fields."""
     return cls(**{name: value for name, value in fields.items() if name in cls._fields})

@@ -17,13 +17,13 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tq.app.interpreter.asyncio_internals import exceptions_above, has_unread_exception, was_raised_by_code
 from tq.app.steps.keys import Key
 
-BranchRunner: TypeAlias = "asyncio.Task[Any] | threading.Thread"
+type BranchRunner = asyncio.Task[Any] | threading.Thread
 
 
 @dataclass(eq=False, slots=True)

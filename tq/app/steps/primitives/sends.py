@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, S
 from contextlib import contextmanager
 from functools import partial
 from operator import call, methodcaller
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 from tq.app.idempotency import derive_id
 from tq.app.running import RunningTask
@@ -29,7 +29,6 @@ from tq.messages.workflows import STEP
 from tq.model import ids
 from tq.workflows.tree import Call, Node, with_ids
 
-R = TypeVar("R")
 Work: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 
 CLOSED_RECEIVER_TIMEOUT = "30s"
@@ -42,7 +41,7 @@ class Runner(Protocol):
 
     replay: Replay
 
-    def perform_inside(
+    def perform_inside[R](
         self, outer: Operation, kind: int, name: str, body: Callable[..., Awaitable[R]], *args: object
     ) -> Awaitable[R]: ...
 
@@ -65,7 +64,7 @@ class Sends:
         self._app = app
         self._flows = flows
 
-    async def send(self, op: Operation, flow: Workflow[R]) -> Handle[R]:
+    async def send[R](self, op: Operation, flow: Workflow[R]) -> Handle[R]:
         check_flow(op.key, flow, "the second argument")
 
         async def submit() -> str:
@@ -211,5 +210,5 @@ def _call_blocking(work: Work, *args: object) -> Any:
     return complete(work(*args))
 
 
-async def _returning(value: R) -> R:
+async def _returning[R](value: R) -> R:
     return value

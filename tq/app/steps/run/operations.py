@@ -9,7 +9,7 @@ import inspect
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from tq.app.control import mark_final
 from tq.app.interpreter.asyncio_internals import check_soon, is_under_timeout, is_under_wait
@@ -33,8 +33,6 @@ from tq.app.steps.run.stuck_function import StuckFunctionWatch
 from tq.errors import BadRequest
 from tq.messages.answers import NewAnswer
 from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, AwaitStep, Step
-
-T = TypeVar("T")
 
 TIMER_SLACK_SECONDS = 1.0
 """How much later than in the first run a timer may cancel a step."""
@@ -118,7 +116,7 @@ class Operation:
         """
         self._shared.thread_order.enter(self._claimed)
 
-    async def run(self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
+    async def run[T](self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
         """Run an exchange with the broker, and return its result.
 
         With either flag, a cancellation is deferred. See `Exchanges` for `is_save`.
@@ -273,7 +271,7 @@ def unwrapped(error: Exception) -> Exception:
     return error.args[0] if isinstance(error, _StopIterationError) else error
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run the coroutine of a blocking operation."""
     try:
         coroutine.send(None)
@@ -342,7 +340,7 @@ class AsyncOperation(Operation):
     def claim_name(self) -> None:
         """Do nothing, because `enter` has already claimed the name."""
 
-    async def run(self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
+    async def run[T](self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
         if not (is_save or must_finish):
             self.raise_cancel()
         # The save of a step holds back only the outcomes after its own.

@@ -3,23 +3,21 @@
 import asyncio
 import inspect
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tq.app.control import EndedByLostObject, EndedByTransfer
 from tq.app.steps.exchanges import EndRun, Exchange
 from tq.app.steps.keys import Key
 from tq.app.values.object_store import ObjectLost, OffloadFailed, start_thread
 
-T = TypeVar("T")
 
-
-def transfer(key: Key, work: Callable[[], T]) -> Exchange[T]:
+def transfer[T](key: Key, work: Callable[[], T]) -> Exchange[T]:
     """Do work that blocks on the store. If the store fails it, the run ends: that is not a step's failure."""
     value: T = yield _Transfer(key, work)
     return value
 
 
-class _Transfer(Generic[T]):
+class _Transfer[T]:
     """Takes the place of a call on a client. If it is repeated after a cancellation, it goes on waiting."""
 
     def __init__(self, key: Key, work: Callable[[], T]) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -69,12 +69,8 @@ def read_id(text: str, field: str) -> bytes:
 NUMBER_MAX = 2.0**53
 """Floats lose integer precision here, far beyond every limit."""
 
-R = TypeVar("R", bound=Request)
-Item = TypeVar("Item")
-Limit = TypeVar("Limit", ConcurrencySpec, RateSpec)
 
-
-def bounded(items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
+def bounded[Item](items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
     """Return `items`, or raise BadRequest if there are too many."""
     if len(items) > limit:
         raise BadRequest(f"{field}: {len(items)} items; 0 to {limit}")
@@ -125,7 +121,7 @@ class FieldErrors:
         if self._errors:
             raise BadRequest("; ".join(self._errors))
 
-    def check(self, request: R, name: Callable[[str], str] = str) -> R:
+    def check[R: Request](self, request: R, name: Callable[[str], str] = str) -> R:
         """Validate the request's bounds and return it, or raise with all errors.
 
         `name` maps a field of the request to the field of the protobuf message.
@@ -253,7 +249,7 @@ def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec |
     return None if flow is _NO_FLOW else flow
 
 
-def _limits_of(
+def _limits_of[Limit: (ConcurrencySpec, RateSpec)](
     task: pb.TaskSpec,
     place: str,
     problems: FieldErrors,
@@ -347,7 +343,7 @@ def _policy_of(option: TaskOption, policy: pb.RetryPolicy, field: str, problems:
     )
 
 
-_Converter: TypeAlias = Callable[[TaskOption, Any, str, FieldErrors], object]
+type _Converter = Callable[[TaskOption, Any, str, FieldErrors], object]
 """Takes the option, its value, its name in errors and the errors so far."""
 _CONVERTERS: dict[OptionKind, _Converter] = {
     OptionKind.DURATION: _duration_of,

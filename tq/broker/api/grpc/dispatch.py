@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import unquote
 
 import grpc
@@ -62,7 +62,6 @@ OVERLOAD_RETRY_MS = 1_000
 NAMESPACE_METADATA = "tq-namespace"
 
 Context = Call
-M = TypeVar("M", bound=Message)
 Unary = Callable[[Context, bytes], Awaitable[Message]]
 
 
@@ -299,7 +298,7 @@ class GrpcDispatcher:
             open_call.end(error)
 
 
-def parse(cls: type[M], data: bytes) -> M:
+def parse[M: Message](cls: type[M], data: bytes) -> M:
     """Parse a message, or raise BadRequest."""
     if len(data) >= CHECKED_BYTES_MIN:
         check_item_counts(cls, data)
@@ -317,7 +316,7 @@ def _named_in(cls: type[Message], data: bytes) -> dict[str, object]:
     return {}
 
 
-def parse_checked(cls: type[M], data: bytes) -> M:
+def parse_checked[M: Message](cls: type[M], data: bytes) -> M:
     """Parse a message whose items have been counted, or raise BadRequest."""
     try:
         return cls.FromString(data)
@@ -383,18 +382,16 @@ class CompoundOperation(NamedTuple):
     begin: Callable[[Service, Caller, Callable[[Any], None]], None]
 
 
-R = TypeVar("R", bound="Request | CompoundOperation")
-
-Decoded: TypeAlias = "R | Message"
-DecodedOrError: TypeAlias = "Decoded[R] | TqError"
+type Decoded[R] = R | Message
+type DecodedOrError[R] = Decoded[R] | TqError
 """Errors are returned, because a raised one would keep the task and the call alive until collected."""
-DecodeResult: TypeAlias = "Decoded[R] | asyncio.Future[DecodedOrError[R]]"
-Decoder: TypeAlias = "Callable[[M, Mapping[str, str]], DecodeResult[R]]"
-Encoder: TypeAlias = "Callable[[R, Any], Message]"
-ErrorMapper: TypeAlias = Callable[[TqError], "Message | TqError | None"]
+type DecodeResult[R] = Decoded[R] | asyncio.Future[DecodedOrError[R]]
+type Decoder[M, R] = Callable[[M, Mapping[str, str]], DecodeResult[R]]
+type Encoder[R] = Callable[[R, Any], Message]
+type ErrorMapper = Callable[[TqError], Message | TqError | None]
 
 
-def unary_handler(
+def unary_handler[M: Message, R: Request | CompoundOperation](
     calls: GrpcDispatcher,
     cls: type[M],
     decode: Decoder[M, R],
@@ -418,7 +415,7 @@ def unary_handler(
     return CallbackHandler(begin)
 
 
-class _UnaryCall(Generic[M, R]):
+class _UnaryCall[M: Message, R: Request | CompoundOperation]:
     """One call."""
 
     __slots__ = ("_decode", "_call", "_calls", "_map_error", "_needs", "_size", "_encode", "_request")

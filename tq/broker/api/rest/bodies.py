@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
@@ -20,8 +20,6 @@ BODY_BYTES_MAX = 64 * 1024
 BODIES_BYTES_MAX = 128 * 1024 * 1024
 """Limit on all buffered bodies together. Further requests get 503."""
 JSON_TYPE = "application/json"
-
-M = TypeVar("M", bound=BaseModel)
 
 
 class BodyReader:
@@ -60,7 +58,7 @@ class BodyReader:
         finally:
             self._held.add(namespace, -held)
 
-    async def model(self, request: Request, model: type[M]) -> M:
+    async def model[M: BaseModel](self, request: Request, model: type[M]) -> M:
         """Parse a small JSON body. An empty body is treated as `{}`.
 
         Raises BadRequest, HttpError for another media type, or the errors of `read`.
@@ -81,7 +79,7 @@ def check_media_type(request: Request) -> None:
         raise unsupported_media("the body must not be compressed; leave out Content-Encoding")
 
 
-def parse_body(
+def parse_body[M: BaseModel](
     model: type[M], body: bytes, *, more_errors: Callable[[], Iterable[dict[str, Any]]] = tuple
 ) -> M:
     """Validate the body, or raise BadRequest naming each invalid field.

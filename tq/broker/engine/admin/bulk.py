@@ -56,8 +56,8 @@ from tq.model.task import (
     SCHEDULED,
 )
 
-BulkRequest: TypeAlias = CancelMany | ReplayMany | RetryMany | ForgetMany
-Refusals: TypeAlias = dict[bytes, str]
+type BulkRequest = CancelMany | ReplayMany | RetryMany | ForgetMany
+type Refusals = dict[bytes, str]
 """task id -> why its command changed nothing"""
 Change: TypeAlias = Callable[[Found, ReplyCallback], None]
 """Changes the selected tasks, and replies."""

@@ -27,7 +27,7 @@ ROW_OVERHEAD_BYTES = 32
 """More than the store adds to a row, so that a sample is only ever scaled down."""
 
 _Range: TypeAlias = tuple[bytes, bytes | None]
-OnExcess: TypeAlias = Callable[[float], None]
+type OnExcess = Callable[[float], None]
 
 
 class HistoryLimit:

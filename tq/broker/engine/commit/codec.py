@@ -10,7 +10,7 @@ written take their defaults. Unknown formats, commands and cluster versions are 
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgpack
 
@@ -29,7 +29,7 @@ from tq.model.task import Attempt, Counters
 ENTRY_FORMAT, NAMESPACES_ENTRY_FORMAT = 1, 2
 _HEADER_BYTES_MAX = 16
 
-NamedCommands: TypeAlias = Mapping[int, Sequence[Command]]
+type NamedCommands = Mapping[int, Sequence[Command]]
 """An entry's commands for namespaces other than `default`, by number."""
 
 _ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))

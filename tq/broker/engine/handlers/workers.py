@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from typing import TypeVar
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply
@@ -73,8 +72,6 @@ PART_ITEMS_MAX = 1_000
 """A larger settle or extension takes several entries. Its items are independent."""
 _park_reason = attrgetter("park_reason")
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL})
-_Key = TypeVar("_Key")
-_Item = TypeVar("_Item")
 
 
 class WorkerHandlers(Component):
@@ -441,9 +438,9 @@ def _open_session_command(request: Register) -> OpenSession:
     )
 
 
-def _split(
-    items: tuple[_Item, ...], on_reply: ReplyCallback, items_max: int
-) -> list[tuple[tuple[_Item, ...], ReplyCallback]]:
+def _split[Item](
+    items: tuple[Item, ...], on_reply: ReplyCallback, items_max: int
+) -> list[tuple[tuple[Item, ...], ReplyCallback]]:
     """Return parts to propose in order. `on_reply` gets all their codes, or the first error.
 
     Propose each with the task count of the whole, so that the parts do not share an entry.
@@ -466,7 +463,7 @@ def _split(
     return [(items[start : start + items_max], on_part) for start in starts]
 
 
-def _decrement(counter: Counter[_Key], key: _Key) -> None:
+def _decrement[Key](counter: Counter[Key], key: Key) -> None:
     """Decrement a count and drop it at zero. Counter's `-=` would scan every key."""
     if counter[key] > 1:
         counter[key] -= 1

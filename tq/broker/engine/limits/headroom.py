@@ -13,7 +13,7 @@ Only the leader counts, and a new leader starts with unused headroom. DEPTH_FACT
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tq.broker.backend import TENANT_PROBLEM, ReplyCallback
 from tq.broker.engine.component import Component
@@ -50,7 +50,7 @@ class Claim(NamedTuple):
     tasks: int = 1
 
 
-Claims: TypeAlias = Mapping[bytes, Claim]
+type Claims = Mapping[bytes, Claim]
 """By the id of the task or workflow."""
 
 

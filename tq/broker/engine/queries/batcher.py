@@ -12,7 +12,7 @@ from asyncio import Future, TimerHandle, get_running_loop
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from tq.broker.backend import holds_up_reads
 from tq.broker.storage.disk import DiskThread
@@ -33,13 +33,11 @@ HANDOVER_MS = 500
 """About how long a leader that has read corrupt data goes on leading."""
 STOPPING = "the broker is stopping; try again"
 
-Result = TypeVar("Result")
-
 
 class Reads(Protocol):
     """A `ReadBatcher`, or a wrapper of one."""
 
-    def call(
+    def call[Result](
         self, job: Callable[[], Result], done: Callable[[Result | Exception], None], requester: object = None
     ) -> None: ...
 
@@ -60,7 +58,7 @@ class ReadTurns:
         self._before = before
         self._batches: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
 
-    def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None:
+    def call[Result](self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None:
         self._batches.append((job, done))
         if len(self._batches) == 1:
             self._begin()
@@ -103,7 +101,7 @@ class ReadBatcher:
         else:
             self._refuse_all()
 
-    def call(
+    def call[Result](
         self, job: Callable[[], Result], done: Callable[[Result | Exception], None], requester: object = None
     ) -> None:
         """Run `job` on the disk thread, then pass its result or exception to `done` on the loop.

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.batcher import STOPPING, ReadBatcher, Reads, as_error
@@ -41,7 +41,6 @@ SEARCHES_MAX = 8
 """Throttled requests in progress. More would only wait longer for the same share of the broker."""
 BUSY_RETRY_MS = 1_000
 
-Result = TypeVar("Result")
 Row = tuple[int, bytes]
 """(seq, task id)"""
 
@@ -102,7 +101,7 @@ class Scanner(Component):
         self._running: dict[asyncio.Task[Any], bool] = {}
         """Whether each is throttled."""
 
-    def start(
+    def start[Result](
         self,
         query: Query,
         work: Callable[[Query], Coroutine[Any, Any, Result]],
@@ -200,7 +199,7 @@ class Scan:
             if not query.task_ids and (is_spent or not wants_more):
                 return
 
-    async def read(self, job: Callable[[], Result]) -> Result:
+    async def read[Result](self, job: Callable[[], Result]) -> Result:
         return await _result_of(partial(self._reads.call, job))
 
     def _turn(self) -> AbstractAsyncContextManager[None]:
@@ -298,7 +297,7 @@ def _narrowed(query: Query, *, has_warm_runs: bool) -> tuple[int, ...]:
     return states
 
 
-async def _result_of(start: Callable[[Callable[[Result | Exception], None]], None]) -> Result:
+async def _result_of[Result](start: Callable[[Callable[[Result | Exception], None]], None]) -> Result:
     """Await a read that reports to a callback."""
     future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
 

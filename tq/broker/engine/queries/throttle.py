@@ -7,7 +7,6 @@ that time, so the limit holds for all searches together.
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 from tq.broker.engine.queries.batcher import ReadBatcher
 
@@ -18,8 +17,6 @@ BUSY_CHANGES_PER_SECOND = 1_000
 PAUSE_FACTOR_MIN = 4
 """While tasks are being sent, searches and bulk changes get at most a fifth, so that most sends meet none."""
 PAUSE_SECONDS_MAX = 2.0
-
-Result = TypeVar("Result")
 
 
 class ReadThrottle:
@@ -60,7 +57,7 @@ class ReadThrottle:
             self._spent_ns = 0
             yield
 
-    def call(
+    def call[Result](
         self, job: Callable[[], Result], done: Callable[[Result | Exception], None], requester: object = None
     ) -> None:
         """Like `ReadBatcher.call`, and measure the job."""

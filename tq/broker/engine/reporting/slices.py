@@ -3,18 +3,16 @@
 from asyncio import get_running_loop
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 SLICE_ITEMS = 500
 """Items per slice: a few milliseconds at most."""
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
-Job: TypeAlias = Generator[None, None, _Result]
+type Job[Result] = Generator[None, None, Result]
 """Work that yields wherever it may be suspended. The machine's state can change at each yield."""
 
 
-def visit(items: Collection[_Item], on_slice: Callable[[list[_Item]], None]) -> Job[None]:
+def visit[Item](items: Collection[Item], on_slice: Callable[[list[Item]], None]) -> Job[None]:
     """Pass a copy of the items to `on_slice`, a slice at a time. A single slice never suspends."""
     if len(items) <= SLICE_ITEMS:
         on_slice(list(items))
@@ -27,8 +25,8 @@ def visit(items: Collection[_Item], on_slice: Callable[[list[_Item]], None]) -> 
         on_slice(copy[start : start + SLICE_ITEMS])
 
 
-def visit_groups(
-    groups: Iterable[tuple[Collection[_Item], Callable[[list[_Item]], None]]],
+def visit_groups[Item](
+    groups: Iterable[tuple[Collection[Item], Callable[[list[Item]], None]]],
 ) -> Job[None]:
     """Like `visit` for each (items, on_slice). Small groups share a slice."""
     size = 0
@@ -40,13 +38,13 @@ def visit_groups(
             yield
 
 
-def run_now(job: Job[_Result]) -> _Result:
+def run_now[Result](job: Job[Result]) -> Result:
     """Run a job to its end without suspending."""
     while True:
         try:
             next(job)
         except StopIteration as stop:
-            result: _Result = stop.value
+            result: Result = stop.value
             return result
 
 
@@ -56,7 +54,7 @@ class SliceRunner:
     def __init__(self) -> None:
         self._jobs: deque[tuple[Job[Any], Callable[[Any], None]]] = deque()
 
-    def run(self, job: Job[_Result], done: Callable[[_Result], None]) -> None:
+    def run[Result](self, job: Job[Result], done: Callable[[Result], None]) -> None:
         """Start a job. If it never suspends, `done` is called before this returns."""
         try:
             next(job)

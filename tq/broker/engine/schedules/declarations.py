@@ -8,7 +8,7 @@ declaration revives it with its cursor, so its `missed` policy covers the gap.
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
@@ -24,8 +24,8 @@ SETTLE_MS = 2_000
 """How long after a worker comes or goes schedules are retired. A worker declares just after it registers."""
 
 _log = get_logger("broker")
-_Commands: TypeAlias = dict[str, PutSchedule | RetireSchedule]
-_Errors: TypeAlias = dict[str, TqError]
+type _Commands = dict[str, PutSchedule | RetireSchedule]
+type _Errors = dict[str, TqError]
 """Both are by schedule name."""
 
 

@@ -4,7 +4,6 @@ from asyncio import AbstractEventLoop, Event
 from collections.abc import Callable, Iterable
 from functools import partial
 from heapq import heapify, heappop, heappush
-from typing import TypeAlias
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply
@@ -26,7 +25,7 @@ RETIRED_MS = 7 * 86_400_000
 """How long a retired schedule is kept, in case its workers are only stopped."""
 
 _log = get_logger("broker")
-_Timer: TypeAlias = tuple[int, str, int]
+type _Timer = tuple[int, str, int]
 """(the earliest time at which the schedule may have work, its name, its revision)"""
 
 

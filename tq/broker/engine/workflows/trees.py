@@ -6,7 +6,7 @@ or row may go.
 
 from collections.abc import Container, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
@@ -47,7 +47,7 @@ class _Counts(NamedTuple):
     failing: Sequence[int] = ()
 
 
-_Counting: TypeAlias = Generator[_Node, _Counts, _Counts]
+type _Counting = Generator[_Node, _Counts, _Counts]
 """Yields each member whose counts it needs."""
 
 

@@ -5,7 +5,6 @@ share an entry. A request beyond the bound has had its effect, and is safe to re
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from tq.broker.machine.state import MachineState
 from tq.errors import BrokerUnavailable, TqError
@@ -15,13 +14,11 @@ from tq.model.limits import USUAL_STEP_BYTES
 REPLIED_BYTES_MAX = 64 * 1024 * 1024
 RETRY_MS = 20
 
-_Command = TypeVar("_Command")
 
-
-def with_bounded_replies(
-    handler: Callable[[MachineState, _Command], Step | TqError],
-) -> Callable[[MachineState, _Command], Step | TqError]:
-    def handle(state: MachineState, command: _Command) -> Step | TqError:
+def with_bounded_replies[Command](
+    handler: Callable[[MachineState, Command], Step | TqError],
+) -> Callable[[MachineState, Command], Step | TqError]:
+    def handle(state: MachineState, command: Command) -> Step | TqError:
         reply = handler(state, command)
         if type(reply) is not Step or reply.value_bytes <= USUAL_STEP_BYTES:
             return reply

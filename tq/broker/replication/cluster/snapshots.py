@@ -23,7 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple
 
 import msgpack
 
@@ -88,8 +88,6 @@ class SnapshotSpace:
             self._needed = 0
         return self._needed > 0
 
-
-Result = TypeVar("Result")
 
 NAME = "snapshots"
 FILES_MAX = 100_000
@@ -276,7 +274,7 @@ class StoreSnapshots:
         self._is_closed = True
         self._thread.shutdown(wait=True, cancel_futures=True)
 
-    def _run(self, job: Callable[[], Result], done: Callable[[Result], None]) -> None:
+    def _run[Result](self, job: Callable[[], Result], done: Callable[[Result], None]) -> None:
         """Run `job` on the snapshot thread and `done` on the loop. An exception is fatal."""
 
         def ended(future: Future[Result]) -> None:

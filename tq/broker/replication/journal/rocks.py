@@ -11,7 +11,7 @@ Changes accumulate in memory and `sync` writes them as one atomic batch.
 
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.journal.cache import EntryCache, TrimMarks
@@ -75,7 +75,7 @@ class _Members(NamedTuple):
     record: bytes
 
 
-_Change: TypeAlias = _Put | _Delete | _Members | HardState
+type _Change = _Put | _Delete | _Members | HardState
 
 
 class Journal:

@@ -23,7 +23,7 @@ from tq.model.task import DEAD_LETTER, IN_PROGRESS, Cause, TaskView
 
 Done: TypeAlias = Callable[[bool | Exception], None]
 """Receives the success flag or an error. Called once on the event loop, possibly synchronously."""
-Fallback: TypeAlias = Callable[[Caller], Coroutine[None, None, bool]]
+type Fallback = Callable[[Caller], Coroutine[None, None, bool]]
 """Handles a job that has no lease here. Raises TqError, including TaskNotFound."""
 
 
@@ -42,7 +42,7 @@ class _RemoteLease(NamedTuple):
     token: int = 0
 
 
-_ItemOf: TypeAlias = Callable[[JobLease | _RemoteLease], SettleItem]
+type _ItemOf = Callable[[JobLease | _RemoteLease], SettleItem]
 
 
 class _PendingSettle(NamedTuple):

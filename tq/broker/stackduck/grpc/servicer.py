@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tq.broker.api.grpc.decode import read_id, traced
 from tq.broker.api.grpc.dispatch import (
@@ -38,9 +38,9 @@ from tq.model.task import ERROR_CHARS_MAX, TaskSpec
 from tq.proto import stackduck_pb2 as pb
 from tq.protocol.validate import check_tasks
 
-FinishJob: TypeAlias = Callable[[JobFinisher, Caller, bytes, str, Done], None]
-FinishRequest: TypeAlias = pb.CompleteJobRequest | pb.FailJobRequest | pb.RetryJobRequest
-FinishResponse: TypeAlias = pb.CompleteJobResponse | pb.FailJobResponse | pb.RetryJobResponse
+type FinishJob = Callable[[JobFinisher, Caller, bytes, str, Done], None]
+type FinishRequest = pb.CompleteJobRequest | pb.FailJobRequest | pb.RetryJobRequest
+type FinishResponse = pb.CompleteJobResponse | pb.FailJobResponse | pb.RetryJobResponse
 
 RENEW_INTERVAL_S = 300.0
 """Interval between lease renewals for open streams; well under the 30-minute lease."""

@@ -8,13 +8,10 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Generic, TypeVar
 
 from tq.broker.awaiting import awaited
 from tq.broker.stackduck.model.stored import StoredJob
 from tq.errors import BrokerUnavailable, TqError
-
-T = TypeVar("T")
 
 PAGE = 500
 """Maximum weight of a batch: large enough to share an fsync, and small enough to keep latency low and to
@@ -36,7 +33,7 @@ def weight_of_all(jobs: Iterable[StoredJob]) -> int:
     return sum(map(weight_of, jobs))
 
 
-def first_batch(items: Sequence[T], weigh: Callable[[T], int]) -> Sequence[T]:
+def first_batch[T](items: Sequence[T], weigh: Callable[[T], int]) -> Sequence[T]:
     """Return a copy of the longest prefix that fits one batch, with at least one item."""
     left = PAGE
     for position, item in enumerate(items):
@@ -46,7 +43,7 @@ def first_batch(items: Sequence[T], weigh: Callable[[T], int]) -> Sequence[T]:
     return items[:]
 
 
-def batches(items: Sequence[T], weigh: Callable[[T], int]) -> Iterator[Sequence[T]]:
+def batches[T](items: Sequence[T], weigh: Callable[[T], int]) -> Iterator[Sequence[T]]:
     """Split the items into batches."""
     while items:
         some = first_batch(items, weigh)
@@ -54,15 +51,11 @@ def batches(items: Sequence[T], weigh: Callable[[T], int]) -> Iterator[Sequence[
         items = items[len(some) :]
 
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
-
 def _one(_: object) -> int:
     return 1
 
 
-class Batcher(Generic[Item, Result]):
+class Batcher[Item, Result]:
     """Runs one batch at a time. Items that arrive meanwhile form the next batch."""
 
     def __init__(

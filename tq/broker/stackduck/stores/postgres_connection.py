@@ -8,7 +8,7 @@ import asyncio
 import os
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import asyncpg
@@ -100,7 +100,6 @@ async def _connect(url: str, **options: object) -> asyncpg.Connection:
 
 
 _log = get_logger("stackduck")
-R = TypeVar("R")
 
 CONNECT_S = 3.0
 REPLY_TIMEOUT_S = 5.0
@@ -173,7 +172,7 @@ class PostgresConnection:
         """Like `attempt`, for one statement."""
         return list(await self.attempt(lambda c: c.fetch(statement, *values)))
 
-    async def attempt(self, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
+    async def attempt[R](self, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
         """Like `run`, but any error of a statement is raised as StoreRefused."""
         try:
             return await self.run(use)
@@ -181,7 +180,7 @@ class PostgresConnection:
             text = f"PostgreSQL: {str(error).splitlines()[0][:200]}"
             raise StoreRefused(text, retry_after_ms=RETRY_MS) from error
 
-    async def run(self, use: Callable[[asyncpg.Connection], Awaitable[R]], *, is_probe: bool = False) -> R:
+    async def run[R](self, use: Callable[[asyncpg.Connection], Awaitable[R]], *, is_probe: bool = False) -> R:
         """Call `use` with the connection. Unless `is_probe` is set, fail fast during an outage.
 
         Raises StoreUnavailable, StoreInterrupted (it may have run), StoreRefused (this statement or one ahead
@@ -220,16 +219,18 @@ class PostgresConnection:
                 was_sent = was_sent and isinstance(error, INTERRUPTED_ERRORS)
                 raise self._store.mark_down(error, was_sent=was_sent) from error
 
-    async def _use(self, connection: Any, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
+    async def _use[R](self, connection: Any, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
         work = self._in_transaction(connection, use) if self._is_pooled else use(connection)
         return await self._within(REPLY_TIMEOUT_S, connection, work)
 
-    async def _in_transaction(self, connection: Any, use: Callable[[asyncpg.Connection], Awaitable[R]]) -> R:
+    async def _in_transaction[R](
+        self, connection: Any, use: Callable[[asyncpg.Connection], Awaitable[R]]
+    ) -> R:
         async with connection.transaction():
             await connection.execute(_SET_LOCAL, list(self._settings), list(self._settings.values()))
             return await use(connection)
 
-    async def _within(self, seconds: float, connection: Any, work: Awaitable[R]) -> R:
+    async def _within[R](self, seconds: float, connection: Any, work: Awaitable[R]) -> R:
         """Time out by closing the connection. asyncpg's own cancellation hangs on a frozen server."""
         is_late = False
 

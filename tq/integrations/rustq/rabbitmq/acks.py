@@ -6,7 +6,6 @@ message. A crash in between can duplicate a message but never lose one, and the 
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from tq.cancelling import cancel_all
 from tq.clock import Clock
@@ -28,8 +27,6 @@ BATCH_MAX = 500
 REASON, AT = "x-tq-reason", "x-tq-at"
 """Dead-letter headers: the reason, and the time in Unix milliseconds."""
 REASON_CHARS_MAX = 1_000
-
-_T = TypeVar("_T")
 
 
 class JobRun:
@@ -102,7 +99,7 @@ class Settler:
                 self._has_done.clear()
             await self._complete(batch)
 
-    async def with_retries(self, call: Callable[[], Awaitable[_T]]) -> _T:
+    async def with_retries[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry with backoff until the call succeeds. Cancellation leaves the message unacknowledged."""
         failures = 0
         while True:

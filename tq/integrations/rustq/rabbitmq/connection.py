@@ -10,7 +10,7 @@ import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit, urlunsplit
 
 import aio_pika
@@ -42,12 +42,11 @@ _QUEUE_DOWN = re.compile("down or inaccessible|stopped by supervisor|has crashed
 _CHANNEL_INTERNALS = ("closing", "on_consumer_cancel_callbacks", "write_queue")
 """What tq uses of aiormq's channel beyond its AMQP methods. Checked, because no version is capped."""
 
-_T = TypeVar("_T")
 CONNECTION_ERRORS = (exceptions.AMQPError, exceptions.ChannelInvalidStateError, OSError, asyncio.TimeoutError)
 """aiormq's errors for a closed or unresponsive channel or connection."""
 
 
-async def guarded(call: Awaitable[_T]) -> _T:
+async def guarded[T](call: Awaitable[T]) -> T:
     """Await an aiormq call, raising only CONNECTION_ERRORS.
 
     When a connection closes, aiormq may cancel the call, or fail it with the reader's error or a bare

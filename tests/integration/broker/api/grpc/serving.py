@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from uuid import uuid4
 
 import grpc
@@ -35,8 +35,6 @@ from tq.proto import taskqueue_pb2 as pb
 
 GRACE_MS = 50
 TASK_QUEUE, STACKDUCK = "taskqueue.v1.TaskQueue", "stackduck.StackDuckService"
-
-M = TypeVar("M", bound=Message)
 
 
 def methods() -> list[tuple[str, str]]:

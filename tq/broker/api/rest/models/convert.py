@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any
 
+from pydantic import BaseModel
 from pydantic_core import from_json
 
 from tq.broker.api.omitted_options import completed_spec
-from tq.broker.api.rest.bodies import M, parse_body
+from tq.broker.api.rest.bodies import parse_body
 from tq.broker.api.rest.models.flow import flow_of
 from tq.broker.api.rest.models.precheck import precheck_body
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX, NewTask, NewTasks, RetryPolicyBody
@@ -119,7 +120,7 @@ def _broken_rules(sent: object, place: tuple[str | int, ...] = ()) -> Iterator[d
         yield {"type": "rule", "loc": (*place, *field.split(".")), "msg": text}
 
 
-def _unchecked(model: type[M], sent: dict[str, Any]) -> M:
+def _unchecked[M: BaseModel](model: type[M], sent: dict[str, Any]) -> M:
     return model.model_construct(**{name: sent[name] for name in model.model_fields if name in sent})
 
 

@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from typing import Annotated, Literal, TypeAlias, TypeVar
+from typing import Annotated, Literal, TypeAlias
 from urllib.parse import parse_qsl
 
 from fastapi import Path, Query
@@ -71,7 +71,6 @@ class NoQuery(BaseModel):
 
 
 NoParameters: TypeAlias = Annotated[NoQuery, Query()]
-Q = TypeVar("Q", bound=NoQuery)
 
 
 class CancelQuery(NoQuery):
@@ -173,7 +172,7 @@ class DeadLettersQuery(NoQuery):
     queue: Annotated[NameOrEmpty, Field(description="Filter by queue.")] = ""
 
 
-def parse_query(request: HTTPConnection, model: type[Q]) -> Q | None:
+def parse_query[Q: NoQuery](request: HTTPConnection, model: type[Q]) -> Q | None:
     """Parse the query as FastAPI would. Return None if it is invalid or repeats a parameter."""
     found = parse_qsl(request.scope["query_string"].decode("latin-1"), keep_blank_values=True)
     named = dict(found)

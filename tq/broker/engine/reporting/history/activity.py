@@ -1,7 +1,6 @@
 """What happened in one interval of log time, and the row of bounded size that it is saved as."""
 
 from collections.abc import Container
-from typing import TypeAlias
 
 import msgpack
 
@@ -13,7 +12,7 @@ ROW_BYTES_MAX = 32 * 1024
 COUNTED_TYPES_MAX = 1_000
 """Task types that are counted separately until the busiest are chosen for a row."""
 
-Depths: TypeAlias = tuple[int, ...]
+type Depths = tuple[int, ...]
 """Pending tasks of low, normal and high priority."""
 
 
