@@ -8,9 +8,9 @@ has passed. A revoked attempt is listed even without keys, so that its task can 
 from collections.abc import Iterable
 
 from tq.broker.machine.flow.keys import KeyId
+from tq.broker.machine.old_data import CANCELLED_RUNS_VERSION
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import CANCELLED_RUNS_VERSION
 from tq.model.task import ABANDONED_MS_MAX
 
 SESSION_ABANDONED_MAX = 1_000

@@ -2,14 +2,18 @@
 
 from tq.broker.machine import unique_keys
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
-from tq.broker.machine.old_data import RESTART_COUNT_VERSION, WIND_DOWN_VERSION
+from tq.broker.machine.old_data import (
+    KEPT_START_TIME_VERSION,
+    RESTART_COUNT_VERSION,
+    SAVED_EXCEPTION_VERSION,
+    WIND_DOWN_VERSION,
+)
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.references import release_reference
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
 from tq.broker.machine.timeline import delete_timeline, note_revival
 from tq.broker.machine.timers import DUE
-from tq.broker.machine.versions import KEPT_START_TIME_VERSION, SAVED_EXCEPTION_VERSION
 from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Durable, Owner, exception_key
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus

@@ -1,9 +1,9 @@
 """Decides which task holds a unique key, and what a send that is merged into a task changes."""
 
+from tq.broker.machine.old_data import UNSTARTED_FREES_KEY_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, extras_from_record
 from tq.broker.machine.state import MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import EXPIRY
-from tq.broker.machine.versions import UNSTARTED_FREES_KEY_VERSION
 from tq.broker.machine.workflows.rows import Durable, WorkflowRows
 from tq.model.task import CANCELLED, EXPIRED
 

@@ -10,7 +10,7 @@ from tq.broker.machine.commands import RaiseVersion, SetOverride, SubmitTasks
 from tq.broker.machine.flow import control
 from tq.broker.machine.flow.keys import UNLIMITED, Key, Size
 from tq.broker.machine.handlers import flow as flow_handlers
-from tq.broker.machine.versions import MERGED_OVERRIDE_VERSION
+from tq.broker.machine.old_data import MERGED_OVERRIDE_VERSION
 from tq.errors import BadRequest
 from tq.messages import SetLimit
 from tq.model.task import UNIT_COST, BreakerSpec, FlowSpec

@@ -40,10 +40,9 @@ from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DEPLOY_PARKING_VERSION
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
-from tq.errors import BrokerUnavailable, LeaseLost, TqError
+from tq.errors import BrokerUnavailable, TqError
 from tq.messages import (
     SETTLED_LEASE_LOST,
     Abort,
@@ -104,8 +103,6 @@ class WorkerHandlers(Component):
         self._registering: Counter[bytes] = Counter()
         # Registrations in flight per connected peer.
         self._arriving: Counter[Peer] = Counter()
-        # The peers whose `parks_on_deploys` or `queue_order` was dropped, because the version was too low.
-        self._outdated: set[Peer] = set()
 
     def handlers(self) -> HandlerTable:
         return {
@@ -123,7 +120,6 @@ class WorkerHandlers(Component):
     def register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
-        is_early = self._state.version < DEPLOY_PARKING_VERSION
         # An open claim may belong to the old connection; new leases must go to this one.
         self._dispatcher.end_claim(request.session_id)
 
@@ -146,12 +142,6 @@ class WorkerHandlers(Component):
                 )
                 self._publisher.publish_worker_update(request.session_id, REGISTERED)
                 reply = reply._replace(grace_ms=self._grace_ms)
-                if is_early and (
-                    request.parks_on_deploys or request.deploy_exceptions or request.queue_order
-                ):
-                    self._outdated.add(peer)
-                else:
-                    self._outdated.discard(peer)
                 if is_gone:
                     self.disconnected(peer)
             on_reply(reply)
@@ -192,10 +182,7 @@ class WorkerHandlers(Component):
         if session_id is not None:
             session = self._state.sessions.get(session_id)
             self._registry.record_heartbeat(session_id, request, session.held if session is not None else {})
-            if peer in self._outdated and self._state.version >= DEPLOY_PARKING_VERSION:
-                on_reply(LeaseLost("the cluster version has risen; register again"))
-            else:
-                on_reply(Done())
+            on_reply(Done())
 
     def settle(self, peer: Peer, request: Settle, on_reply: ReplyCallback) -> None:
         if request.is_by_id:
@@ -362,7 +349,6 @@ class WorkerHandlers(Component):
     def disconnected(self, peer: Peer) -> None:
         """Start the grace period of the peer's session, now or when its pending registration commits."""
         self._arriving.pop(peer, None)
-        self._outdated.discard(peer)
         session_id = self._registry.session_of(peer)
         self._registry.release(peer)
         if session_id is not None:

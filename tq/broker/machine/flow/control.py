@@ -35,11 +35,15 @@ from tq.broker.machine.flow.keys import (
     effective_size,
     row_name,
 )
-from tq.broker.machine.old_data import KEPT_FLOW_SPEC_VERSION, SLICED_RESIZE_VERSION
+from tq.broker.machine.old_data import (
+    KEPT_FLOW_SPEC_VERSION,
+    KEPT_TOKENS_VERSION,
+    MERGED_OVERRIDE_VERSION,
+    SLICED_RESIZE_VERSION,
+)
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask, TaskExtras
 from tq.broker.machine.sorted_set import SortedSet
-from tq.broker.machine.versions import KEPT_TOKENS_VERSION, MERGED_OVERRIDE_VERSION
 from tq.broker.tables import Table
 from tq.model.task import COMPLETED, IN_PROGRESS, UNIT_COST, FlowSpec
 

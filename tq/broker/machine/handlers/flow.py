@@ -3,9 +3,9 @@
 from tq.broker.machine.commands import ReopenKeys, SetOverride, SetQueueWeights
 from tq.broker.machine.flow.closures import reopen
 from tq.broker.machine.flow.keys import UNLIMITED, OverrideId, Size
+from tq.broker.machine.old_data import MERGED_OVERRIDE_VERSION
 from tq.broker.machine.sessions import NO_SESSION
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import MERGED_OVERRIDE_VERSION
 from tq.errors import BadRequest, LeaseLost
 from tq.messages import Done, Reopened, SetLimit
 

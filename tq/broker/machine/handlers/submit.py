@@ -10,7 +10,7 @@ from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
 from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
 from tq.broker.machine.handlers.settle import error_summary
-from tq.broker.machine.old_data import KNOWN_QUEUE_TYPES_VERSION
+from tq.broker.machine.old_data import KNOWN_QUEUE_TYPES_VERSION, MERGED_EXPIRY_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import (
     QUEUE_TYPE_NUMBER_MAX,
@@ -20,7 +20,6 @@ from tq.broker.machine.state import (
     UniqueKeyOwner,
 )
 from tq.broker.machine.timers import DUE, EXPIRY
-from tq.broker.machine.versions import MERGED_EXPIRY_VERSION
 from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.messages import Changed, Existing, Submitted

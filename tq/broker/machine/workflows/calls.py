@@ -1,10 +1,9 @@
 """Resolves a task's calls from the state of their children, and enforces their timeouts."""
 
 from tq.broker.machine.exhaustion import is_intended_failure
-from tq.broker.machine.old_data import FAILED_CALLS_VERSION, WIND_DOWN_VERSION
+from tq.broker.machine.old_data import FAILED_CALLS_VERSION, TIMEOUT_GRACE_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import TIMEOUT_GRACE_VERSION
 from tq.broker.machine.workflows.finishing import FINISH_MS, has_lease
 from tq.broker.machine.workflows.left_work import on_stopped_call_interrupted
 from tq.broker.machine.workflows.members import cancel_member

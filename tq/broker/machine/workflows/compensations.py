@@ -5,9 +5,8 @@ from functools import partial
 from tq.broker.machine.commands import AbandonAttempt, AddWorkflowPart, SaveCompensation
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.gated_fields import as_of_version
-from tq.broker.machine.old_data import LATE_COMPENSATION_VERSION
+from tq.broker.machine.old_data import HANDLER_EXPIRY_VERSION, LATE_COMPENSATION_VERSION
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import HANDLER_EXPIRY_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.cleanup import end_wind_down
 from tq.broker.machine.workflows.left_work import on_child_completed, on_compensation_saved

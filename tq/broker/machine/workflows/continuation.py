@@ -1,9 +1,9 @@
 """Makes a task continue as new: it gets the payload that it has saved, and drops its steps."""
 
+from tq.broker.machine.old_data import OPEN_CALLS_VERSION
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import OPEN_CALLS_VERSION
 from tq.broker.machine.workflows import rows, streams
 from tq.broker.machine.workflows.inboxes import return_signal
 from tq.broker.machine.workflows.rows import Durable, Rewind

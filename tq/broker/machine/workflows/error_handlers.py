@@ -5,8 +5,8 @@ from hashlib import blake2b
 from tq.broker.machine.commands import SubmitTasks
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.handlers.submit import submit_tasks
+from tq.broker.machine.old_data import HANDLER_AFTER_GROUP_VERSION, HANDLER_EXPIRY_VERSION
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import HANDLER_AFTER_GROUP_VERSION, HANDLER_EXPIRY_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.members import membership, with_later_expiry
 from tq.broker.machine.workflows.rows import Child, Composite

@@ -4,10 +4,9 @@ from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import CancelTask
 from tq.broker.machine.finalize import finish_task, on_dependency_completed
 from tq.broker.machine.handlers.control import cancel_task
-from tq.broker.machine.old_data import RESTART_VERSION
+from tq.broker.machine.old_data import LARGE_RESULTS_VERSION, RESTART_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import LARGE_RESULTS_VERSION
 from tq.broker.machine.workflows.owners import skip_compensations
 from tq.broker.machine.workflows.rows import IDLE, Child, Durable, Owner
 from tq.messages.workflows import TASK

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from tq.broker.machine.finalize import finish_task
+from tq.broker.machine.old_data import LARGE_RESULTS_VERSION
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import LARGE_RESULTS_VERSION
 from tq.broker.machine.workflows import awaited_tasks, cleanup, finishing, rewinding, rows, stopped_calls
 from tq.broker.machine.workflows.compensations import compensate
 from tq.broker.machine.workflows.endings import note_failure

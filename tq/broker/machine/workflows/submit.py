@@ -8,11 +8,14 @@ from tq.broker.machine.commands import AddWorkflowPart
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import add_task, check_queue_type_limit
-from tq.broker.machine.old_data import HELD_ORDERED_KEYS_VERSION
+from tq.broker.machine.old_data import (
+    FAILURE_COUNTS_VERSION,
+    HELD_ORDERED_KEYS_VERSION,
+    NEWER_DEPENDENCY_VERSION,
+)
 from tq.broker.machine.records import LiveTask, Member
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
-from tq.broker.machine.versions import FAILURE_COUNTS_VERSION, NEWER_DEPENDENCY_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.awaited_tasks import add_dependency, check_awaited, may_await_run
 from tq.broker.machine.workflows.calls import call_outcome
