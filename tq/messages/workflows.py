@@ -235,7 +235,7 @@ class Step(NamedTuple):
     one. A call or the wait for a signal can be TIMED_OUT. A compensation is WAITING until it has ended.
     value: the result of the step or child, the exception of a failed one, or the signal's value; None if
     there is none or it was not read.
-    created_ms: when it began. Below cluster version 3, that of a plain step is when it was saved.
+    created_ms: when it began.
     due_ms: when a sleep ends or a wait times out; 0 for never.
     child_id: the task, chain or group of a call, or of a compensation that has been sent.
     error: why it failed.
@@ -246,7 +246,7 @@ class Step(NamedTuple):
     emitted, emitted_before, signature: in reply to `LoadSteps`; see `SaveStep` and `StepRef`.
     position, is_cancelled: see `SaveStep` and `AwaitStep`.
     signal: the name of the signal that it received, if it waited for a list of names.
-    arrival: counts the task's signals from 1, in the order they arrived; 0 before cluster version 4.
+    arrival: counts the task's signals from 1, in the order they arrived; 0 if unknown.
     signals: in reply to `ListSteps`, that list of names, while it waits.
     has_compensation: in reply to `LoadSteps`, this call has one that the broker has yet to register.
     is_intended: in reply to `AwaitStep`, the child of this FAILED call was cancelled or compensated, or its
@@ -325,7 +325,7 @@ class StepPage(NamedTuple):
     depth: in reply to `LoadSteps`, the highest so far; see `StepRef`.
     failed_steps: in reply to `LoadSteps`, those of the last failed attempt; see `SettleItem`.
     has_code_changed: in reply to `LoadSteps`, the worker's `Register.code` is not that of the run that got
-    furthest, or one of them is unknown. False below cluster version 5.
+    furthest, or one of them is unknown.
     has_begun: in reply to `LoadSteps`, it has saved a step, even if it has continued as new since.
     restarts: in reply to `ListSteps` with `for_replay`; see `Delivery`.
     published: in the first page of `LoadSteps`, what the task has published.

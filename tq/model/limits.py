@@ -2,7 +2,7 @@
 
 PROTOCOL_VERSION = 10
 """Highest version this side speaks. Raise it in each release that adds a request or a request field."""
-PROTOCOL_FLOOR = 8
+PROTOCOL_FLOOR = 9
 """The lowest version of a broker that this side talks to. An older one would ignore safety options."""
 
 ADMIN_HELLO_NAME = "tq-admin"

@@ -402,7 +402,7 @@ class Attempt(NamedTuple):
     error: a summary line, then the traceback or the stack at which it was stopped or crashed.
     logs: the last lines that a failed attempt logged. Empty in lists.
     release: its worker's, if the attempt has ended without completing the task.
-    due_ms: the end of the backoff or snooze after it; 0 if there was none, or below cluster version 3.
+    due_ms: the end of the backoff or snooze after it; 0 if there was none.
     """
 
     number: int
@@ -433,7 +433,7 @@ class TaskView(NamedTuple):
     metadata: empty in lists.
     result_ttl_ms: 0 if the broker's retention applies.
     arguments: a one-line summary of the payload, in search results and in lists that ask for it.
-    flow: None if it completed before cluster version 3. Its debounce ends when the task first starts.
+    flow: None if unset. Its debounce ends when the task first starts.
     run_id: the top-level task, chain or group that it is part of; None if it has no parent.
     cause_id: for a dead letter that only passed on a failure from below, the root cause.
     parameters: with the payload, each set of parameter names that was declared during the task's life.

@@ -158,8 +158,7 @@ class Handle[R]:
     def cancel(self, *, force: bool = False, compensate: bool = True) -> None:
         """Cancel the task, with its unfinished members or children.
 
-        compensate: if false, neither its compensations nor those of its unfinished children run. A broker
-        that is too old for this raises Unsupported.
+        compensate: if false, neither its compensations nor those of its unfinished children run.
         Raises InvalidStatus if it has finished, or if a worker is running it and `force` is false. Cancelling
         a cancelled task does nothing, unless `compensate` is false, which it is too late for.
         """

@@ -34,8 +34,6 @@ class Mistakes:
             f"this run started {listed(new)} and never reached the saved {listed(left)}, so work may have"
             " been repeated; if a step was renamed, declare it with ctx.renamed(old, to=new)"
         )
-        if not replay.history.has_code_changed:
-            text += " (a step also runs again if its failure was not saved, as below cluster version 3)"
         replay.warn("step_not_reached", text)
 
     def _left_out(self, new: list[Key], required: set[Key]) -> list[Key]:

@@ -176,7 +176,7 @@ def _ignore_reply(reply: Reply | TqError) -> None:
 
 class PeerClients:
     def __init__(self, cluster: ClusterView, namespace: str = "") -> None:
-        """namespace: that of every request; empty for `default`, which older nodes serve too."""
+        """namespace: that of every request; empty for `default`."""
         self._namespace = namespace
         self._cluster = cluster
         self._shared: dict[str, PeerClient] = {}

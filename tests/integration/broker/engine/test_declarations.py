@@ -37,23 +37,3 @@ async def test_the_options_are_those_of_the_worker_that_started_last(engine):
 
     await engine.call(registration(3, "default"), FakePeer())
     assert await queue_of_a_submit(engine) == "default"
-
-
-async def test_what_a_worker_declares_takes_effect_when_the_version_rises():
-    request = registration(1, "declared", parks_on_deploys=True)
-    async with running_engine(settings=EngineSettings(max_cluster_version=7)) as engine:
-        worker, other = FakePeer(), await engine.worker()
-        await engine.call(request, worker)
-        await engine.call(Heartbeat(), worker)
-        assert await queue_of_a_submit(engine) == "default"
-
-        engine.backend.versions.allowed = 8
-        engine.backend.versions.raise_to(8)
-        await engine.submit(spec("other"))
-
-        assert await queue_of_a_submit(engine) == "declared"
-        await engine.call(Heartbeat(), other)
-        with pytest.raises(LeaseLost, match="register again"):
-            await engine.call(Heartbeat(), worker)
-        await engine.call(request, worker)
-        await engine.call(Heartbeat(), worker)

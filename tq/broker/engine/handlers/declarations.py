@@ -5,7 +5,7 @@ from typing import TypeAlias
 from tq.broker.backend import Handler, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.machine.commands import COMMANDS, DeclareOptions
+from tq.broker.machine.commands import DeclareOptions
 from tq.broker.machine.state import MachineState
 from tq.errors import TqError
 from tq.messages import Register, Reply
@@ -69,9 +69,7 @@ class OptionDeclarations(Component):
             self._propose_changes()
 
     def _propose_changes(self) -> None:
-        self._is_stale = self._state.version < COMMANDS[DeclareOptions].version
-        if self._is_stale:
-            return
+        self._is_stale = False
         oldest_first = sorted(self._sessions.items(), key=lambda item: max(item[1]))
         latest = {each.task_type: each for declaration, _ in oldest_first for each in declaration}
         changed = [each for each in latest.values() if each != self._current(each.task_type)]

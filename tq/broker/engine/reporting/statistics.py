@@ -249,9 +249,7 @@ def build_worker_list(
         for session in sessions:
             presence = registry.presence(session.session_id)
             view = _worker_view(state, registry, session, outcomes_of(session.session_id))
-            # Below cluster version 3, only the connection knows.
-            runs_batches = session.runs_batches or (presence is not None and presence.batch_size > 0)
-            rows.append(SessionRow(session.process, view, runs_batches, presence))
+            rows.append(SessionRow(session.process, view, session.runs_batches, presence))
 
     yield from visit(state.sessions.values(), add)
     return list_workers(rows)

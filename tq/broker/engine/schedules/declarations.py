@@ -5,7 +5,6 @@ workers declares is retired, not deleted. If its workers were only stopped or sl
 declaration revives it with its cursor, so its `missed` policy covers the gap.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
@@ -60,7 +59,6 @@ class Declarations:
         """The declaration that decides each schedule. Its session may have closed; see `_wanted`."""
         self._logged: dict[bytes, set[str]] = {}
         """The rejections that were logged per session. Workers repeat a rejected declaration."""
-        self._being_set: Counter[str] = Counter()
         self._known_sessions: set[bytes] = set()
         self._check_at_ms = 0
 
@@ -71,18 +69,6 @@ class Declarations:
     def is_declared(self, name: str) -> bool:
         """Whether a connected worker declares the schedule."""
         return self._wanted(name) is not None and not self._is_run_time(name)
-
-    def reserve_until(self, name: str, on_reply: ReplyCallback) -> ReplyCallback:
-        """Keep declarations off a name while a run-time schedule is stored. Version 2 would replace it."""
-        self._being_set[name] += 1
-
-        def release(reply: Reply | TqError) -> None:
-            self._being_set[name] -= 1
-            if not self._being_set[name]:
-                del self._being_set[name]
-            on_reply(reply)
-
-        return release
 
     def declare(self, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
         """Record a worker's schedules, and reply once those that differ are stored."""
@@ -153,7 +139,7 @@ class Declarations:
 
     def _is_run_time(self, name: str) -> bool:
         found = self._table.find(name)
-        return name in self._being_set if found is None else not found.is_declared
+        return found is not None and not found.is_declared
 
     def _log_rejections(self, session_id: bytes, worker_id: str, rejected: _Errors) -> None:
         for name in sorted(rejected.keys() - self._logged.get(session_id, set())):

@@ -125,8 +125,7 @@ class ScheduleService(Component):
                 self._changes.replaced(old.spec, spec, "a client")
             self._show(spec.name, on_reply, reply)
 
-        on_released = self._declarations.reserve_until(spec.name, on_stored)
-        self._proposer.add(PutSchedule(spec, is_declared=False), on_released, size=run_bytes(spec))
+        self._proposer.add(PutSchedule(spec, is_declared=False), on_stored, size=run_bytes(spec))
 
     def _declare(self, peer: Peer, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
         self._declarations.declare(request, on_reply)

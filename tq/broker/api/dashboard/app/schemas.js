@@ -739,11 +739,11 @@
  * 3.
  * @property {Array<ConcurrencyShown>} [concurrency_limits] In place of the single limit, if the task has
  * several.
- * @property {RateShown} [rate] Absent if unset, or if the task completed before cluster version 3.
+ * @property {RateShown} [rate] Absent if unset.
  * @property {Array<RateShown>} [rates] In place of the single limit, if the task has several.
- * @property {BreakerShown} [breaker] Absent if unset, or if the task completed before cluster version 3.
- * @property {string} [fair_key] Absent if unset, or if the task completed before cluster version 3.
- * @property {DebounceShown} [debounce] Absent if unset, or if the task completed before cluster version 3.
+ * @property {BreakerShown} [breaker] Absent if unset.
+ * @property {string} [fair_key] Absent if unset.
+ * @property {DebounceShown} [debounce] Absent if unset.
  * @property {string} [run_id] The top-level task, chain or group that it is part of. Absent if it has no
  * parent.
  * @property {string} [cause_id] The root cause, if it is a dead letter that only passed on a failure from
