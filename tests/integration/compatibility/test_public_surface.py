@@ -10,8 +10,8 @@ import pytest
 from tests.integration.compatibility import recordings, surface
 from tests.support.paths import ROOT
 
-REMOVED = {"gives_hints", "tq.task.Cause", "tq.workflow.Call"}
-"""Names that this release removes on purpose. The changelog's upgrade steps must name each."""
+REMOVED = {"tq.client.rustq": "tq.client.rustq", "tq.timing.Cron": "tq.timing"}
+"""The names that this release removes on purpose, with their members, and how its upgrade steps call each."""
 
 
 def describe(part):
@@ -26,15 +26,16 @@ def describe(part):
 @pytest.mark.parametrize("part", ["python", *surface.PARTS])
 def test_no_documented_name_has_disappeared(part):
     """`tests/conformance/test_releases.py` checks the TypeScript names, which takes Node."""
-    losses = recordings.losses(surface.released(part), describe(part))
+    released = surface.released(part)
+    removed = [name for name in released if name.partition(":")[0] in REMOVED]
 
-    assert [each for each in losses if not any(name in each for name in REMOVED)] == []
+    assert recordings.losses(released, describe(part)) == [f"{name} is gone" for name in removed]
 
 
 def test_each_removal_has_an_upgrade_step():
     steps = (ROOT / "CHANGELOG.md").read_text().partition("### Upgrade steps")[2].partition("\n### ")[0]
 
-    assert [name for name in REMOVED if name not in steps] == []
+    assert [name for name in REMOVED.values() if f"`{name}`" not in steps] == []
 
 
 @pytest.mark.parametrize(
