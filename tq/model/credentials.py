@@ -11,7 +11,6 @@ from tq.errors import AuthenticationFailed, BadRequest
 from tq.model.limits import TOKEN_CHARS_MAX
 
 MASK = "***"
-BYTE_ORDER_MARK = "\ufeff"
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 _NOT_UTF_8 = re.compile("[\x00\ud800-\udfff]")
 _USER_INFO = re.compile(r"^(\s*[a-z][a-z0-9+]*://)?.*@", re.IGNORECASE | re.DOTALL)
@@ -33,7 +32,7 @@ class ApiKey(str):
         """Raises BadRequest if `text` is not a string."""
         if not isinstance(text, str):
             raise BadRequest(f"{source} must be a string, not {type(text).__name__}")
-        key = super().__new__(cls, text.removeprefix(BYTE_ORDER_MARK))
+        key = super().__new__(cls, text.removeprefix("\ufeff"))
         key.source = text.source if isinstance(text, ApiKey) else source
         return key
 

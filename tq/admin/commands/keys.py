@@ -11,7 +11,7 @@ from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import local_options
-from tq.model.credentials import BYTE_ORDER_MARK, damage_of
+from tq.model.credentials import damage_of
 from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.model.parsing import namespace_in
 
@@ -91,7 +91,6 @@ def hash_key(
 def _key(given: str | None) -> bytes:
     if given is None:
         given = _prompt() if sys.stdin.isatty() else _first_line()
-    given = given.removeprefix(BYTE_ORDER_MARK)
     if damage := damage_of(given):
         raise typer.BadParameter(f"the key {damage}")
     content = given.encode()
