@@ -1,6 +1,7 @@
-"""Compare three bursts of large sends with 0.8.0, on three default nodes. Exits with 1 if a target is missed.
+"""Compare three bursts of large sends with the last release, on three default nodes.
 
-The release and this tree take turns, each with its own brokers, worker and clients.
+The release and this tree take turns, each with its own brokers, worker and clients. Exits with 1 if a target
+is missed.
 """
 
 import argparse
@@ -15,10 +16,10 @@ from statistics import median
 
 from benchmarks.bursts import turn
 from benchmarks.bursts.turn import Burst, Outcome
-from benchmarks.failover.sides import BASELINE, TREE
+from benchmarks.failover.sides import TREE
 from benchmarks.harness import ROOT, SCRATCH, in_turns
 from benchmarks.pages import hardware, table
-from benchmarks.release import RELEASES
+from benchmarks.release import LAST_RELEASE, RELEASES
 from benchmarks.release.side import extract
 from lab.hosts.senders import build_release
 from lab.processes import stop_on_signals
@@ -31,8 +32,7 @@ BURSTS = {
 }
 COUNTS = {"Failed sends": "failed_sends", "Elections": "elections", "Second starts": "second_starts"}
 """The target of each is 0."""
-TIMES = {"Another client's longest send": ("longest_small_s", 0.15), "The burst": ("burst_s", 1.0)}
-"""Each has the greatest ratio to the release."""
+TIMES = {"Another client's longest send": "longest_small_s", "The burst": "burst_s"}
 
 
 def main() -> int:
@@ -45,14 +45,14 @@ def main() -> int:
     SCRATCH.mkdir(parents=True, exist_ok=True)
     rows: list[list[str]] = []
     with stop_on_signals(), tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
-        trees = {BASELINE: _release(Path(directory, "release"), arguments.sender), TREE: ROOT}
+        trees = {LAST_RELEASE: _release(Path(directory, "release"), arguments.sender), TREE: ROOT}
         for title, burst in BURSTS.items():
-            outcomes: dict[str, list[Outcome]] = {BASELINE: [], TREE: []}
+            outcomes: dict[str, list[Outcome]] = {LAST_RELEASE: [], TREE: []}
             for side in in_turns(list(trees), arguments.rounds):
                 outcomes[side].append(_measure(trees[side], arguments.sender, burst, has_tls=arguments.tls))
                 print(f"{title}, {side}: {outcomes[side][-1]}", file=sys.stderr)
-            rows += ([title, *row] for row in _rows(outcomes[BASELINE], outcomes[TREE]))
-    print(table(("Burst", "Measure", BASELINE, TREE, "ratio", "target"), rows))
+            rows += ([title, *row] for row in _rows(outcomes[LAST_RELEASE], outcomes[TREE]))
+    print(table(("Burst", "Measure", LAST_RELEASE, TREE, "ratio", "target"), rows))
     security = "with" if arguments.tls else "without"
     print(f"\nSenders: {arguments.sender}, {security} TLS. Rounds: {arguments.rounds}. {hardware()}.")
     return 1 if any(row[-1].endswith("missed") for row in rows) else 0
@@ -60,9 +60,9 @@ def main() -> int:
 
 def _release(tree: Path, sender: str) -> Path:
     if sender == "node":
-        build_release(RELEASES[BASELINE], tree)
+        build_release(RELEASES[LAST_RELEASE], tree)
     tree.mkdir(exist_ok=True)
-    extract(RELEASES[BASELINE], tree)
+    extract(RELEASES[LAST_RELEASE], tree)
     return tree
 
 
@@ -76,16 +76,12 @@ def _rows(old: list[Outcome], new: list[Outcome]) -> Iterator[list[str]]:
     """A count is the sum of the rounds. A time is their median, and a ratio divides those of one round."""
     for title, name in COUNTS.items():
         theirs, ours = (sum(getattr(each, name) for each in side) for side in (old, new))
-        yield [title, str(theirs), str(ours), "", _verdict(ours, 0)]
-    for title, (name, target) in TIMES.items():
+        yield [title, str(theirs), str(ours), "", "0, missed" if ours else "0, met"]
+    for title, name in TIMES.items():
         before, after = ([getattr(each, name) for each in side] for side in (old, new))
         ratio = median(ours / theirs for ours, theirs in zip(after, before, strict=True))
         times = [f"{median(side):.1f} s" for side in (before, after)]
-        yield [title, *times, f"{ratio:.2f}", _verdict(ratio, target)]
-
-
-def _verdict(value: float, target: float) -> str:
-    return f"{target:g}, {'met' if value <= target else 'missed'}"
+        yield [title, *times, f"{ratio:.2f}", ""]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Compare the pauses of senders and workers with those of 0.8.0. Exits with 1 if a target is missed."""
+"""Compare the pauses of senders and workers with those of the last release. Exits with 1 if a send fails."""
 
 import argparse
 import sys
@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from benchmarks.failover import pauses
 from benchmarks.failover.pauses import Pause
-from benchmarks.failover.sides import BASELINE, TREE, measure_in_turns
+from benchmarks.failover.sides import TREE, measure_in_turns
 from benchmarks.pages import table
+from benchmarks.release import LAST_RELEASE
 from lab.hosts.site import FORMS
 
 SENDERS = {"Blocking sender": "blocking", "Async sender": "async", "Node sender": "node"}
@@ -17,21 +18,19 @@ WORKERS = {"Python worker": "python-worker", "Node worker": "node-worker"}
 
 
 class Event(NamedTuple):
-    """A fault, the forms of address among which the longest pause counts, and the greatest ratios."""
+    """A fault, and the forms of address among which the longest pause counts."""
 
     title: str
     fault: str
     forms: Sequence[str]
-    sender_target: float
-    worker_target: float | None = None
 
 
 EVENTS = (
-    Event("Killed", "killed", FORMS, 0.25, 0.5),
-    Event("Vanished, three addresses", "vanished", ["listed"], 0.5),
-    Event("Vanished, one name", "vanished", ["one-name"], 0.25, 0.3),
-    Event("Vanished, one balanced address", "vanished", ["balanced"], 0.3),
-    Event("Restarted in turn", "restarted", FORMS, 0.4),
+    Event("Killed", "killed", FORMS),
+    Event("Vanished, three addresses", "vanished", ["listed"]),
+    Event("Vanished, one name", "vanished", ["one-name"]),
+    Event("Vanished, one balanced address", "vanished", ["balanced"]),
+    Event("Restarted in turn", "restarted", FORMS),
 )
 
 
@@ -40,33 +39,34 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3, help="default: %(default)s")
     parser.add_argument("--quick", dest="rounds", action="store_const", const=1, help="one round")
     results = measure_in_turns(pauses.__name__, parser.parse_args().rounds)
-    old, new = ([[Pause(*each) for each in turn] for turn, _ in results[side]] for side in (BASELINE, TREE))
+    old, new = (
+        [[Pause(*each) for each in turn] for turn, _ in results[side]] for side in (LAST_RELEASE, TREE)
+    )
     rows = [row for event in EVENTS for row in _rows(event, old, new)]
-    print(table(("The leader is", "Who pauses", BASELINE, TREE, "ratio", "target"), rows))
+    print(table(("The leader is", "Who pauses", LAST_RELEASE, TREE, "ratio"), rows))
     failed = {side: sum(count for _, count in turns) for side, turns in results.items()}
-    print(f"\nFailed sends: {failed[BASELINE]} with {BASELINE}, and {failed[TREE]} with {TREE}.")
-    return 1 if failed[TREE] or any(row[-1].endswith("missed") for row in rows) else 0
+    print(f"\nFailed sends: {failed[LAST_RELEASE]} with {LAST_RELEASE}, and {failed[TREE]} with {TREE}.")
+    return 1 if failed[TREE] else 0
 
 
 def _rows(event: Event, old: list[list[Pause]], new: list[list[Pause]]) -> Iterator[list[str]]:
     """A ratio divides the pauses of one round. Each cell has the median of the rounds, and their range."""
-    for title, kinds, target in _programs(event):
+    for title, kinds in _programs(event):
         before = [_longest_s(turn, event, kinds) for turn in old]
         after = [_longest_s(turn, event, kinds) for turn in new]
         ratios = [ours / theirs for ours, theirs in zip(after, before, strict=True)]
-        verdict = f"{target}, {'met' if median(ratios) <= target else 'missed'}" if target else ""
-        yield [event.title, title, _cell(before, " s"), _cell(after, " s"), _cell(ratios, ""), verdict]
+        yield [event.title, title, _cell(before, " s"), _cell(after, " s"), _cell(ratios, "")]
 
 
-def _programs(event: Event) -> Iterator[tuple[str, list[str], float | None]]:
+def _programs(event: Event) -> Iterator[tuple[str, list[str]]]:
     if event.fault == "restarted":
-        yield "The worst send in Python", ["blocking", "async"], event.sender_target
-        yield "The worst send in Node", ["node"], event.sender_target
+        yield "The worst send in Python", ["blocking", "async"]
+        yield "The worst send in Node", ["node"]
     else:
-        yield from ((title, [kind], event.sender_target) for title, kind in SENDERS.items())
-    yield from ((title, [kind], event.worker_target) for title, kind in WORKERS.items())
+        yield from ((title, [kind]) for title, kind in SENDERS.items())
+    yield from ((title, [kind]) for title, kind in WORKERS.items())
     if event.fault != "restarted" and "listed" in event.forms:
-        yield "REST through a follower", ["rest"], None
+        yield "REST through a follower", ["rest"]
 
 
 def _longest_s(turn: list[Pause], event: Event, kinds: list[str]) -> float:

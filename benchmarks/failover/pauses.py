@@ -3,7 +3,7 @@
 A sender waits 0.05 s between calls, and a worker has a task due as often. A pause is the longest time between
 two acknowledgements or two starts, so it includes that interval.
 
-A node of 0.8.0 delays only a call that arrives in the last milliseconds before it stops. Two crowds of
+A node may delay only a call that arrives in the last milliseconds before it stops. Two crowds of
 clients therefore join the others for the restarts, and their longest call counts as a pause.
 """
 

@@ -11,14 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import ROOT, SCRATCH, in_turns
-from benchmarks.release import RELEASES
+from benchmarks.release import LAST_RELEASE, RELEASES
 from lab import network_namespaces
 from lab.hosts.senders import build_release
 from lab.hosts.site import Site
 from lab.processes import stop_on_signals
 
-BASELINE = "0.8.0"
-"""The targets are ratios to this release, so it does not follow the last one."""
 TREE = "this tree"
 TURN_SECONDS_MAX = 900
 
@@ -28,10 +26,10 @@ def measure_in_turns(module: str, rounds: int, *arguments: int) -> dict[str, lis
     if not network_namespaces.possible():
         sys.exit("This benchmark makes network namespaces. Run it as root, after `make hosts typescript`.")
     SCRATCH.mkdir(parents=True, exist_ok=True)
-    results: dict[str, list[Any]] = {BASELINE: [], TREE: []}
+    results: dict[str, list[Any]] = {LAST_RELEASE: [], TREE: []}
     began_s = time.monotonic()
     with stop_on_signals(), tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
-        trees = {BASELINE: build_release(RELEASES[BASELINE], Path(directory, "release")), TREE: ROOT}
+        trees = {LAST_RELEASE: build_release(RELEASES[LAST_RELEASE], Path(directory, "release")), TREE: ROOT}
         for side in in_turns(list(trees), rounds):
             words = [module, str(trees[side]), tempfile.mkdtemp(dir=directory), *map(str, arguments)]
             command = network_namespaces.command(__name__, words)

@@ -1,4 +1,4 @@
-"""What a comparison can measure. Importing this module must work with every release since 0.3.0."""
+"""What a comparison can measure. Importing this module must work with the last release."""
 
 import asyncio
 import time
@@ -18,6 +18,7 @@ from benchmarks.fleet import load as fleet
 from benchmarks.harness import lab, memory_of
 from benchmarks.release import calls, startup
 from benchmarks.release.payloads import write_rates
+from benchmarks.replay import replaying
 from benchmarks.streams.__main__ import values_per_second
 from benchmarks.streams.tasks import emit_many
 from benchmarks.workflows import tasks as workflows
@@ -104,8 +105,6 @@ def _rest_results() -> Iterator[Sampler]:
 
 @contextmanager
 def _replays() -> Iterator[Sampler]:
-    from benchmarks.replay import replaying  # it needs 0.5.0
-
     with replaying() as conversations:
         yield lambda: [conversation.cpu_us_per_step() for conversation in conversations]
 

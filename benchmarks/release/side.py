@@ -16,7 +16,6 @@ from pathlib import Path
 from benchmarks.harness import ROOT
 from benchmarks.release.measures import MEASURES, Sampler
 from lab.processes import stop_on_signals
-from lab.releases import add_present_paths
 
 SAMPLE_SECONDS_MAX = 600
 
@@ -25,7 +24,6 @@ def extract(commit: str, tree: Path) -> None:
     """Put a commit's `tq` into `tree`, beside this tree's benchmarks."""
     archive = subprocess.check_output(["git", "archive", commit, "tq"], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
-    add_present_paths(tree / "tq")
     for package in ("benchmarks", "lab"):
         shutil.copytree(ROOT / package, tree / package, ignore=shutil.ignore_patterns("node_modules"))
 

@@ -31,7 +31,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60, help="duration (default: %(default)s)")
     parser.add_argument("--rate", type=int, default=50, help="plain tasks per second (default: %(default)s)")
-    parser.add_argument("--release", choices=["0.8.0"], help="run this release's code instead of the tree's")
+    parser.add_argument("--release", choices=RELEASES, help="run this release's code instead of the tree's")
     parser.add_argument("--output", type=Path, default=SCRATCH, help="where the logs and samples are kept")
     arguments = parser.parse_args()
     if arguments.minutes < MINUTES_MIN:

@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from lab.hosts.site import Site, python_of
 from lab.processes import ProcessFailed
-from lab.releases import add_present_paths
 from lab.shell import run
 
 HERE = Path(__file__).parent
@@ -80,7 +79,6 @@ def build_release(commit: str, tree: Path) -> Path:
     tree.mkdir()
     run("git", "-C", str(ROOT), "archive", "--output", str(tree / "tree.tar"), commit, "tq", SDK)
     run("tar", "-C", str(tree), "-xf", str(tree / "tree.tar"))
-    add_present_paths(tree / "tq")
     (tree / SDK / "node_modules").symlink_to(ROOT / SDK / "node_modules")
     run(str(ROOT / SDK / "node_modules" / ".bin" / "tsc"), "--noCheck", "--project", str(tree / SDK))
     return tree

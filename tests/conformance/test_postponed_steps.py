@@ -1,5 +1,6 @@
 """A Node task waits, and uses no retry, if a broker refuses its worker's key or has yet to be upgraded."""
 
+import sys
 from contextlib import ExitStack
 
 from lab.processes import TCP_ONLY, broker_address
@@ -32,6 +33,14 @@ const app = new tq.App();
 app.task("wait", {}, ({ id }, ctx) => ctx.waitForResult("other", id));
 await app.work();
 """
+BROKER = """
+import runpy
+from tq.broker.machine.commands import COMMANDS, AddWorkflowPart
+from tq.version import CLUSTER_VERSION
+COMMANDS[AddWorkflowPart] = COMMANDS[AddWorkflowPart]._replace(version=CLUSTER_VERSION)
+runpy.run_module("tq.broker", run_name="__main__")
+"""
+"""A broker which pretends that waits for results came with the newest cluster version."""
 
 
 def test_only_the_workers_own_key_requeues_the_task(tmp_path):
@@ -58,7 +67,8 @@ def test_only_the_workers_own_key_requeues_the_task(tmp_path):
 def test_a_task_that_needs_the_next_cluster_version_is_postponed(tmp_path):
     with ExitStack() as stack:
         held = ("--max-cluster-version", str(FLOOR_VERSION))
-        address = broker_address(stack.enter_context(start_broker(tmp_path / "broker", *TCP_ONLY, *held)))
+        broker = start_broker(tmp_path / "broker", *TCP_ONLY, *held, command=(sys.executable, "-c", BROKER))
+        address = broker_address(stack.enter_context(broker))
         client = stack.enter_context(Client(address))
         worker = stack.enter_context(start(WAITING, tmp_path / "worker.log", {"TQ_BROKER_ADDR": address}))
         other = client.submit_task("other")

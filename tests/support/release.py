@@ -17,7 +17,6 @@ from unittest.mock import patch
 
 import pytest
 
-from lab.releases import add_present_paths
 from tests.support.paths import ROOT
 
 RELEASES = {
@@ -104,7 +103,6 @@ def _shared_package(commit: str) -> Path:
         if not (shared / "complete").exists():
             _extract(shared, commit, ("tq",))
             (shared / "complete").touch()
-        add_present_paths(shared / "tq")
     return shared / "tq"
 
 

@@ -96,7 +96,7 @@ _IGNORED_WITH_IDS = ("state", "task_type", "queue", "fingerprint")
 
 
 def with_filter[Request: tuple[Any, ...]](request: Request, wanted: TaskFilter) -> Request:
-    """Put a filter into a request. It uses `where` only for what a broker without it would get wrong."""
+    """Put a filter into a request. It uses `where` only for what the request's own fields cannot say."""
     fields: dict[str, Any] = request._asdict()  # type: ignore[attr-defined]
     rest = wanted.given
     ignored: tuple[str, ...] = _IGNORED_WITH_IDS if fields.get("task_ids") else ()

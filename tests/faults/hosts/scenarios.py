@@ -7,7 +7,7 @@ from itertools import product
 from pathlib import Path
 
 from lab.hosts import senders, workers
-from lab.hosts.progress import first_success_s, wait_for_success
+from lab.hosts.progress import wait_for_success
 from lab.hosts.senders import Sender, build_release
 from lab.hosts.site import ONE_ADDRESS, Site
 from lab.hosts.workers import Worker
@@ -15,35 +15,24 @@ from tests.faults.hosts.stored_sends import check_senders
 from tests.support.paths import ROOT
 from tests.support.release import LAST_RELEASE, RELEASES
 
-BEFORE = "0.8.0"
-"""The last release whose nodes do not say who leads, and whose clients do not ask."""
 WORK_S = 300
 
 
 def one_address(directory, stack):
-    """The witnesses can leave only when their timeouts end. Those of the tree are no shorter."""
-    release = build_release(RELEASES[BEFORE], directory / BEFORE)
     site = Site(directory, stack, 3, ROOT)
     site.make_leader(site.hosts[0])
-    witnesses = [
-        Sender(site, release, kind, "steady", "one-name", label="old-") for kind in ("async", "node")
-    ]
     sending = [Sender(site, ROOT, kind, "steady", form) for kind, form in product(senders.KINDS, ONE_ADDRESS)]
     working = [Worker(site, ROOT, kind, form) for kind, form in product(workers.KINDS, ONE_ADDRESS)]
     programs = [*sending, *working]
     for worker in working:
         worker.schedule(WORK_S, every_s=0.25)
-    wait_for_success([*witnesses, *programs], time.time())
+    wait_for_success(programs, time.time())
 
     lost = site.brokers.wait_for_leader()
     with site.network.vanished([lost]):
         site.brokers.kill(lost)
         site.brokers.wait_for_leader()
-        elected_s = time.time()
-        wait_for_success([*witnesses, *programs], elected_s)
-        timed_out_s = min(first_success_s(each, elected_s) for each in witnesses)
-        late = [each.name for each in programs if first_success_s(each, elected_s) > timed_out_s]
-        assert not late, f"{late} came after a client that waited for its timeout"
+        wait_for_success(programs, time.time())
         assert not (violations := check_senders(site, sending)), violations
 
 

@@ -27,7 +27,7 @@ def run_scenario(tmp_path, linux):
     return run
 
 
-def test_senders_and_workers_with_one_address_leave_a_vanished_leader_because_another_leads(run_scenario):
+def test_senders_and_workers_with_one_address_leave_a_vanished_leader_and_lose_no_send(run_scenario):
     code, log = run_scenario("one_address")
 
     assert code == 0, log

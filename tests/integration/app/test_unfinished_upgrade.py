@@ -7,6 +7,7 @@ import pytest
 from tests.support.logged import logged
 from tq import App, current
 from tq.broker.engine.backend import EngineSettings
+from tq.broker.machine.commands import COMMANDS, AddWorkflowPart
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.testing.memory_broker import MemoryBroker
 from tq.version import FLOOR_VERSION
@@ -14,6 +15,10 @@ from tq.version import FLOOR_VERSION
 
 @pytest.fixture
 def tq_broker(monkeypatch):
+    # Pretend that waits came with the newest version.
+    monkeypatch.setitem(
+        COMMANDS, AddWorkflowPart, COMMANDS[AddWorkflowPart]._replace(version=SUPPORTED_VERSION)
+    )
     held = partial(EngineSettings, max_cluster_version=FLOOR_VERSION)
     monkeypatch.setattr("tq.testing.memory_broker.EngineSettings", held)
     with MemoryBroker() as broker:

@@ -12,6 +12,7 @@ import inspect
 import re
 import runpy
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator
 from contextlib import redirect_stdout, suppress
 from functools import cache
@@ -186,7 +187,7 @@ def _members(model: type) -> Iterator[tuple[str, Any]]:
     members = {}
     for base in reversed(model.__mro__):
         if base.__module__.startswith("tq."):
-            members |= dict.fromkeys(inspect.get_annotations(base)) | dict(vars(base))
+            members |= dict.fromkeys(get_annotations(base, format=Format.STRING)) | dict(vars(base))
             if inspect.isfunction(constructor := vars(base).get("__init__")):
                 stored = (op.argval for op in dis.get_instructions(constructor) if op.opname == "STORE_ATTR")
                 members = dict.fromkeys(stored) | members
@@ -195,7 +196,7 @@ def _members(model: type) -> Iterator[tuple[str, Any]]:
 
 def _parameters(function: Any) -> Iterator[str]:
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = inspect.signature(function, annotation_format=Format.STRING).parameters
     except TypeError, ValueError:  # a constant, or a class that inherits its constructor from a builtin
         return
     for position, each in enumerate(each for each in parameters.values() if each.name != "self"):

@@ -1,4 +1,4 @@
-"""The application behind `ledger.Ledger`. Run as a program, it is the sender. Release 0.4.0 runs it too."""
+"""The application behind `ledger.Ledger`. Run as a program, it is the sender. A release runs it too."""
 
 import os
 import time

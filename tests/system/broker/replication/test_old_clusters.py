@@ -17,13 +17,21 @@ from lab.processes import start_worker as start_echo_worker
 from tests.support.admin import Admin
 from tests.support.brokers import NAMES, SHORT_ELECTION_MS, define_cluster, start_broker
 from tests.support.paths import ROOT
-from tests.support.release import accepting_any_broker, extract_release, releases_since, upgrades_since
+from tests.support.release import (
+    RELEASES,
+    accepting_any_broker,
+    extract_release,
+    releases_since,
+    upgrades_since,
+)
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App, AsyncClient, Client, TqError, Unsupported, messages
+from tq.version import FLOOR_VERSION
 
 pytestmark = pytest.mark.timeout(400)
 
 SENDS_MAX = 5_000
+BELOW_FLOOR = list(RELEASES)[-2]
 SEQUENCE = ["first", "now", "second", "a", "b"]
 
 
@@ -134,7 +142,7 @@ def assert_whole(acknowledged):
 
 
 def test_a_node_refuses_a_peer_below_the_floor_and_both_name_the_upgrade_step(tmp_path):
-    old = extract_release(tmp_path / "release", "0.6.0").command("tq.broker")
+    old = extract_release(tmp_path / "release", BELOW_FLOOR).command("tq.broker")
     with ExitStack() as stack:
         brokers = define_cluster(tmp_path, stack)
         brokers.start("n1", old)
@@ -146,7 +154,7 @@ def test_a_node_refuses_a_peer_below_the_floor_and_both_name_the_upgrade_step(tm
 
 async def test_every_program_refuses_a_broker_below_the_floor_and_names_the_upgrade_step(tmp_path):
     old, step = (
-        extract_release(tmp_path / "release", "0.8.0").command("tq.broker"),
+        extract_release(tmp_path / "release", BELOW_FLOOR).command("tq.broker"),
         "upgrade the brokers first",
     )
     with start_broker(tmp_path, *TCP_ONLY, command=old) as broker:
@@ -167,7 +175,7 @@ async def test_every_program_refuses_a_broker_below_the_floor_and_names_the_upgr
 
 def test_a_broker_that_is_held_below_the_floor_does_not_start(tmp_path):
     for flags in (["--validate"], []):
-        command = [program("tq-broker"), "--max-cluster-version", "6", *flags]
+        command = [program("tq-broker"), "--max-cluster-version", str(FLOOR_VERSION - 1), *flags]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S)
 
         assert done.returncode == 2 and "remove the setting" in done.stderr

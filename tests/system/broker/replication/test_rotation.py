@@ -11,7 +11,7 @@ from lab.processes import TCP_ONLY, broker_address
 from tests.integration.broker.auth.broker_files import reload
 from tests.integration.broker.auth.certificates import Authority
 from tests.support.brokers import NAMES, define_cluster, start_broker, start_cluster
-from tests.support.release import extract_release
+from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.broker.replication import manual
 from tests.system.broker.replication.ledger import Ledger
@@ -146,7 +146,7 @@ def test_a_node_with_a_certificate_of_a_removed_ca_is_disconnected_and_stays_out
 def test_a_unique_task_runs_once_while_the_encryption_key_is_replaced(tmp_path, stack):
     deploys = re.findall(r"`(keys=.*?)`", manual.section("operations/encryption.md", "Rotate a key"))
     assert len(deploys) == 3
-    release = extract_release(tmp_path / "release", "0.4.0")
+    release = extract_release(tmp_path / "release", LAST_RELEASE)
     address = broker_address(stack.enter_context(start_broker(tmp_path, *TCP_ONLY)))
     client = stack.enter_context(Client(address, timeout=DEADLINE_S))
     ledger = Ledger(tmp_path / "ledger", stack, address)

@@ -83,7 +83,6 @@ def test_dead_leader_is_replaced_at_once_whichever_followers_lack_entries(size: 
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_followers_that_never_probe_elect_a_leader_by_their_timeout(size: int, seed: int) -> None:
-    """Nodes of 0.8.0 or earlier do not probe."""
     cluster, leader, followers = led_cluster(size, seed)
     cluster.report_gone(followers[0], leader)
     leader.crash()
