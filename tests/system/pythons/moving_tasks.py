@@ -137,7 +137,8 @@ def failures():
             ctx.step(kind, fail, kind)
         except cls as error:
             found.append(read(error))
-            ctx.step("report", effect, f"report {kind}", str(error))  # Python 3.15 words one differently
+            name = f"report {kind}"
+            ctx.step(name, effect, name, str(error))  # Python 3.15 words one differently
     try:
         ctx.call("child", child.s(Path("a")))
     except TaskFailed as error:

@@ -1,11 +1,7 @@
-"""Whose declared options count, and what a worker declares while the cluster version is too low for that."""
+"""Whose declared options count."""
 
-import pytest
-
-from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
-from tq.broker.engine.settings import EngineSettings
-from tq.errors import LeaseLost
-from tq.messages import Deregister, GetTask, Heartbeat, Register
+from tests.integration.broker.engine.harness import FakePeer, spec
+from tq.messages import Deregister, GetTask, Register
 from tq.messages.declared import DeclaredOptions
 from tq.model.task import OMITS_ALL
 
