@@ -735,8 +735,7 @@
  * @property {string|null} unique_key
  * @property {Record<string, string>} metadata
  * @property {number|null} [result_ttl]
- * @property {ConcurrencyShown} [concurrency] Absent if unset, or if the task completed before cluster version
- * 3.
+ * @property {ConcurrencyShown} [concurrency] Absent if unset.
  * @property {Array<ConcurrencyShown>} [concurrency_limits] In place of the single limit, if the task has
  * several.
  * @property {RateShown} [rate] Absent if unset.
