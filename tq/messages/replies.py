@@ -290,11 +290,13 @@ class Registered(NamedTuple):
     lost: entries of `holds` whose lease was lost; stop those tasks and discard their results.
     grace_ms: how long a disconnected worker keeps its leases.
     parks: the request had `parking_types`, and the broker follows them.
+    limits_types: the broker follows `SetCapacity.type_limits`.
     """
 
     lost: tuple[LeaseRef, ...]
     grace_ms: int
     parks: Annotated[bool, Since(6)] = False
+    limits_types: Annotated[bool, Since(10)] = False
 
 
 class Settled(NamedTuple):

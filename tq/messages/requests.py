@@ -258,7 +258,11 @@ _Declared: TypeAlias = Annotated[tuple[Name, Parameters], Columns("task_type", "
 _Weight: TypeAlias = Annotated[
     tuple[Name, Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]], Columns("queue", "weight")
 ]
+_TypeLimit: TypeAlias = Annotated[
+    tuple[Name, Annotated[int, Bounds(1, limits.CAPACITY_MAX)]], Columns("task_type", "limit")
+]
 _HINT_9 = Since(9, cluster_version=8, is_hint=True)
+_HINT_10 = Since(10, cluster_version=9, is_hint=True)
 
 
 class QueueOrder(IntEnum):
@@ -353,10 +357,13 @@ class SetCapacity(NamedTuple):
 
     is_draining: the worker is about to exit, so losing it is not a crash of its tasks. This lasts as long as
     the session, and a later `Register` that does not set it is answered with a `Drain` push.
+    type_limits: the most leases of each task type that the session is given, so that the other slots stay
+    free for other types. `OTHER_TYPES` stands for each type that is not listed. `Register` clears them.
     """
 
     capacity: _Slots
     is_draining: Annotated[bool, Since(5, cluster_version=5, is_hint=True)] = False
+    type_limits: Annotated[tuple[_TypeLimit, ...], Bounds(0, limits.NAMES_MAX), _HINT_10] = ()
 
 
 class Prefetch(NamedTuple):
@@ -401,6 +408,7 @@ class SettleItem(NamedTuple):
     task, and to a caller that does not catch its failure.
     exception: for ERROR and FATAL, what the attempt raised, which the broker does not read. If the task
     becomes a dead letter, its caller and `TaskView.exception` get it.
+    awaits_retry: for RELEASED, the delay is at least that of the task's next retry.
     """
 
     task_id: Uuid
@@ -416,6 +424,7 @@ class SettleItem(NamedTuple):
     park_reason: Annotated[_ParkReason, Since(5, cluster_version=5, is_hint=True)] = ""
     is_unintended: Annotated[bool, Since(6, cluster_version=6, is_hint=True)] = False
     exception: Annotated[bytes, Bounds(0, limits.EXCEPTION_BYTES_MAX), _HINT_9] = b""
+    awaits_retry: Annotated[bool, _HINT_10] = False
 
 
 class Settle(NamedTuple):

@@ -393,7 +393,7 @@ PARKED_PREFIX, PARKED_SEPARATOR = "parked:", "; next try: "
 PARKED_UNTIL_RETRY = "only after a retry"
 """What a task waits for begins with this if `on_exhausted` has parked it."""
 OTHER_TYPES = "*"
-"""In `Register.parking_types`, the task types that the worker serves without listing them."""
+"""In `Register.parking_types` and `SetCapacity.type_limits`, the task types that are not listed."""
 
 
 class Attempt(NamedTuple):

@@ -51,7 +51,7 @@ class AttemptResult(NamedTuple):
     """Tells the broker how an attempt ended.
 
     `cause` is a `tq.Cause`, and a `delay_ms` of -1 uses the retry policy. The fields are those of a
-    `SettleItem` between the token and the progress, and then its last three.
+    `SettleItem` between the token and the progress, and then its last four.
     """
 
     cause: int
@@ -63,12 +63,13 @@ class AttemptResult(NamedTuple):
     park_reason: str = ""
     is_unintended: bool = False
     exception: bytes = b""
+    awaits_retry: bool = False
 
     def as_item(
         self, lease: tuple[bytes, int], progress: tuple[int, str] | None, failed_steps: tuple[str, ...]
     ) -> SettleItem:
         """Return what the broker is told."""
-        fields = (*lease, *self[:-3], progress, failed_steps, *self[-3:])
+        fields = (*lease, *self[:-4], progress, failed_steps, *self[-4:])
         return tuple.__new__(SettleItem, fields)  # skips a Python call
 
 

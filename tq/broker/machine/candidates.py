@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Container
 from heapq import heapify, heappop, heappush, heapreplace
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from tq.broker.machine.flow.keys import QUEUE, TYPE
@@ -113,6 +115,19 @@ class _Node:
         return child
 
 
+class SomeSources:
+    """Answers the queries of `Candidates` for a part of its eligible sources."""
+
+    def __init__(self, sources: list[Source]) -> None:
+        self._sources = sorted(sources, key=lambda each: (each.category, each.next_rank()))
+
+    def best_of_each(self) -> list[Source]:
+        return [next(sources) for _, sources in groupby(self._sources, key=attrgetter("category"))]
+
+    def best_of_queue(self, queue: str) -> list[Source]:
+        return [each for each in self._sources if each.queue_type.queue == queue]
+
+
 class Candidates:
     """Finds the best queue that has a task for one consumer group.
 
@@ -181,6 +196,17 @@ class Candidates:
             found = [one for top, node in nodes if top.target not in self._closed and (one := node.best())]
             if not self._caps or not any(map(self._move, found)):
                 return found
+
+    def eligible(self) -> list[Source]:
+        """Return every source that no pause or cap hides. The cost grows with their number."""
+        closed = self._closed
+        return [
+            each
+            for each in self.sources
+            if (QUEUE, each.queue_type.queue) not in closed
+            and (TYPE, each.queue_type.task_type) not in closed
+            and each.next_rank() is not None
+        ]
 
     def _child(self, parent: _Node, target: Target) -> _Node:
         nodes = self._nodes.setdefault(target, {})

@@ -232,10 +232,12 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
     for queue_type in state.queue_types.values():
         assert (group in queue_type.groups) == group.serves(queue_type), "queue types know their groups"
     _check_candidates(state, group)
-    if has_work(group):
-        assert not group.free | group.prefetching or group.is_awake, (
-            "a ready task waits beside a free slot that could run it"
-        )
+    if has_work(group) and not group.is_awake:
+        task_types = {source.queue_type.task_type for source in group.candidates.eligible()}
+        for position, session in group.members.items():
+            assert not (group.free | group.prefetching) >> position & 1 or all(
+                session.is_full_of(each, state.live_tasks) for each in task_types
+            ), "a ready task waits beside a free slot that could run it"
 
 
 def _check_candidates(state: MachineState, group: ConsumerGroup) -> None:

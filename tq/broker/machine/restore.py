@@ -153,6 +153,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     if len(record) > 24:
         session.parks_on_deploys, exceptions, session.queue_order, session.next_queue = record[24:28]
         session.deploy_exceptions = dict.fromkeys(exceptions)
+    session.type_limits = dict(record[28]) if len(record) > 28 else {}
     for task_id, token, until_ms, keys in record[21] if len(record) > 21 else ():
         abandoned.add(state, session, (task_id, token), until_ms, tuple(map(tuple, keys)))
     for task_id, seq, *fields in record[18] if len(record) > 18 else ():

@@ -17,6 +17,7 @@ from tq.broker.machine.records import ALONE, ISOLATED, PREFETCHED, RESERVED, STA
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import EXPIRY
+from tq.broker.machine.versions import LONE_QUEUE_VERSION
 from tq.model.task import EXPIRED, IN_PROGRESS, lease_ms
 
 ENTRY_LEASES_MAX = 1_000
@@ -96,11 +97,18 @@ def _serve_all(
             turn = _spread(state.index, len(groups))
             groups = groups[turn:] + groups[:turn]
         for group in groups:
-            is_plain = not (flow.ready or flow.caps or group.choosers)
+            is_plain = not (flow.ready or flow.caps or (group.choosers and _has_choice(state, group)))
             overdue_max -= (_serve if is_plain else _serve_keyed)(
                 state, group, leased, overdue_max, running_max, mode
             )
     return overdue_max
+
+
+def _has_choice(state: MachineState, group: ConsumerGroup) -> bool:
+    """Whether several of the group's queues have tasks. Otherwise the faster, plain loop will do."""
+    queues = (source.queue_type.queue for source in group.candidates.sources)
+    first = next(queues, "")
+    return state.version < LONE_QUEUE_VERSION or any(queue != first for queue in queues)
 
 
 def _serve(
@@ -123,6 +131,9 @@ def _serve(
             group.wake()
             break
         queue_type = source.queue_type
+        session = group.next_of(positions, position)
+        if session.type_limits and session.is_full_of(queue_type.task_type, state.live_tasks):
+            return overdue + _serve_keyed(state, group, leased, overdue_max - overdue, running_max, mode)
         task = queue_type.pop()
         if task.extras is not None and _is_overdue(state, task):
             queue_type.requeue(task, task.policy.priority)
@@ -139,7 +150,6 @@ def _serve(
             queue_type.requeue(task, task.policy.priority)
             group.wake()
             break
-        session = group.next_of(positions, position)
         position = session.position
         is_diverted = task.extras is not None and parking.needs_other_session(state, task, session)
         if not (is_diverted or (is_isolated and session.has_free_slot())):
@@ -175,14 +185,14 @@ def _serve_keyed(
     flow, overdue = state.flow, 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
     selector = Selector(state, group)
-    while positions := group.prefetching if mode else group.free:
+    while positions := (group.prefetching if mode else group.free) & ~selector.full:
         if state.totals[IN_PROGRESS] >= running_max:
             group.wake()
             break
         session = group.next_of(positions, position)
         source = selector.choose(session)
         if source is None:
-            break
+            continue
         task = chosen = source.peek()
         if flow.reservations and mode == STARTED and task.extras is not None:
             task, session = find_reserver(state, task, task.extras) or (task, session)
@@ -310,6 +320,8 @@ def _lease(
         session.credit -= 1
         state.changed_sessions[session.session_id] = session
     session.held[task.task_id] = state.index
+    if session.held_types is not None:
+        session.held_types[task.policy.queue_type.task_type] += 1
     if (extras := task.extras) is not None:
         if extras.expires_at_ms:
             state.timers.cancel(extras.expires_at_ms, EXPIRY, task)

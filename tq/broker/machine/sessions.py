@@ -5,14 +5,16 @@ rows and the log index, so a restarted node, which loads sessions in a different
 as its peers.
 """
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import TypeAlias
 
 from tq.broker.machine.candidates import Candidates
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import ISOLATED, Lease
+from tq.broker.machine.records import ISOLATED, Lease, LiveTask
+from tq.model.limits import CAPACITY_MAX
 from tq.model.task import OTHER_TYPES, Attempt
 
 NO_SESSION = "this session is closed; register again"
@@ -141,6 +143,7 @@ class Session:
     is_exiting: its worker has said that it drains; see `drain_kills`.
     parking_types, dead_letter_types, parks_on_deploys, deploy_exceptions: see `OpenSession`.
     queue_order: a `QueueOrder`. next_queue: the position in `queues` of the one whose turn is next.
+    type_limits: see `SetCapacity`. held_types: its leases by task type, or None until they are counted again.
     """
 
     __slots__ = (
@@ -155,6 +158,7 @@ class Session:
         "deploy_exceptions",
         "group",
         "held",
+        "held_types",
         "host",
         "is_draining",
         "is_exiting",
@@ -173,6 +177,7 @@ class Session:
         "runs_batches",
         "session_id",
         "task_types",
+        "type_limits",
         "version",
         "worker_id",
         "revoked",
@@ -207,6 +212,8 @@ class Session:
         self.parks_on_deploys = False
         self.deploy_exceptions: dict[str, None] = {}
         self.queue_order = self.next_queue = 0
+        self.type_limits: dict[str, int] = {}
+        self.held_types: Counter[str] | None = None
 
     @property
     def chooses_queue(self) -> bool:
@@ -230,6 +237,18 @@ class Session:
 
     def parks_on_deploy(self, task_type: str) -> bool:
         return self.parks_on_deploys != (task_type in self.deploy_exceptions)
+
+    def limit_of(self, task_type: str) -> int:
+        """Return the most leases of this task type that the session is given."""
+        return self.type_limits.get(task_type) or self.type_limits.get(OTHER_TYPES, CAPACITY_MAX)
+
+    def is_full_of(self, task_type: str, tasks: Mapping[bytes, LiveTask]) -> bool:
+        """Whether the session has reached its limit for this task type. `tasks` has those that it holds."""
+        if (limit := self.limit_of(task_type)) == CAPACITY_MAX or limit > len(self.held):
+            return False
+        if self.held_types is None:
+            self.held_types = Counter([tasks[each].policy.queue_type.task_type for each in self.held])
+        return self.held_types[task_type] >= limit
 
     def has_free_slot(self) -> bool:
         """Whether it is below capacity, ignoring credit."""
@@ -317,6 +336,7 @@ class Session:
             (self.is_exiting or abandoned, (self.is_exiting, abandoned)),
             (self.parking_types, (tuple(self.parking_types), tuple(self.dead_letter_types))),
             (any(choices), choices),
+            (self.type_limits, (sorted(self.type_limits.items()),)),
         ]
         while additions and not additions[-1][0]:
             additions.pop()

@@ -14,6 +14,13 @@ SUPPORTED_VERSION = CLUSTER_VERSION
 
 # ---------------------------------------------------------------- version 9
 
+TYPE_LIMITS_VERSION = 9
+"""`ChangeCapacity.type_limits` was ignored, so one task type could take all of a session's slots."""
+LONE_QUEUE_VERSION = 9
+"""A session's turn among its queues moved even while only one of them had tasks."""
+AWAITED_RETRY_VERSION = 9
+"""`SettleItem.awaits_retry` was ignored."""
+
 
 def require_supported(version: int) -> None:
     """Raise Unsupported if this release cannot read data of the given cluster version."""

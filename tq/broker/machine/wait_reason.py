@@ -193,12 +193,27 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
             f"waiting for a free slot; {reserved} of {_pluralize(workers, 'worker')} that can run it"
             " may start nothing until a task that crashed before has run alone"
         )
+    if limit := _reached_type_limit(state, queue_type):
+        return (
+            f"waiting for a free slot; a worker runs at most {limit} of this type at once: until one has"
+            " ended, for lack of memory, or to leave room for other types; add workers, or set --concurrency"
+        )
     return (
         f"waiting for a free slot; in use: {_pluralize(slots, 'slot')}"
         f" of {_pluralize(workers, 'worker')} that can run it;"
         f" pending: {_pluralize(queue_type.counts[PENDING], 'task')} of this type;"
-        " to run more at once, use tq-worker --concurrency auto or add workers"
+        " to run more at once, add workers or raise their concurrency"
     )
+
+
+def _reached_type_limit(state: MachineState, queue_type: ReadyQueue) -> int:
+    """Return the limit for this task type of a session that has a free slot and has reached it, or 0."""
+    for group in islice(state.groups.values(), GROUPS_COMPARED_MAX):
+        if group.free and group.serves(queue_type):
+            session = group.next_of(group.free, -1)
+            if session.is_full_of(queue_type.task_type, state.live_tasks):
+                return session.limit_of(queue_type.task_type)
+    return 0
 
 
 def _why_no_slots(state: MachineState, queue_type: ReadyQueue) -> str:

@@ -251,7 +251,7 @@ async def test_registration_reports_lost_leases(engine: Engine) -> None:
     peer = FakePeer()
     gone = new_id()
     reply = await engine.call(Register(new_id(), "w", ("default",), ("echo",), 1, ((gone, 7),)), peer)
-    assert reply == Registered(((gone, 7),), 5_000)
+    assert reply == Registered(((gone, 7),), 5_000, limits_types=True)
 
 
 async def test_disconnected_worker_gets_no_leases(engine: Engine) -> None:

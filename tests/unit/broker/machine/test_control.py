@@ -234,7 +234,7 @@ def test_pending_task_says_why_it_is_not_running(scenario: Scenario) -> None:
     scenario.apply(ChangeCapacity(b"w1", 1))
     assert scenario.wait_reason(2) == (
         "waiting for a free slot; in use: 1 slot of 1 worker that can run it; pending: 1 task of this type;"
-        " to run more at once, use tq-worker --concurrency auto or add workers"
+        " to run more at once, add workers or raise their concurrency"
     )
     scenario.apply(SetPause("default", True, "deploy"))
     assert scenario.wait_reason(2) == "queue 'default' is paused: deploy"

@@ -37,6 +37,7 @@ def served(tasks, *commands, version=8):
     [
         (8, OLDEST_FIRST, [31, 32, 33, 11, 12, 21]),
         (8, IN_TURN, [11, 21, 31, 12, 32, 33]),
+        (9, IN_TURN, [11, 21, 31, 12, 32, 33]),
         (8, AS_LISTED, [11, 12, 21, 31, 32, 33]),
         (7, IN_TURN, [31, 32, 33, 11, 12, 21]),
     ],
@@ -85,3 +86,12 @@ def test_a_queue_that_gains_work_during_the_entry_is_found():
     it.submit(spec(2, queue="b"))
 
     assert selector.choose(session).peek() is it.task(2)
+
+
+@pytest.mark.parametrize(("version", "next_queue"), [(8, 1), (9, 0)])
+def test_the_turn_stays_while_only_one_queue_has_tasks(version, next_queue):
+    it = Scenario()
+    it.apply(RaiseVersion(version))
+    it.apply(opening(IN_TURN), SubmitTasks((spec(1, queue="a"),)))
+
+    assert it.machine.state.sessions[b"w1"].next_queue == next_queue

@@ -110,6 +110,9 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
     command = rng.choice(others)
     if state.version > 7 and isinstance(command, OpenSession):
         command = command._replace(parks_on_deploys=rng.random() < 0.5, queue_order=rng.randrange(3))
+    if state.version > 8 and isinstance(command, ChangeCapacity):
+        limits = rng.choice(((), (("*", 1),), (("send", 1),), (("send", 2), ("*", 1))))
+        command = command._replace(capacity=rng.randrange(5), type_limits=limits)
     if state.version > 4 and isinstance(command, OpenSession):
         return command._replace(code=rng.choice(("", "old", "new")), is_draining=rng.random() < 0.3)
     return command

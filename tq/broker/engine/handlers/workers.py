@@ -40,6 +40,7 @@ from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import TYPE_LIMITS_VERSION
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable, TqError
@@ -141,7 +142,9 @@ class WorkerHandlers(Component):
                     batch_size=request.batch_size,
                 )
                 self._publisher.publish_worker_update(request.session_id, REGISTERED)
-                reply = reply._replace(grace_ms=self._grace_ms)
+                reply = reply._replace(
+                    grace_ms=self._grace_ms, limits_types=self._state.version >= TYPE_LIMITS_VERSION
+                )
                 if is_gone:
                     self.disconnected(peer)
             on_reply(reply)
@@ -271,7 +274,7 @@ class WorkerHandlers(Component):
                 self._publisher.publish_worker_update(session_id, CAPACITY if request.capacity else DRAINING)
             on_reply(reply)
 
-        self._proposer.add(ChangeCapacity(session_id, request.capacity, request.is_draining), changed)
+        self._proposer.add(ChangeCapacity(session_id, *request), changed)
 
     def prefetch(self, peer: Peer, request: Prefetch, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)

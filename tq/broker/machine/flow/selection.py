@@ -1,8 +1,8 @@
-"""Chooses a session's next task when keyed queues, caps, queue weights or a queue order are involved."""
+"""Chooses a session's next task when keyed queues, caps, type limits or a choice of queue are involved."""
 
 from heapq import heapify, heappop, heapreplace
 
-from tq.broker.machine.candidates import FAIR, Source
+from tq.broker.machine.candidates import FAIR, Candidates, SomeSources, Source
 from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.old_data import LAZY_ROTATION_VERSION
 from tq.broker.machine.sessions import ConsumerGroup, Session
@@ -21,6 +21,8 @@ class Selector:
     def __init__(self, state: MachineState, group: ConsumerGroup) -> None:
         self._state = state
         self._group = group
+        self.full = 0
+        """A bit mask of the positions of the sessions for which `choose` has found no task."""
         self._rotations: dict[Session, _Rotation] = {}
         self._queues: list[str] = []
         self._has_fair = False
@@ -31,15 +33,31 @@ class Selector:
         """That of the chosen queue among its session's."""
 
     def choose(self, session: Session) -> Source | None:
+        """Pick the session's next task among the types of which it is not full. None also updates `full`."""
+        candidates, tasks = self._group.candidates, self._state.live_tasks
+        source = self._choose_among(candidates, session)
+        if source is None:
+            self.full = -1
+        elif session.type_limits and session.is_full_of(source.queue_type.task_type, tasks):
+            others = [
+                s for s in candidates.eligible() if not session.is_full_of(s.queue_type.task_type, tasks)
+            ]
+            self._top_priority = -1  # `_top_queues` is shared with sessions that have other limits
+            source = self._choose_among(SomeSources(others), session) if others else None
+            self._top_priority = -1
+            self.full |= (source is None) << session.position
+        return source
+
+    def _choose_among(self, candidates: Candidates | SomeSources, session: Session) -> Source | None:
         """Pick a queue, and then a task by priority and turn. Tasks without a fairness key share one turn."""
-        sources = self._group.candidates.best_of_each()
+        sources = candidates.best_of_each()
         if not sources:
             return None
         self._has_fair = sources[-1].category == FAIR
         if session.weights:
-            sources = self._choose_queue(session)
+            sources = self._choose_queue(candidates, session)
         elif session.queue_order:
-            sources = self._next_in_order(session, _priority_of(sources))
+            sources = self._next_in_order(candidates, session, _priority_of(sources))
         if len(sources) == 1:
             return sources[0]
         return min(sources, key=lambda source: _rank(source, session.shared_turn))
@@ -63,26 +81,28 @@ class Selector:
             rotation.store()
         self._rotations.clear()
 
-    def _choose_queue(self, session: Session) -> list[Source]:
+    def _choose_queue(self, candidates: Candidates | SomeSources, session: Session) -> list[Source]:
         """Return the sources of the session's next queue. Some queue must have an eligible task."""
-        best_of_queue = self._group.candidates.best_of_queue
         must_list = not self._queues or self._state.version < LAZY_ROTATION_VERSION
         while True:
             if must_list:
                 self.close()
-                self._queues = list(filter(best_of_queue, session.queues))
+                self._queues = list(filter(self._group.candidates.best_of_queue, session.queues))
             if session not in self._rotations:
                 self._rotations[session] = _Rotation(session, self._queues)
             rotation = self._rotations[session]
             while (queue := rotation.next_queue()) is not None:
-                if sources := best_of_queue(queue):
+                if sources := candidates.best_of_queue(queue):
                     return sources
                 rotation.drop()
             must_list = True  # a task that expired has freed a key for another queue
 
-    def _next_in_order(self, session: Session, priority: int) -> list[Source]:
+    def _next_in_order(
+        self, candidates: Candidates | SomeSources, session: Session, priority: int
+    ) -> list[Source]:
         """Return the sources of the session's next queue among those with a task of the highest priority."""
-        best_of_queue, queues = self._group.candidates.best_of_queue, session.queues
+        queues = session.queues
+        best_of_queue = candidates.best_of_queue
         first = session.next_queue if session.queue_order == QueueOrder.IN_TURN else 0
         must_list = priority != self._top_priority
         while True:

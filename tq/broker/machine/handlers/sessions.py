@@ -35,6 +35,7 @@ from tq.broker.machine.old_data import (
 from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import TYPE_LIMITS_VERSION
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.messages import Done, Drained, Registered
@@ -71,6 +72,7 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     if missed:
         state.undelivered[session.session_id] = missed
     session.credit = session.prefetch = 0
+    session.type_limits = {}
     confirm_started(state, session, command.holds)
     session.update_availability()
     state.changed_sessions[session.session_id] = session
@@ -222,6 +224,7 @@ def change_capacity(state: MachineState, command: ChangeCapacity) -> Done | Leas
         state.parked.review()
     _note_draining(state, session, command.is_draining)
     session.resize(command.capacity)
+    session.type_limits = dict(command.type_limits) if state.version >= TYPE_LIMITS_VERSION else {}
     session.update_availability()
     state.changed_sessions[session.session_id] = session
     return Done()

@@ -15,7 +15,7 @@ from typing import TypeAlias
 from tq.broker.stackduck.backend.context import BackendContext, format_time
 from tq.broker.stackduck.backend.sessions import LeasedJob
 from tq.broker.stackduck.backend.table_fallback import TableFallback
-from tq.broker.stackduck.backend.transitions import Transition, apply_outcome
+from tq.broker.stackduck.backend.transitions import Transition, apply_outcome, delay_of
 from tq.broker.stackduck.model.stored import BadJob, read_job
 from tq.broker.stackduck.stores.availability import RETRY_MS, StoreInterrupted, StoreRefused, StoreUnavailable
 from tq.broker.stackduck.stores.batching import Batcher, first_batch, weight
@@ -80,7 +80,7 @@ class Settler:
             cause=item.cause,
             now_us=now_us,
             error=item.error,
-            delay_ms=item.delay_ms,
+            delay_ms=delay_of(held.job, item),
             lost=held.lost,
         )
 

@@ -12,6 +12,7 @@ from tq.broker.stackduck.model.stored import (
     dead_letter,
     exhausted_reason,
 )
+from tq.messages import SettleItem
 from tq.model.task import CRASH_LIMIT, Cause
 
 KEEP, FORGET, ONCE_MORE = 0, -1, 1
@@ -61,6 +62,11 @@ def apply_outcome(
         later = now_us + delay_ms * 1000 if delay_ms > 0 else job.scheduled_us
         return Transition(_requeued(job, now_us)._replace(scheduled_us=later))
     return _dead_lettered(job, now_us, error, f"fatal: {error}")
+
+
+def delay_of(job: StoredJob, item: SettleItem) -> int:
+    """Return the `delay_ms` of `apply_outcome` for a worker's report."""
+    return max(item.delay_ms, _delay_ms(job, -1)) if item.awaits_retry else item.delay_ms
 
 
 def revived(job: StoredJob, *, now_us: int, max_retries: int) -> StoredJob:

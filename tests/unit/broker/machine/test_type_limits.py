@@ -1,0 +1,83 @@
+"""A session may limit the leases of each task type, and keep its other slots for other types."""
+
+import pytest
+
+from tests.unit.broker.machine.scenario import Scenario, leased, open_command, spec
+from tq.broker.machine.commands import ChangeCapacity, RaiseVersion, SetPause, SetQueueWeights, SubmitTasks
+from tq.broker.machine.wait_reason import wait_reason
+from tq.messages import QueueOrder
+from tq.model.retry import FIXED, RetryPolicy
+from tq.model.task import Cause, FlowSpec
+
+TYPES = ("import", "chat")
+
+
+def opening(name="w1", order=0):
+    return open_command(name, 0, queues=("default", "other"), task_types=TYPES)._replace(queue_order=order)
+
+
+def limited(*commands, version=9, limits=(("*", 2),), **fields):
+    """Return a broker with five imports and then two chats, and the tasks that a worker of six slots got."""
+    it = Scenario()
+    imports = [spec(number, task_type="import", **fields) for number in range(1, 6)]
+    chats = [spec(11, task_type="chat", **fields), spec(12, task_type="chat", queue="other")]
+    it.apply(RaiseVersion(version))
+    it.apply(SubmitTasks((*imports, *chats)), *(commands or [opening()]))
+    return it, leased(it.apply(ChangeCapacity(b"w1", 6, type_limits=limits)))
+
+
+@pytest.mark.parametrize("fields", [{}, {"flow": FlowSpec(fair_key="tenant")}], ids=["plain", "fair"])
+@pytest.mark.parametrize(
+    "commands",
+    [
+        [opening()],
+        [opening(order=int(QueueOrder.IN_TURN))],
+        [opening(), SetQueueWeights(b"w1", (("default", 9),))],
+    ],
+    ids=["oldest first", "in turn", "weights"],
+)
+def test_other_types_pass_a_type_that_has_reached_its_limit(commands, fields):
+    it, started = limited(*commands, **fields)
+    assert sorted(started) == [1, 2, 11, 12]
+
+    it.node = it.node.restart()
+    assert leased(it.settle(11)) == []
+    assert leased(it.settle(1)) == [3]
+
+
+def test_a_listed_type_has_its_own_limit():
+    assert limited(limits=(("*", 1), ("import", 3)))[1] == [1, 2, 3, 11]
+
+
+def test_a_paused_queue_is_not_served_in_place_of_a_full_type():
+    assert limited(opening(), SetPause("other", True, ""))[1] == [1, 2, 11]
+
+
+def test_another_worker_gets_what_the_first_may_not():
+    it, _ = limited(opening(), opening("w2"))
+    assert leased(it.apply(ChangeCapacity(b"w2", 6))) == [3, 4, 5]
+
+
+def test_a_cancelled_task_makes_room_for_its_type():
+    it, _ = limited()
+    assert leased(it.cancel(1, force=True)) == [3]
+
+
+def test_the_limits_end_with_the_next_capacity_and_need_their_version():
+    it, _ = limited()
+    assert "at most 2 of this type" in wait_reason(it.machine.state, it.task(3))
+    assert leased(it.apply(ChangeCapacity(b"w1", 6))) == [3, 4]
+    assert limited(version=8)[1] == [1, 2, 3, 4, 5, 11]
+
+
+@pytest.mark.parametrize(
+    ("version", "retry_ms", "expected_ms"), [(9, 60_000, 60_000), (9, 10, 1_000), (8, 60_000, 1_000)]
+)
+def test_a_released_task_can_wait_as_long_as_its_retry_would(version, retry_ms, expected_ms):
+    it = Scenario()
+    it.apply(RaiseVersion(version))
+    it.apply(SubmitTasks((spec(1, retry=RetryPolicy(FIXED, retry_ms, jitter_permille=0)),)), open_command())
+    it.settle(1, cause=Cause.RELEASED, delay_ms=1_000, awaits_retry=True)
+
+    assert it.task(1).due_ms - it.machine.state.clock_ms == expected_ms
+    assert it.task(1).counters.errors == 0
