@@ -28,4 +28,4 @@ app.task("checkout", { queue: "orders" }, async (order: { lines: Line[]; custome
 const report = app.task("report", () => console.log("the shop is open"));
 app.schedule("morning report", report.s(), { cron: "0 9 * * *", tz: "Europe/London" });
 
-await app.work({ concurrency: 100 }); // until SIGTERM or Ctrl-C
+await app.work(); // until SIGTERM or Ctrl-C

@@ -29,6 +29,7 @@ import { EXIT_MS, exitUnlessEnded, onStopSignal, prepareProcess } from "./host-p
 import type { Settlement } from "./outcomes.js";
 import { Probes } from "./probes.js";
 import type { Program } from "./program.js";
+import { AdaptiveSlots, ProcessResources, REVIEW_MS, SLOTS_MIN } from "./slots.js";
 
 /** Of handlers that have outlived their grace period. The broker tracks as many for a session. */
 const OVERDUE_MAX = 1_000;
@@ -39,6 +40,8 @@ const UNWIND_MS = 1_000;
 const REDECLARE_MS = 30_000;
 const PROGRESS_MS = 200;
 const RESEND_MS = 100;
+/** `Register.queue_order` */
+const QUEUES_IN_TURN = 1;
 const SETTLE_BYTES_MAX = 4 * 1024 * 1024;
 
 export class Worker implements AttemptOwner {
@@ -48,7 +51,9 @@ export class Worker implements AttemptOwner {
   readonly startedMs = Date.now();
   readonly #probes: Probes | undefined;
   readonly #identity: Omit<Rows["Register"], "capacity">;
+  /** Infinite if the slots adapt, because the broker may fill a slot that has just been given up. */
   readonly #concurrency: number;
+  readonly #slots: AdaptiveSlots | undefined;
   readonly #shutdownMs: number;
   readonly #signal: AbortSignal | undefined;
   readonly #ownsProcess: boolean;
@@ -95,7 +100,11 @@ export class Worker implements AttemptOwner {
       throw new BadRequest(
         `release is ${show(release)}; it must have at most ${constants.RELEASE_CHARS_MAX} printable characters`,
       );
-    this.#concurrency = checkInteger(options.concurrency ?? 4, "concurrency", 1, constants.CAPACITY_MAX);
+    if (options.concurrency === undefined)
+      this.#slots = new AdaptiveSlots(new ProcessResources(), () => this.#offerCapacity(true));
+    this.#concurrency = this.#slots
+      ? Infinity
+      : checkInteger(options.concurrency, "concurrency", 1, constants.CAPACITY_MAX);
     this.#shutdownMs = durationMs(options.gracefulShutdownTimeout ?? 60, "gracefulShutdownTimeout");
     this.#signal = options.signal;
     this.#ownsProcess = options.signals ?? true;
@@ -108,6 +117,7 @@ export class Worker implements AttemptOwner {
       workerId: options.workerId ?? `${hostname()}-${process.pid}`,
       queues: [options.queues ?? [...program.queues]].flat(),
       taskTypes: [...program.definitions.keys()],
+      queueOrder: QUEUES_IN_TURN,
       host: hostname(),
       pid: process.pid,
       version: constants.VERSION,
@@ -134,6 +144,7 @@ export class Worker implements AttemptOwner {
     const releaseSignals = this.#ownsProcess ? onStopSignal((name) => this.#onSignal(name)) : undefined;
     const stopListening = this.#signal && onAbort(this.#signal, () => this.drain("its signal was aborted"));
     const progressTimer = setInterval(() => this.#reporting.size && this.#beat(), PROGRESS_MS);
+    const reviewTimer = setInterval(() => this.#reviewSlots(), REVIEW_MS);
     try {
       if (this.#probes) await this.#serve(this.#probes);
       await Promise.race([this.#done.promise, this.#stayConnected()]);
@@ -145,6 +156,7 @@ export class Worker implements AttemptOwner {
       this.#probes?.close();
       stopListening?.();
       clearInterval(progressTimer);
+      clearInterval(reviewTimer);
       clearInterval(this.#heartbeat);
       this.#closing.abort();
       this.#stopDrainTimer?.();
@@ -214,8 +226,9 @@ export class Worker implements AttemptOwner {
       delivery.token,
     ]);
     const definitions = [...this.program.definitions];
-    this.#offered = this.#capacity();
-    const { lost } = await connection.request("Register", {
+    // A registration has no limits for types, so the rest of the capacity follows with them.
+    this.#offered = Math.min(this.#capacity(), this.#slots ? SLOTS_MIN : Infinity);
+    const { lost, limitsTypes } = await connection.request("Register", {
       ...this.#identity,
       capacity: this.#offered,
       holds,
@@ -227,6 +240,7 @@ export class Worker implements AttemptOwner {
       deployExceptions: definitions.filter(([, each]) => !each.parksOnDeploys).map(([name]) => name),
       taskOptions: definitions.flatMap(([, { options }]) => options ?? []),
     });
+    if (this.#slots) this.#slots.limitsTypes = limitsTypes;
     if (lost.length) {
       const text = `${lost.length} tasks were cancelled or given to other workers meanwhile, so their results are discarded`;
       this.program.log(
@@ -239,7 +253,7 @@ export class Worker implements AttemptOwner {
     clearInterval(this.#heartbeat);
     this.#heartbeat = setInterval(() => this.#beat(), heartbeatMs).unref();
     const { queues, workerId } = this.#identity;
-    const fields = { worker_id: workerId, queues, concurrency: this.#concurrency };
+    const fields = { worker_id: workerId, queues, concurrency: this.#slots ? "auto" : this.#concurrency };
     this.program.log(
       "info",
       this.client.hasConnected ? "reconnected" : "ready",
@@ -306,11 +320,12 @@ export class Worker implements AttemptOwner {
 
   #start(attempt: Attempt): void {
     this.#running.add(attempt);
+    this.#slots?.begin(attempt.delivery);
     void attempt.run().then(() => {
       this.#running.delete(attempt);
       this.#overdue.delete(attempt);
       if (this.#abandoned.delete(attempt)) this.settle(attempt, { cause: constants.Cause.LEASE_LOST });
-      if (this.#offered < this.#concurrency) this.#offerCapacity();
+      if (this.#offered < this.#slotCount) this.#offerCapacity();
     });
   }
 
@@ -328,17 +343,30 @@ export class Worker implements AttemptOwner {
     this.drain(this.#failure.message);
   }
 
+  #reviewSlots(): void {
+    this.#slots?.review();
+    if (this.#slots && this.client.isConnected) this.#offerCapacity();
+  }
+
+  get #slotCount(): number {
+    return this.#slots?.capacity ?? this.#concurrency;
+  }
+
   /** The broker does not count a handler that has outlived its lease. */
   #capacity(): number {
     return this.isDraining
       ? 0
-      : this.#concurrency - [...this.#running].filter((each) => each.isStopped).length;
+      : Math.max(0, this.#slotCount - [...this.#running].filter((each) => each.isStopped).length);
   }
 
-  #offerCapacity(beginsDrain = false): void {
+  #offerCapacity(isNews = false): void {
     const capacity = this.#capacity();
-    if ((capacity !== this.#offered || beginsDrain) && !this.#closing.signal.aborted)
-      this.#tell("SetCapacity", { capacity: (this.#offered = capacity), isDraining: this.isDraining });
+    if ((capacity !== this.#offered || isNews) && !this.#closing.signal.aborted)
+      this.#tell("SetCapacity", {
+        capacity: (this.#offered = capacity),
+        isDraining: this.isDraining,
+        typeLimits: this.#slots?.typeLimits ?? [],
+      });
   }
 
   #abort({ items }: Abort): void {
@@ -358,7 +386,7 @@ export class Worker implements AttemptOwner {
     this.#results.set(attempt, {
       taskId: attempt.delivery.taskId,
       token: attempt.delivery.token,
-      ...settlement,
+      ...(this.#slots?.end(attempt.delivery, settlement) ?? settlement),
     });
     if (!this.#isSettling) void this.#sendResults();
   }
