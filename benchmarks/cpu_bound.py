@@ -49,8 +49,8 @@ class Case(NamedTuple):
 
 CASES = (
     Case(
-        Target("2 ms of CPU, both `auto` flags", "of a bare loop", 0.85, 0.85, more_is_better=True),
-        ("benchmarks.cpu_bound:threads", "--concurrency", "auto", "--processes", "auto"),
+        Target("2 ms of CPU, `--processes auto`", "of a bare loop", 0.85, 0.85, more_is_better=True),
+        ("benchmarks.cpu_bound:threads", "--processes", "auto"),
     ),
     Case(
         Target('2 ms of CPU, `kind="process"`', "of a bare loop", 0.8, 0.8, more_is_better=True),

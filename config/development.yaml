@@ -9,6 +9,5 @@ monitoring:
   log_level: debug
   log_format: text
 worker:
-  concurrency: auto
   heartbeat_interval_secs: 5
   graceful_shutdown_timeout_secs: 10

@@ -4,7 +4,6 @@ worker:
   broker_addrs:
     - ${BROKER:-127.0.0.1:6379}
   queues: [default, mail]
-  concurrency: auto
   kind: auto
   heartbeat_interval_secs: 15
   graceful_shutdown_timeout_secs: 60

@@ -1,7 +1,7 @@
 """Submit tasks, wait for results and handle a failure with the blocking client.
 
 tq-broker --host 127.0.0.1 &
-tq-worker --concurrency auto &
+tq-worker &
 python examples/client_basics.py
 """
 

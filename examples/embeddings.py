@@ -2,7 +2,7 @@
 
 pip install onnxruntime "tokenizers>=1" huggingface-hub numpy
 tq-broker --host 127.0.0.1 &
-tq-worker examples.embeddings:app --processes 2 --concurrency auto &
+tq-worker examples.embeddings:app --processes 2 &
 python -m examples.embeddings
 
 The model is sentence-transformers/all-MiniLM-L6-v2 in Xenova's ONNX conversion, both under the Apache

@@ -1,7 +1,7 @@
 """An App with one task for each executor.
 
 tq-broker --host 127.0.0.1 &
-tq-worker examples.worker_app:app --concurrency auto &
+tq-worker examples.worker_app:app &
 python -m examples.worker_app
 """
 

@@ -49,7 +49,7 @@ def measure(deployment: Deployment, sender: list[str], burst: Burst) -> Outcome:
     worker = start_worker(
         deployment.directory,
         deployment.addresses,
-        *("benchmarks.bursts.handlers:app", "--kind", "async"),
+        *("benchmarks.bursts.handlers:app", "--kind", "async", "--concurrency", "4"),
         python_path=ROOT,
         env=env | {"STARTS_FILE": str(starts)},
     )

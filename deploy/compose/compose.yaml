@@ -49,8 +49,7 @@ services:
   worker:
     build: *build
     # Without MODULE:APP it serves the built-in handlers: echo, sleep, compute, fail.
-    # Add --max-concurrency if your tasks use a database or much memory.
-    command: [tq-worker, --init, --broker-addr, "host1:6379,host2:6379,host3:6379", --concurrency, auto]
+    command: [tq-worker, --init, --broker-addr, "host1:6379,host2:6379,host3:6379"]
     restart: unless-stopped
     # Running tasks get 60 s to finish, and are then requeued.
     stop_grace_period: 75s

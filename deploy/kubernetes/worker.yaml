@@ -35,9 +35,6 @@ spec:
             - {name: TQ_API_KEY, valueFrom: {secretKeyRef: {name: tq, key: worker-key}}}
             - {name: TQ_WORKER_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: TQ_QUEUES, value: default}
-            # Set TQ_MAX_CONCURRENCY to each pod's share of the database's connections,
-            # or to its memory divided by one task's peak.
-            - {name: TQ_CONCURRENCY, value: auto}
             - {name: TQ_GRACEFUL_SHUTDOWN_TIMEOUT, value: "60"}
             - {name: TQ_METRICS_HOST, value: 0.0.0.0}
             - {name: TQ_METRICS_PORT, value: "9100"}

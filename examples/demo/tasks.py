@@ -1,4 +1,4 @@
-"""The demo's tasks. Serve them with `tq-worker examples.demo.tasks:app --concurrency auto`."""
+"""The demo's tasks. Serve them with `tq-worker examples.demo.tasks:app`."""
 
 import hashlib
 import os

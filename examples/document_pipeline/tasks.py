@@ -1,4 +1,4 @@
-"""The service's tasks: `tq-worker examples.document_pipeline.tasks:app --concurrency auto`."""
+"""The service's tasks: `tq-worker examples.document_pipeline.tasks:app`."""
 
 import asyncio
 import os

@@ -27,6 +27,22 @@ JOBS = f"""
     def child():
         return exhaust()
 """
+LATE_JOBS = """
+    @app.task
+    def chat():
+        time.sleep(0.02)
+
+    @app.task
+    def resize():
+        time.sleep(0.6)
+        image = b"x" * 30 * 2**20
+        time.sleep(0.1)
+        return len(image)
+"""
+
+
+def joining(group):
+    return "sh", "-c", 'echo $$ >"$0" && exec "$@"', str(group / "cgroup.procs")
 
 
 @pytest.fixture
@@ -55,6 +71,20 @@ def group():
         wait_until(remove)
 
 
+@pytest.mark.parametrize("chats", [0, 1_000], ids=["at the start", "after light tasks have added slots"])
+def test_tasks_that_allocate_late_stay_within_the_limit_by_default(group, project, chats):  # noqa: F811
+    project.write(LATE_JOBS)
+    project.start(prefix=joining(group))
+    for _ in range(chats):
+        project.send("chat")
+    task_ids = [project.send("resize") for _ in range(40)]
+
+    project.client.wait_for_tasks(task_ids, 120)
+    assert {attempt.cause for each in task_ids for attempt in project.client.get_task(each).attempts} == {
+        Cause.DONE
+    }
+
+
 @pytest.mark.parametrize(
     ("name", "flags"),
     [("child", ()), ("thread", ()), ("thread", ("--max-tasks", "100"))],
@@ -62,9 +92,8 @@ def group():
 )
 def test_an_attempt_says_that_it_ran_out_of_memory(group, project, name, flags):  # noqa: F811
     project.write(JOBS)
-    joining = ("sh", "-c", 'echo $$ >"$0" && exec "$@"', str(group / "cgroup.procs"))
     worker = (program("tq-worker"), "jobs:app", "--broker-addr", project.address, "--queues", project.queue)
-    command = (*joining, *worker, "--concurrency", "1", *flags)
+    command = (*joining(group), *worker, "--concurrency", "1", *flags)
     with Process(command, log_path=project.directory / "worker.log", directory=project.directory):
         task_id = project.send(name)
         wait_until(lambda: any(each.ended_ms for each in project.client.get_task(task_id).attempts))

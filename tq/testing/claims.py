@@ -19,6 +19,7 @@ from tq.messages import (
     Ping,
     Prefetch,
     Push,
+    QueueOrder,
     Queues,
     Recall,
     Register,
@@ -49,6 +50,7 @@ class Claimer:
     def __init__(self, compensated_failures: CompensatedFailures) -> None:
         self._compensated_failures = compensated_failures
         self._received: list[Delivery] = []
+        self._last_queue = ""
         self._recalled: set[LeaseKey] = set()
         self._announced: tuple[str, frozenset[str]] | None = None
         """The code and the task types of the last claim. Other ones can make tasks due by registering."""
@@ -69,6 +71,9 @@ class Claimer:
         if not due_queues and announced == self._announced:
             return []
         queues = tuple(dict.fromkeys((*served.queues, *due_queues)))[:NAMES_MAX]
+        # Each claim has a session of its own, so the broker cannot know whose turn it is.
+        turn = queues.index(self._last_queue) + 1 if self._last_queue in queues else 0
+        queues = queues[turn:] + queues[:turn]
         sessions = [(task_types, each.batch) for each, task_types in served.batch_types.items()]
         if served.ordinary_types:
             # A fallback's session would also receive the items of batches.
@@ -90,11 +95,13 @@ class Claimer:
                     parking_types=served.parking_types if batch is None else (),
                     parks_on_deploys=parks_on_deploys,
                     deploy_exceptions=deploy_exceptions,
+                    queue_order=int(QueueOrder.IN_TURN),
                     task_options=task_options(served, task_types),
                     loads_results=True,
                 )
             )
             if deliveries := await (self._claim(1) if batch is None else self._claim_batch(batch)):
+                self._last_queue = deliveries[-1].queue
                 return deliveries
             await self.deregister()
         return []

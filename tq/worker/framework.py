@@ -66,7 +66,7 @@ class WorkerPlan(NamedTuple):
     max_tasks_per_child: int | None = None
     max_bytes_per_child: int | None = None
     logs_completions: bool = True
-    queue_order: QueueOrder = QueueOrder.OLDEST_FIRST
+    queue_order: QueueOrder = QueueOrder.IN_TURN
 
 
 class HeldTask(NamedTuple):

@@ -75,7 +75,7 @@ class Session:
         worker_id: str,
         listener: SessionListener,
         *,
-        queue_order: QueueOrder = QueueOrder.OLDEST_FIRST,
+        queue_order: QueueOrder = QueueOrder.IN_TURN,
     ) -> None:
         host, self._pid = socket.gethostname(), os.getpid()
         identity = WorkerIdentity(

@@ -92,7 +92,7 @@ class Deployment:
 
     def add_workers(self, number: int) -> None:
         """Return once they are ready."""
-        arguments = (self._app, "--concurrency=auto", f"--heartbeat-interval={HEARTBEAT_SECONDS}")
+        arguments = (self._app, f"--heartbeat-interval={HEARTBEAT_SECONDS}")
         env = {**self._env, "TQ_API_KEY": self._access.worker_key, "TQ_RELEASE": self._app.partition(":")[0]}
         for _ in range(number):
             self.workers_started += 1

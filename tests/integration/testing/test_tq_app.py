@@ -72,7 +72,8 @@ def test_tasks_run_only_in_drain(tq_app: AppUnderTest) -> None:
 def test_drain_runs_subtasks_of_any_app(tq_app: AppUnderTest) -> None:
     shout.send("bob")
     relay.send("eve")
-    assert [sent.task_type for sent in tq_app.drain()] == [shout.name, relay.name, greet.name, greet.name]
+    # The queues take turns.
+    assert [sent.task_type for sent in tq_app.drain()] == [shout.name, greet.name, relay.name, greet.name]
     assert tq_app.assert_done(greet, "bob", polite=True).result == "Dear bob"
     assert tq_app.assert_done(greet, "eve").kwargs == {}
 

@@ -23,11 +23,14 @@ async def test_only_automatic_growth_forgives_an_error_and_only_if_a_retry_is_al
 
     @app.handler("fail")
     def fail(payload):
+        if payload == b"first":
+            return
         started.append(payload)
         may_end.wait(DEADLINE_S)
         raise Fatal("never") if payload else ValueError("no connection")
 
     async with running_worker(app, WorkerOptions(concurrency=concurrency)) as it:
+        await it.broker.settlement(it.broker.submit("fail", b"first"))  # until then, the type has four slots
         fatal = it.broker.submit("fail", b"fatal")
         keys = [it.broker.submit("fail", max_retries=1) for _ in range(2 * SLOTS_MIN)]
         without_retries = it.broker.submit("fail", max_retries=0)
@@ -36,6 +39,7 @@ async def test_only_automatic_growth_forgives_an_error_and_only_if_a_retry_is_al
 
         items = [await it.broker.settlement(key) for key in keys]
         assert {item.cause for item in items} == {expected}
+        assert {item.awaits_retry for item in items} == {expected == Cause.RELEASED}
         assert all("ValueError: no connection" in item.error for item in items)
         assert (await it.broker.settlement(fatal)).cause == Cause.FATAL
         assert (await it.broker.settlement(without_retries)).cause == Cause.ERROR

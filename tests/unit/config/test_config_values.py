@@ -31,7 +31,7 @@ auth:        {{enabled: false, api_keys: [{{name: ci, key_hash: "{HASH}",
               permissions: [submit_tasks, read_tasks],
               rate_limit_per_second: 100}}]}}
 monitoring:  {{prometheus_port: null, log_level: info, log_format: json}}
-worker:      {{concurrency: 4, heartbeat_interval_secs: 15, graceful_shutdown_timeout_secs: 60}}
+worker:      {{concurrency: auto, heartbeat_interval_secs: 15, graceful_shutdown_timeout_secs: 60}}
 backend:     {{kind: native}}
 """
 
@@ -50,7 +50,7 @@ def test_the_contracts_file_loads_for_broker_and_worker(tmp_path: Path) -> None:
     assert broker.raft.peers == (Peer("node2", "host2:7379"), Peer("node3", "host3:7379"))
     assert broker.auth.api_keys[0].permissions == ("submit_tasks", "read_tasks")
     assert broker.auth.api_keys[0].rate_limit_per_second == 100
-    assert worker.worker.concurrency == 4
+    assert worker.worker.concurrency == "auto"
 
 
 def test_the_contracts_values_are_the_defaults(tmp_path: Path) -> None:

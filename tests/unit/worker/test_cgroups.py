@@ -96,3 +96,12 @@ def test_growth_needs_room_for_twice_the_tasks_memory(tmp_path, monkeypatch, tas
     measured = Resources(group_of(tmp_path, V2))
     group_of(tmp_path, {"sys/fs/cgroup/pod/memory.current": (400 + tasks_mib) * MIB})
     assert (measured.has_room_to_grow(), measured.is_memory_short()) == (has_room, is_short)
+
+
+def test_growth_needs_room_for_twice_a_peak_that_has_passed(tmp_path, monkeypatch):
+    monkeypatch.setattr(resources, "CPU_WINDOW_S_MIN", float("inf"))
+    measured = Resources(group_of(tmp_path, V2))
+    for tasks_mib in (450, 0):
+        group_of(tmp_path, {"sys/fs/cgroup/pod/memory.current": (400 + tasks_mib) * MIB})
+        measured.measure_memory()
+    assert not measured.has_room_to_grow()

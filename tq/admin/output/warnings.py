@@ -40,9 +40,8 @@ def warnings_of(stats: Stats) -> Iterator[str]:
 def slots_advice(count: int) -> str:
     """count: the workers that need more slots."""
     workers, them = ("1 worker has", "it") if count == 1 else (f"{number(count)} workers have", "them")
-    remedy = f"start {them} with --concurrency auto, or a higher number"
-    cap = "set --max-concurrency to what your database and memory allow"
-    return f"{workers} full slots and an idle CPU while tasks wait; {remedy}; {cap}"
+    remedy = f"start {them} with a higher --concurrency, or none"
+    return f"{workers} full slots and an idle CPU while tasks wait; {remedy}"
 
 
 def _capped(lines: list[str], what: str) -> Iterator[str]:

@@ -107,7 +107,7 @@ ROWS = (
         "the result backend reads them, as under `celery worker`",
     ),
     Row(_HONOURED, "security_*", "`app.setup_security()` reads them"),
-    Row(_WARNING, "worker_concurrency", "pass --concurrency", (0,)),
+    Row(_HONOURED, "worker_concurrency", "unless `--concurrency` is a number"),
     Row(_WARNING, "worker_pool", "pass --kind, or use `celery worker`"),
     Row(_WARNING, "worker_pool_restarts", "the pool_restart command needs `celery worker`"),
     Row(_WARNING, "worker_prefetch_multiplier", "prefetching adapts to the tasks; limit it with --prefetch"),

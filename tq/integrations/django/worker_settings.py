@@ -49,8 +49,8 @@ def _locking_problems(setting: str, options: Mapping[str, Any], tasks_at_once_ma
         )
     if tasks_at_once_max > 1:
         yield (
-            f"{setting} is SQLite, which has one writer and no row locks, but this worker runs up to "
-            f"{tasks_at_once_max} tasks at once, which can fail or overwrite each other's changes; set "
+            f"{setting} is SQLite, which has one writer and no row locks, but this worker runs "
+            "several tasks at once, which can fail or overwrite each other's changes; set "
             "TQ_CONCURRENCY = 1 in the Django settings, and start it "
             "without --processes or a number for --concurrency"
         )

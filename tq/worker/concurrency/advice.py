@@ -1,4 +1,4 @@
-"""Notices when a fixed concurrency holds a worker back: its slots are full and its CPU is idle."""
+"""Notices when a worker is held back by a fixed concurrency, or by having only one process."""
 
 import asyncio
 import time
@@ -15,16 +15,26 @@ log = get_logger("worker")
 WINDOW_S = 2.0
 BUSY_SHARE_MIN = 0.75
 IDLE_CORES_MAX = 0.3
-_AUTO_REMEDY = (
-    "--concurrency auto, or a higher number; set --max-concurrency to what your database and memory allow"
-)
+BUSY_CORES_MIN, BUSY_CORES_MAX = 0.8, 1.3
+"""A process that uses this much CPU is bound by the GIL. Above that, its tasks release the GIL."""
+_AUTO_REMEDY = "a higher --concurrency, or none"
 
 
 class ConcurrencyAdvisor:
-    """Logs once if there is also a backlog. The broker, which sees the queues, gets `needs_slots`."""
+    """Logs each piece of advice once, if there is a backlog. The broker gets `needs_slots`."""
 
-    def __init__(self, scheduler: SlotScheduler, slots: int, on_change: Callable[[], None]) -> None:
-        """on_change: called when `needs_slots` has changed."""
+    def __init__(
+        self,
+        scheduler: SlotScheduler,
+        slots: int | None,
+        on_change: Callable[[], None],
+        *,
+        has_unused_cores: bool,
+    ) -> None:
+        """slots: the fixed concurrency, or None to give no advice on it.
+        on_change: called when `needs_slots` has changed.
+        """
+        self._may_advise_processes = has_unused_cores
         self.needs_slots = False
         self._has_seen_backlog = False
         self._scheduler = scheduler
@@ -43,9 +53,23 @@ class ConcurrencyAdvisor:
             busy_s, cpu_s, began_s = self._scheduler.busy_s(), time.process_time(), time.monotonic()
             await asyncio.sleep(WINDOW_S)
             seconds = time.monotonic() - began_s
-            is_full = self._scheduler.busy_s() - busy_s >= BUSY_SHARE_MIN * self._slots * seconds
-            is_idle = time.process_time() - cpu_s < IDLE_CORES_MAX * seconds
-            needs_slots = is_full and is_idle and not await asyncio.to_thread(has_busy_children)
+            cores = (time.process_time() - cpu_s) / seconds
+            busy_slots = (self._scheduler.busy_s() - busy_s) / seconds
+            is_full = self._slots is not None and busy_slots >= BUSY_SHARE_MIN * self._slots
+            needs_slots = (
+                is_full and cores < IDLE_CORES_MAX and not await asyncio.to_thread(has_busy_children)
+            )
+            if (
+                self._may_advise_processes
+                and self._has_seen_backlog
+                and BUSY_CORES_MIN <= cores <= BUSY_CORES_MAX
+            ):
+                self._may_advise_processes = False
+                log.warning(
+                    "one_core_full",
+                    "tasks are waiting while this worker uses a whole core, which is all that one Python"
+                    " process can; if they share no state in memory, start it with --processes auto",
+                )
             if needs_slots and self._has_seen_backlog and not self._has_logged:
                 self._has_logged = True
                 self._log(uses_processes=bool(pools["process"].running))

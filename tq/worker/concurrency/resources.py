@@ -6,7 +6,9 @@ from typing import NamedTuple
 
 import psutil
 
+from tq import host
 from tq.worker.cgroups import ControlGroup, Memory
+from tq.worker.concurrency.type_limits import MemoryUse
 from tq.worker.lease_keeper import KEEPER_MODULE
 
 OWN_CORES_MAX = 0.7
@@ -18,6 +20,8 @@ CPU_WINDOW_S_MIN, CPU_WINDOW_S_MAX = 0.04, 1.0
 MEMORY_INTERVAL_S = 0.1
 RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 1024**3
 """Growth leaves this much memory free, and below half of it the slots shrink."""
+PEAK_S = 300.0
+"""How long growth leaves room for a peak of the tasks' memory."""
 BUSY_CHILDREN_S = 1.0
 """How long that finding is reused. Listing children reads the state of every process."""
 
@@ -39,8 +43,14 @@ class Resources:
         self._cpu_times = self._read_cpu_times()
         self._own_cores = 0.0
         self._is_saturated = False
-        self._memory = self._idle_memory = self._read_memory()
-        self._memory_read_s = self._cpu_times.wall
+        self._process = psutil.Process()
+        self._own_peak_bytes = host.peak_rss_bytes()
+        self._memory = self._read_memory()
+        self._memory_read_s = self._peak_s = self._cpu_times.wall
+        self.idle_spare_bytes = _spare_bytes(self._memory)
+        """The memory that all tasks together may use."""
+        self._peak_bytes = 0
+        """The most that they have recently used."""
         self._children_busy_until_s = 0.0
 
     def sample(self, *, is_idle: bool) -> None:
@@ -48,18 +58,32 @@ class Resources:
         if time.monotonic() - self._cpu_times.wall >= CPU_WINDOW_S_MAX:
             self._measure_cpu()
             if is_idle:
-                self._idle_memory = self._current_memory()
+                self.idle_spare_bytes = _spare_bytes(self._current_memory())
+
+    def measure_memory(self) -> MemoryUse:
+        """Read the memory in use, and remember the tasks' peak."""
+        now_s = self._memory_read_s = time.monotonic()
+        self._memory = self._read_memory()
+        own_bytes, peak_bytes = self._process.memory_info().rss, host.peak_rss_bytes()
+        # The kernel's high-water mark reveals a peak between two measurements, if it is the highest yet.
+        missed_bytes = max(0, peak_bytes - own_bytes) if peak_bytes > self._own_peak_bytes else 0
+        self._own_peak_bytes = peak_bytes
+        spare_bytes = _spare_bytes(self._memory)
+        used_bytes = max(0, self.idle_spare_bytes - spare_bytes) + missed_bytes
+        if used_bytes >= self._peak_bytes or now_s - self._peak_s >= PEAK_S:
+            self._peak_bytes, self._peak_s = used_bytes, now_s
+        return MemoryUse(own_bytes, own_bytes + missed_bytes, spare_bytes)
 
     def start_measuring(self) -> None:
         """Leave the idle time before this moment out of the next measurement."""
         self._cpu_times = self._read_cpu_times()
 
     def has_room_to_grow(self) -> bool:
-        """Whether there is CPU time and memory for twice the tasks."""
-        return self._has_spare_cpu() and all(
-            now.available_bytes - max(0, idle.available_bytes - now.available_bytes) >= _reserve_bytes(now)
-            for now, idle in zip(self._current_memory(), self._idle_memory, strict=False)
-        )
+        """Whether there is CPU time and memory for twice the tasks, at the peak that they have reached."""
+        if not self._has_spare_cpu():
+            return False
+        used_bytes = self.idle_spare_bytes - _spare_bytes(self._current_memory())
+        return 2 * max(used_bytes, self._peak_bytes) <= self.idle_spare_bytes
 
     def is_memory_short(self) -> bool:
         return any(2 * each.available_bytes < _reserve_bytes(each) for each in self._current_memory())
@@ -111,6 +135,10 @@ def has_busy_children() -> bool:
             if child.status() == psutil.STATUS_RUNNING and KEEPER_MODULE not in child.cmdline():
                 return True
     return False
+
+
+def _spare_bytes(limits: list[Memory]) -> int:
+    return int(min(each.available_bytes - _reserve_bytes(each) for each in limits))
 
 
 def _reserve_bytes(memory: Memory) -> float:

@@ -2,45 +2,67 @@
 
 The broker leases tasks in its own order, whatever their executor. So the capacity is the sum of the limits of
 the executors in use, and a task above its executor's limit waits in the worker. If that takes long, the
-worker takes nothing more until that executor has room.
+worker takes nothing more until that executor has room. `type_limits` divides the capacity among task types.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
+from tq import host
 from tq.clock import Clock
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RunningAttempt
+from tq.worker.concurrency.connections import ConnectionWatch
 from tq.worker.concurrency.resources import Resources
+from tq.worker.concurrency.type_limits import ExecutorSlots, Run, TypeLimits
 from tq.worker.executors.base import Executor
+from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.slots.consumer import Consumer
 from tq.worker.slots.controller import LONG_RUN_S, SlotController
-from tq.worker.worker_options import SLOTS_MIN
+from tq.worker.worker_options import SLOTS_MIN, WorkerOptions
 
 log = get_logger("worker")
 
-CEILINGS = {"thread": 32, "async": 500}
+CEILINGS = {"thread": 48, "async": 500}
 """Nothing reveals a connection limit before it is hit, and each thread may hold a connection."""
 POLL_S, IDLE_POLL_S = 0.02, 0.1
+WAKE_S = 0.005
+"""Measuring begins this long after an idle worker gets a task, so that it does not delay a short one."""
+REVIEW_MS = 100
+"""The interval at which memory and the running task types are looked at."""
 IN_USE_MS = 1_000
 """An executor counts towards the capacity for this long after it last had a task."""
 OVERFLOW_MS = 250
 """A shorter wait for a slot does not lower the capacity."""
 KNOWN_TYPE_ATTEMPTS_MIN = 16
+KEPT_BUFFER_BYTES_MAX = 1024**2
 _NOUNS = {"thread": "threads", "async": "coroutines"}
+_UNPOOLED = "tasks open database connections without a pool; to allow more, set --max-concurrency"
 
 
 class _ExecutorEnvironment:
     """Implements `controller.Environment` for one executor."""
 
-    def __init__(self, executor: str, consumer: Consumer, clock: Clock, resources: Resources) -> None:
+    def __init__(
+        self, executor: str, consumer: Consumer, clock: Clock, resources: Resources, types: TypeLimits
+    ) -> None:
         self._executor = executor
         self._clock = clock
         self._consumer = consumer
-        self.has_room_to_grow = resources.has_room_to_grow
+        self._resources = resources
+        self._types = types
         self.is_memory_short = resources.is_memory_short
+
+    def has_room_to_grow(self) -> bool:
+        """Growth also waits for the first end of each type that the broker does not limit."""
+        limits_types = self._consumer.session.connection.limits_types
+        return self._resources.has_room_to_grow() and all(
+            self._types.has_ended(each.delivery.task_type)
+            for each in self._running()
+            if not limits_types or each.definition.batch is not None
+        )
 
     def expects_long_runs(self) -> bool:
         counts = Counter(attempt.definition.name for attempt in self._running())
@@ -62,6 +84,11 @@ class _ExecutorEnvironment:
         return is_known and self._consumer.reporter.last_run_ms[name] < LONG_RUN_S * 1000
 
 
+def _run_of(attempt: RunningAttempt, now_ms: int) -> Run:
+    is_warm = (warmth := attempt.context.warmth) is not None and warmth.is_waiting
+    return Run(attempt.delivery.task_type, attempt.definition.lane, now_ms - attempt.started_ms, is_warm)
+
+
 class SlotTuner:
     """Runs on the main loop."""
 
@@ -70,20 +97,25 @@ class SlotTuner:
         consumer: Consumer,
         executors: Mapping[str, Executor],
         clock: Clock,
-        set_capacity: Callable[[int], None],
+        options: WorkerOptions,
         *,
         slots_max: int,
-        children: int,
+        has_several_types: bool,
         resources: Resources,
     ) -> None:
         """executors: those that the App's tasks use.
         slots_max: the limit for all of them together.
-        children: the size of the process pool, which does not change.
         """
         self._consumer = consumer
         self._threads = executors.get("thread")
         self._clock = clock
-        self._set_capacity = set_capacity
+        self._children = executors.get("process")
+        self._options = options
+        self._connection = consumer.session.connection
+        self._database = None if options.max_concurrency else ConnectionWatch()
+        self._types = TypeLimits(
+            consumer.scheduler.last_run_ms, resources.measure_memory(), has_several_types=has_several_types
+        )
         self._slots_max = slots_max
         self._resources = resources
         self._pools = pools = {executor: consumer.scheduler.pools[executor] for executor in executors}
@@ -91,15 +123,16 @@ class SlotTuner:
         self._controllers = {
             executor: SlotController(
                 min(ceiling, slots_max),
-                _ExecutorEnvironment(executor, consumer, clock, resources),
+                _ExecutorEnvironment(executor, consumer, clock, resources, self._types),
                 pools[executor].usage(now_ms),
             )
             for executor, ceiling in CEILINGS.items()
             if executor in pools
         }
         for executor in pools:
-            controller = self._controllers.get(executor)
-            consumer.scheduler.resize(executor, children if controller is None else controller.slots)
+            consumer.scheduler.resize(executor, self._slots_of(executor).slots)
+        self._reviewed_ms = now_ms
+        self._returns_buffers = False
         self._last_use = dict.fromkeys(pools, (0, now_ms - IN_USE_MS))
         """executor -> (attempts ended, when it last had any)"""
         self._reported: dict[str, tuple[int, str]] = {}
@@ -121,8 +154,8 @@ class SlotTuner:
     def on_deliver(self) -> None:
         if self._is_idle and self._timer is not None:
             self._timer.cancel()
-            self._resources.start_measuring()
-            self._poll()
+            self._is_idle = False
+            self._timer = asyncio.get_running_loop().call_later(WAKE_S, self._wake)
 
     def is_growth_suspect(self, attempt: RunningAttempt) -> bool:
         """Call for a failed attempt that still has its slot."""
@@ -135,6 +168,10 @@ class SlotTuner:
         if self._timer is not None:
             self._update()
 
+    def _wake(self) -> None:
+        self._resources.start_measuring()
+        self._poll()
+
     def _poll(self) -> None:
         self._consumer.mailbox.collect()  # the samples must count every attempt that has ended
         self._update()
@@ -145,17 +182,83 @@ class SlotTuner:
 
     def _update(self) -> None:
         now_ms = self._clock.monotonic_ms()
+        is_reviewed = self._review_types(now_ms)
         for executor, controller in self._controllers.items():
-            pool = self._pools[executor]
+            pool, before = self._pools[executor], controller.slots
+            if self._database is not None and (cap := self._database.caps.get(executor)):
+                self._apply_cap(executor, controller, cap)
             controller.update(pool.usage(now_ms), pool.running)
-            if controller.slots != pool.limit:
-                self._consumer.scheduler.resize(executor, controller.slots)
+            if controller.slots != before:
                 self._report(executor, controller)
+        if is_reviewed and self._connection.limits_types:
+            self._return_surplus()
+        is_resized = [self._resize(executor) for executor in self._pools]
         if isinstance(self._threads, ThreadExecutor):
             self._threads.trim(self._pools["thread"].limit)
-        if (capacity := self._find_capacity(now_ms)) != self.capacity:
+        capacity = self._find_capacity(now_ms)
+        if capacity != self.capacity or is_reviewed or any(is_resized):
+            self._offer(capacity)
+
+    def _review_types(self, now_ms: int) -> bool:
+        """Return whether a review was due."""
+        is_due = now_ms - self._reviewed_ms >= REVIEW_MS and not self._is_idle
+        if not (is_due or self._types.has_news):
+            return False
+        self._reviewed_ms = now_ms
+        runs = [_run_of(each, now_ms) for each in self._consumer.attempts() if not each.is_waiting]
+        self._types.review(runs, self._resources.measure_memory(), now_ms)
+        return True
+
+    def _return_surplus(self) -> None:
+        """Long tasks that already wait here would take the slot that is left for other types."""
+        surplus = [
+            attempt.key
+            for executor, pool in self._pools.items()
+            if pool.waiting and self._types.leaves_room(executor, self._slots_of(executor).slots)
+            for attempt in pool.waiting
+            if self._types.is_long(executor, attempt.delivery.task_type)
+        ]
+        if surplus:
+            self._offer(self.capacity)  # first the limits, or the same tasks would come back
+            self._consumer.on_recall(surplus)
+
+    def _apply_cap(self, executor: str, controller: SlotController, cap: int) -> None:
+        if cap < controller.ceiling:
+            controller.lower_ceiling(cap)
+            text = f"running up to {cap} {_NOUNS[executor]}: {_UNPOOLED}"
+            log.info("slots_limited", text, executor=executor, slots=cap)
+
+    def _slots_of(self, executor: str) -> ExecutorSlots:
+        """The slot beside long tasks may exceed a default ceiling, but no cap."""
+        controller, children = self._controllers.get(executor), self._options.children
+        slots, ceiling = (controller.slots, controller.ceiling) if controller else (children, children)
+        is_capped = self._database is not None and executor in self._database.caps
+        return ExecutorSlots(slots, min(ceiling + (not is_capped), self._slots_max))
+
+    def _resize(self, executor: str) -> bool:
+        """Give the executor its slots, and one more beside long tasks. Return whether that is a change."""
+        slots, ceiling = self._slots_of(executor)
+        if slots < ceiling and self._connection.limits_types and self._types.leaves_room(executor, slots):
+            slots += not self._resources.is_memory_short()
+        if slots == self._pools[executor].limit:
+            return False
+        if executor == "process" and isinstance(self._children, ProcessExecutor):
+            self._children.grow_to(slots)
+        self._consumer.scheduler.resize(executor, slots)
+        return True
+
+    def _offer(self, capacity: int) -> None:
+        executors = {executor: self._slots_of(executor) for executor in self._pools}
+        spare_bytes = self._resources.idle_spare_bytes // self._options.processes
+        limits = tuple(sorted(self._types.find(executors, capacity, spare_bytes).items()))
+        if self._types.is_memory_bound and not self._returns_buffers:
+            # Otherwise each thread that has run such a task would keep its buffer, however few run at once.
+            self._returns_buffers = True
+            host.limit_heap(KEPT_BUFFER_BYTES_MAX, KEPT_BUFFER_BYTES_MAX)
+        if (capacity, limits) != (self.capacity, self._connection.type_limits):
             self.capacity = capacity
-            self._set_capacity(capacity)
+            self._connection.type_limits = limits
+            self._connection.set_capacity(capacity)
 
     def _find_capacity(self, now_ms: int) -> int:
         in_use, overflowing = [], []

@@ -104,6 +104,10 @@ class ProcessExecutor:
                 f"the child process could not load {self._command.app_path}; see its output above"
             )
 
+    def grow_to(self, size: int) -> None:
+        """Allow this many children. They start when tasks need them."""
+        self._size = max(self._size, size)
+
     def start(self, attempt: RunningAttempt) -> None:
         if self._idle:
             self._dispatch(self._idle.pop(), attempt)

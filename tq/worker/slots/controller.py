@@ -146,7 +146,7 @@ class SlotController:
         self.slots = self._floor = min(SLOTS_MIN, ceiling)
         self.cause = ""
         """Why the slots were last reduced, or empty if they were merely unused."""
-        self._ceiling = ceiling
+        self.ceiling = ceiling
         self._environment = environment
         self._slower, self._failing = Barrier(2, 60), Barrier(30, 600)
         self._failures = FailureRate()
@@ -181,6 +181,11 @@ class SlotController:
         `running` includes the attempt.
         """
         return not self._is_outage and (running > self._steady or started_s <= self._above_steady_s)
+
+    def lower_ceiling(self, ceiling: int) -> None:
+        self.ceiling = min(self.ceiling, max(ceiling, self._floor))
+        if self.slots > self.ceiling:
+            self._change(self.ceiling)
 
     def update(self, usage: Usage, running: int) -> None:
         is_idle = not running and usage.ended == self._usage.ended
@@ -255,7 +260,7 @@ class SlotController:
         self._confirm_slots()
         self._slower.clear_up_to(self.slots)
         is_false_alarm = 2 * sample.failed >= self._alarm_share * sample.ended
-        self._failing.clear_up_to(self._ceiling if is_false_alarm else self.slots)
+        self._failing.clear_up_to(self.ceiling if is_false_alarm else self.slots)
         self._ramp_start, self._ramp = self._usage, None
         if is_new or not self._task_s:
             self._task_s = task_s
@@ -279,7 +284,7 @@ class SlotController:
 
     def _next_slots(self) -> int:
         """Return the number of slots to try, or 0. A step towards failures is small: it costs retries."""
-        now_s, slots = self._usage.seconds, min(2 * self.slots, self._ceiling)
+        now_s, slots = self._usage.seconds, min(2 * self.slots, self.ceiling)
         if self._failing.is_reached(slots):
             if now_s < self._failing.until_s:
                 return 0
@@ -304,7 +309,7 @@ class SlotController:
         if usage.ended - start.ended > max(SLOTS_MIN, self.slots // 4):
             self._ramp_start = None if self._ramp else usage
             return False
-        slots = min(2 * self.slots, self._ceiling, RAMP_SLOTS_MAX)
+        slots = min(2 * self.slots, self.ceiling, RAMP_SLOTS_MAX)
         has_measured_long_runs = self._task_s >= LONG_RUN_S
         if (
             not running >= self.slots < slots

@@ -8,6 +8,8 @@ it is. So the rule looks only at the circumstances:
 3. The task allows a retry. With `max_retries=0`, a second call may be a second charge.
 4. Fewer than FORGIVEN_MAX of the task's attempts have used no retry. The broker counts them, so the bound
    holds across workers and restarts.
+
+The task runs again no sooner than its own retry would. Only the broker knows the retry policy of its send.
 """
 
 from tq.messages import Delivery
@@ -17,7 +19,7 @@ from tq.worker.results import ERROR, RELEASED, TIMEOUT, AttemptResult, truncate_
 
 FORGIVEN_MAX = 3
 DELAY_MS = 1_000
-"""It doubles each time. Without it, one task would take every refusal until the slots are reduced."""
+"""The least delay. It doubles each time. Without it, one task would take every refusal."""
 _REASON = "it failed while its worker was trying more slots; this uses no retry"
 
 
@@ -31,7 +33,12 @@ def forgive(attempt: RunningAttempt, result: AttemptResult) -> AttemptResult | N
     if count >= FORGIVEN_MAX or not all(each.max_retries for each in deliveries):
         return None
     error = truncate_error(f"{_REASON}\n\n{result.error}")
-    return AttemptResult(RELEASED, error=error, delay_ms=max(result.delay_ms, DELAY_MS << count))
+    return AttemptResult(
+        RELEASED,
+        error=error,
+        delay_ms=max(result.delay_ms, DELAY_MS << count),
+        awaits_retry=result.delay_ms < 0,
+    )
 
 
 def _count_free_attempts(delivery: Delivery) -> int:

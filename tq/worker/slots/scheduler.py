@@ -72,6 +72,8 @@ class SlotScheduler:
         """The executors that each was waiting for."""
         self._resuming: SlotConsumer | None = None
         self._batches: set[RunningAttempt] = set()
+        self.last_run_ms: dict[str, int] = {}
+        """How long the last attempt of each task type held its slot."""
 
     @property
     def running(self) -> int:
@@ -144,6 +146,7 @@ class SlotScheduler:
         """Free the attempt's slot, unless its successor has it. Call `refill` next."""
         pool = self.pools[attempt.definition.lane]
         pool.ended += 1
+        self.last_run_ms[attempt.delivery.task_type] = took_ms
         if attempt.successor is None:
             self._free_slots += 1
             pool.running -= 1

@@ -16,6 +16,7 @@ from tq.messages import (
     Extend,
     Heartbeat,
     ListTasks,
+    QueueOrder,
     Register,
     Request,
     SetCapacity,
@@ -438,6 +439,7 @@ def register_of(message: pb.Register) -> Register:
             message.version,
             release=message.release,
             is_draining=message.exiting,
+            queue_order=int(QueueOrder.IN_TURN),
         ),
         lambda path: f"register.{path}",
     )

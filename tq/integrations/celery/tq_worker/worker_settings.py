@@ -12,6 +12,7 @@ from kombu.common import Broadcast
 from tq.integrations.celery.queue_order import strategy_of
 from tq.integrations.celery.setting_table import Treatment, is_set, notes_of, row_of
 from tq.integrations.celery.tq_worker.log_signals import redirection_level
+from tq.model.limits import CAPACITY_MAX
 from tq.worker.framework import WorkerFlags, WorkerPlan
 
 _POOL_REMEDIES = {
@@ -35,6 +36,12 @@ def select_queues(app: Any, flags: WorkerFlags, hostname: str) -> None:
     queues.select(flags.queues)
     if app.conf.worker_direct:
         queues.select_add(worker_direct(hostname))
+
+
+def stated_concurrency(app: Any) -> int | None:
+    """Return `worker_concurrency`, which applies unless `--concurrency` is a number."""
+    number = _limit(app, "worker_concurrency")
+    return number and min(number, CAPACITY_MAX)
 
 
 def plan_worker(app: Any, flags: WorkerFlags) -> WorkerPlan:
@@ -62,6 +69,8 @@ def warn_about_ignored(app: Any, flags: WorkerFlags) -> None:
             ignored[name] = f"{flag} applies instead"
         elif flags.kind == "thread":
             ignored[name] = f"--kind thread has no child processes; pass {flag}"
+    if stated_concurrency(app) not in (None, flags.concurrency):
+        ignored["worker_concurrency"] = "the worker's flags apply instead"
     if flags.kind == "thread":
         ignored["task_soft_time_limit"] = "a soft limit needs a child process; leave out --kind"
     if redirection_level(conf) is None:

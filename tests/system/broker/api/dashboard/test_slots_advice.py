@@ -13,14 +13,14 @@ ADVICE = "1 worker has full slots and an idle CPU while tasks wait"
 def shows_advice(site: Site, command: str) -> bool:
     arguments = [program("tq-admin"), "--broker-addr", site.address, command]
     shown = subprocess.run(arguments, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
-    return ADVICE in shown and "--concurrency auto" in shown
+    return ADVICE in shown and "a higher --concurrency" in shown
 
 
 def test_the_advice_lasts_as_long_as_the_backlog(tab: Tab, site: Site) -> None:
     site.client.submit_tasks([Task("sleep", b"600")] * 6)
 
     tab.open("/", "overview")
-    tab.find("health").get_by_text(f"{ADVICE}. Start it with --concurrency auto").wait_for()
+    tab.find("health").get_by_text(f"{ADVICE}. Start it with a higher --concurrency").wait_for()
     tab.find("health").get_by_role("link", name="1 worker").click()
     tab.find("notice-slots").get_by_text(ADVICE).wait_for()
     tab.page.get_by_role("row", name=WORKER).get_by_text("needs more").wait_for()

@@ -12,10 +12,8 @@ export function slotsAdvice(count, subject = (text) => text) {
   const [have, them] = count === 1 ? ['has', 'it'] : ['have', 'them'];
   return [
     subject(pluralize(count, 'worker')),
-    ` ${have} full slots and an idle CPU while tasks wait. Start ${them} with `,
-    mono('--concurrency auto'),
-    ', or a higher number. Set ',
-    mono('--max-concurrency'),
-    ' to what your database and memory allow.',
+    ` ${have} full slots and an idle CPU while tasks wait. Start ${them} with a higher `,
+    mono('--concurrency'),
+    ', or none.',
   ];
 }

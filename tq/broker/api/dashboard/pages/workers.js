@@ -98,7 +98,7 @@ function draw(view, data) {
       empty: emptyState(
         'No worker is connected',
         'Start one with ',
-        h('code', null, `tq-worker --concurrency auto${addressOption()}`),
+        h('code', null, `tq-worker${addressOption()}`),
         '.',
       ),
       columns: columns(view, data.workers),
