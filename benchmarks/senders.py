@@ -125,7 +125,7 @@ def with_django(deployment: Deployment) -> Iterator[Sender]:
     }
     settings.configure(INSTALLED_APPS=["tq.integrations.django"], TASKS={"default": backend})
     django.setup()
-    task = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks").task(notify)
+    task = import_module("django.tasks").task(notify)
     with Client(deployment.addresses) as observer:
         yield Sender.calling(lambda: task.enqueue(PAYLOAD), observer)
 

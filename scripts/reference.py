@@ -329,7 +329,7 @@ def members_of(cls: type) -> dict[str, Function | Attribute]:
     """A class's members, then those that it inherits from tq's classes."""
     node = definition_of(cls)
     members = own_members(node)
-    # A TypedDict keeps its bases at run time only from Python 3.12, so they are looked up in its module.
+    # A TypedDict has only `dict` as its base at run time, so they are looked up in its module.
     for base in node.bases:
         parent = getattr(sys.modules[cls.__module__], ast.unparse(base).partition("[")[0], None)
         if inspect.isclass(parent) and parent.__module__.startswith("tq."):

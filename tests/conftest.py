@@ -11,7 +11,6 @@ import coverage
 import pytest
 from hypothesis import HealthCheck, settings
 
-import tq.broker.api.grpc  # noqa: F401  sets variables that grpc reads when it is first imported
 from tests.support.areas import UNASSIGNED
 
 pytest_plugins = [
@@ -103,8 +102,6 @@ def _collect_garbage():
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish():
-    # Python 3.11's parser fails if unfinished coroutines are collected while schemathesis imports here.
-    gc.collect()
     # xdist kills a worker ten seconds after its session, possibly before coverage has saved at exit.
     measured = coverage.Coverage.current()
     if measured is not None:

@@ -10,7 +10,7 @@ RECANCEL_SECONDS = 0.5
 async def cancel_all(tasks: Iterable[asyncio.Task[object]]) -> None:
     """Cancel tasks repeatedly until they finish, without retrieving their exceptions.
 
-    On Python 3.11, `wait_for` (used by redis-py and aiormq) can swallow a cancellation.
+    A library's cleanup or reconnection can swallow one cancellation.
     """
     pending = set(tasks)
     while pending:

@@ -106,7 +106,7 @@ def test_full_distribution_can_be_installed_over_the_sdk(checkout, address, tmp_
 def test_sdk_accepts_every_version_that_an_application_resolves_to(application, tmp_path):
     def resolve(*requirements):
         (tmp_path / "requirements.in").write_text("\n".join(requirements))
-        options = ("--python-version", "3.12", "--no-annotate", "--no-header", "--refresh-package", "tq-sdk")
+        options = ("--python-version", "3.14", "--no-annotate", "--no-header", "--refresh-package", "tq-sdk")
         return uv("pip", "compile", *options, tmp_path / "requirements.in").splitlines()
 
     pins = resolve(application)

@@ -12,8 +12,6 @@ from tests.support.paths import ROOT
 
 SDK = ROOT / "packaging" / "sdk"
 EXTRAS = ("celery", "django", "offload", "otel", "rustq", "sqlalchemy", "stackduck", "testing")
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-"""The versions on which the broker runs."""
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
@@ -43,7 +41,7 @@ class Environment:
 def sdk_environment(directory, *packages, extras=(), python=THIS_PYTHON):
     """Create an environment with the SDK and `packages`, which may include options of `uv pip install`.
 
-    environment = sdk_environment(tmp_path / "env", "celery==5.3.6", extras=["celery"], python="3.12")
+    environment = sdk_environment(tmp_path / "env", "celery==5.6.*", extras=["celery"], python="3.15")
     run(environment.program("celery"), "--version")
     """
     environment = empty_environment(directory, python)
@@ -66,7 +64,7 @@ def uv(*arguments):
 
 
 def find_python(version):
-    """The interpreter of a version such as "3.13" or "3.14t": one that uv finds, or else conda-forge's."""
+    """The interpreter of a version such as "3.15" or "3.14t": one that uv finds, or else conda-forge's."""
     if version == THIS_PYTHON:
         return sys.executable
     prefix = cache_directory() / f"python{version}"

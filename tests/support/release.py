@@ -116,5 +116,4 @@ def _extract(directory: Path, commit: str, paths: Sequence[str]) -> None:
 def unpack(archive: bytes, directory: Path) -> None:
     """Extract a tar archive, which may be compressed."""
     with tarfile.open(fileobj=BytesIO(archive)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         files.extractall(directory)

@@ -85,7 +85,7 @@ def at_fork(**hooks: Callable[[], object]) -> None:
 
 
 def count_allowed_cores() -> int:
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def resource_usage(names: Iterable[str]) -> dict[str, float]:

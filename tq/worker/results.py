@@ -169,8 +169,7 @@ def result_from_exception(error: BaseException, definition: Definition | None = 
         # task on the same loop, this one is requeued without using a retry.
         return AttemptResult(RELEASED, error=f"stopped: {member}", delay_ms=0)
     if meaning is Meaning.CLOSED:
-        # The garbage collector can close an abandoned coroutine at any time. Formatting a traceback calls
-        # `ast.parse`, which on Python 3.11 corrupts a parse in progress (CPython issue 106905).
+        # The garbage collector can close an abandoned coroutine at any time. That is no error to report.
         return AttemptResult(ERROR, error="GeneratorExit")
     text = error_text(error, member)
     if is_unexpected:

@@ -14,8 +14,6 @@ from tq.app.loading import load_app
 from tq.integrations.once import standing_for
 from tq.integrations.rustq.annotations import AnnotationDecoder
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy from Python 3.14")
-
 PROGRAM = """
 import functools, xml
 from dataclasses import dataclass

@@ -12,7 +12,7 @@ REDIS_PATIENCE_S = 5
 """Some of these waits never end on Redis."""
 
 
-@pytest.fixture(scope="module", params=["celery==5.3.*", "celery"])
+@pytest.fixture(scope="module", params=["celery==5.6.*", "celery"])
 def python(request, tmp_path_factory):
     packages = (request.param, "gevent", "eventlet", "redis")
     return sdk_environment(tmp_path_factory.mktemp("env") / "env", *packages, extras=["celery"]).python

@@ -9,7 +9,7 @@ from tests.support.environments import sdk_environment
 from tq import Client
 
 
-@pytest.mark.parametrize("celery", ["celery", "celery==5.3.*"])
+@pytest.mark.parametrize("celery", ["celery", "celery==5.6.*"])
 @pytest.mark.parametrize("library", ["eventlet", "gevent"])
 def test_a_patched_worker_serves_a_patched_producer_and_stops(tmp_path, library, celery):
     environment = sdk_environment(tmp_path / "env", library, celery, extras=["celery"])

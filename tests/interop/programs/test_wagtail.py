@@ -6,7 +6,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from lab.processes import ProcessFailed
 from lab.servers import PostgresServer
 from tests.interop.programs.deployment import TIMEOUT_S, deployed
 from tests.support.environments import sdk_environment
@@ -29,7 +28,7 @@ DATABASES["default"] = dict(
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory):
     packages = ("wagtail", "psycopg[binary]")
-    return sdk_environment(tmp_path_factory.mktemp("wagtail"), *packages, extras=["django"], python="3.13")
+    return sdk_environment(tmp_path_factory.mktemp("wagtail"), *packages, extras=["django"])
 
 
 def append(path, text):
@@ -84,15 +83,3 @@ def test_every_page_is_published_and_indexed(environment, tmp_path, database):
         assert [each.capacity for each in client.workers()] == [slots]
         events = {line.get("event") for line in worker.events()}
         assert "suspect_setting" not in events and (slots > 1 or "slots_full" not in events)
-
-
-@pytest.mark.parametrize("django", ["django<6", "django>=6"])
-def test_a_wagtail_that_pins_an_old_backport_is_told_the_version_needed(tmp_path, django):
-    packages = ("wagtail<7.1", "django-tasks<0.8", django)
-    environment = sdk_environment(tmp_path / "env", *packages, extras=["django"], python="3.13")
-    (directory := tmp_path / "site").mkdir()
-    with deployed(environment, directory, "wagtail_editor.py") as site:
-        start_project(site)
-
-        with pytest.raises(ProcessFailed, match=r"needs django-tasks 0\.12 or later, but 0\.7"):
-            site.run("python", "manage.py", "check")

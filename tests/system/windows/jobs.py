@@ -14,9 +14,6 @@ import psutil
 
 import tq
 
-if os.environ.get("SELECTOR_LOOP"):
-    asyncio.set_event_loop_policy(asyncio.WindowsSelectorEventLoopPolicy())
-
 app = tq.App()
 SLEEPER = [sys.executable, "-c", "import time; time.sleep(300)"]
 
@@ -102,3 +99,8 @@ def durable(directory):
     ctx.step("once", lambda: Path(directory, "step").touch(exist_ok=False))
     Path(directory, "saved").touch()
     return ctx.wait_for_signal("go", timeout="1h")
+
+
+@app.task(name="selector_loop")
+def selector_loop():
+    return asyncio.run(loop(), loop_factory=asyncio.SelectorEventLoop)

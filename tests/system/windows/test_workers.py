@@ -48,8 +48,8 @@ def test_a_task_that_holds_the_gil_keeps_its_lease(jobs):
 
 
 def test_an_application_can_choose_the_selector_loop(jobs):
-    with jobs.start_worker(*PATIENT, env={"SELECTOR_LOOP": "1"}) as worker:
-        assert "Selector" in jobs.call("loop")
+    with jobs.start_worker(*PATIENT) as worker:
+        assert "Selector" in jobs.call("selector_loop")
         assert jobs.call("echo_process", text="hi") == ["win32", "hi"]
 
     assert worker.wait() == 0

@@ -1,6 +1,5 @@
 """The times that every command of `tq-admin` accepts."""
 
-import sys
 import time
 from datetime import UTC, datetime
 
@@ -32,12 +31,6 @@ def test_other_text_is_no_time(text):
 
 def test_dots_in_place_of_colons_are_no_time():
     assert find_time("2027-01-31 09.00.30") is None
-
-
-@pytest.mark.parametrize("text", ["2027-01-31T09:30.000Z", "2027-01-31 09:30,0Z"])
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="Python itself refuses these, in every release of tq")
-def test_a_fraction_of_zero_is_accepted(text):
-    assert find_time(text) == datetime(2027, 1, 31, 9, 30, tzinfo=UTC)
 
 
 @pytest.mark.parametrize(

@@ -129,7 +129,7 @@ def test_two_applications_that_install_themselves_do_not_share_an_environment(li
 def test_the_minor_version_of_python_counts_and_its_patch_release_does_not(monkeypatch):
     before = name()
     monkeypatch.setattr(sys, "version_info", (*sys.version_info[:2], 99))
-    monkeypatch.setattr(sys, "version", "3.11.99")
+    monkeypatch.setattr(sys, "version", "3.14.99")
     assert name() == before
 
     monkeypatch.setitem(sysconfig.get_config_vars(), "SOABI", "cpython-399-x86_64-linux-gnu")

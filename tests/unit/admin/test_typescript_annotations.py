@@ -1,6 +1,5 @@
 """`tq-admin typescript` keeps what pydantic's types, generic records and aliases say about a value."""
 
-import sys
 from collections import Counter, deque
 from dataclasses import InitVar, dataclass
 from datetime import date, datetime
@@ -199,7 +198,6 @@ def test_a_record_whose_arguments_grow_without_end_has_few_declarations():
     assert render(app, print).count("export type") < 20
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="the type statement is new in Python 3.12")
 def test_an_alias_is_unknown_where_it_refers_to_itself():
     names = {}
     exec("type Tree[T] = T | list[Tree[T]]", names)  # noqa: S102
@@ -207,7 +205,6 @@ def test_an_alias_is_unknown_where_it_refers_to_itself():
     assert Translator({}).type_of(names["Tree"][str], is_input=False) == "string | Array<unknown>"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="this syntax is new in Python 3.12")
 def test_a_postponed_annotation_may_name_a_type_parameter():
     names = {"__name__": __name__}
     exec("class Crate[T]: item: 'list[T]'", names)  # noqa: S102
@@ -215,7 +212,6 @@ def test_a_postponed_annotation_may_name_a_type_parameter():
     assert declarations(dataclass(names["Crate"])[str]) == ["Crate = { item: Array<string>; };"]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="this syntax is new in Python 3.12")
 @pytest.mark.parametrize("annotation", ["T", "'T'"])
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
 def test_an_inherited_field_of_a_typed_dict_keeps_its_own_type_parameter(annotation, header):

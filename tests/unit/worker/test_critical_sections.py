@@ -168,7 +168,7 @@ def test_no_lock_stays_held_after_a_stop_in_ordinary_code(make):
 
     assert Section.ORDINARY in harmless
     assert Section.ORDINARY not in harmful
-    assert harmful or (make is log_line and sys.version_info >= (3, 13))
+    assert harmful or make is log_line
 
 
 def test_the_import_machinery_is_critical_and_a_modules_code_is_named(tmp_path, monkeypatch):

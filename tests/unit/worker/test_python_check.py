@@ -9,7 +9,7 @@ from tq.worker.cli.checks import NEWEST_TESTED_PYTHON, warn_about_python
 MAJOR, MINOR = NEWEST_TESTED_PYTHON
 
 
-@pytest.mark.parametrize(("minor", "count"), [(11, 0), (MINOR, 0), (MINOR + 1, 1)])
+@pytest.mark.parametrize(("minor", "count"), [(14, 0), (MINOR, 0), (MINOR + 1, 1)])
 def test_only_a_later_python_gets_a_warning(minor, count):
     with logged() as log:
         warn_about_python((MAJOR, minor))
@@ -18,4 +18,4 @@ def test_only_a_later_python_gets_a_warning(minor, count):
 
 
 def test_the_manual_names_the_newest_tested_python():
-    assert f"is tested on Python 3.11 to {MAJOR}.{MINOR}." in (ROOT / "docs/installation.md").read_text()
+    assert f"is tested on Python 3.14 and {MAJOR}.{MINOR}." in (ROOT / "docs/installation.md").read_text()

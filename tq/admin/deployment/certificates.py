@@ -105,7 +105,7 @@ class Authority:
         *,
         is_ca: bool,
     ) -> x509.CertificateBuilder:
-        """Start a certificate with the extensions that strict verification, as in Python 3.13, requires."""
+        """Start a certificate with the extensions that Python's strict verification requires."""
         usage = x509.KeyUsage(
             digital_signature=not is_ca,
             content_commitment=False,

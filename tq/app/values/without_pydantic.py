@@ -46,7 +46,7 @@ def convert_plain(name: str, hint: Any, value: Any) -> Any:
     shown = inspect.formatannotation(hint)
     if origin in (*_SCALARS, *_LISTS, *_MAPS, Literal):
         raise BadRequest(f"invalid argument {name}: expected {shown}, not {type(value).__name__}")
-    raise NeedsPydantic(f"converting {name} to {shown} needs pydantic; pip install 'pydantic>=2.8'")
+    raise NeedsPydantic(f"converting {name} to {shown} needs pydantic; pip install pydantic")
 
 
 def _convert_union(name: str, hint: Any, value: Any) -> Any:

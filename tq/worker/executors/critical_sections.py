@@ -24,7 +24,7 @@ _LOCK_CALLS = frozenset(
     | {"_acquire_restore", "_release_save", "_acquireLock", "_releaseLock"}  # in `threading` and `logging`
 )
 _WITH_OPCODE = dis.opmap.get("LOAD_SPECIAL")
-"""From Python 3.14, `with` uses an ordinary call for `__enter__`, so it has the same gap as `acquire`."""
+"""`with` uses an ordinary call for `__enter__`, so it has the same gap as `acquire`."""
 _SLEEPS = frozenset(
     {"Condition.wait", "Thread._wait_for_tstate_lock"}
     | {sleep.__qualname__ for sleep in (Latch.wait, Signal.wait, ThreadWaiter.sleep, sleep_interruptibly)}

@@ -1,4 +1,4 @@
-"""Finds where an asynchronous exception would do harm from CPython 3.13, and where to raise it instead.
+"""Finds where an asynchronous exception would do harm, and where to raise it instead.
 
 A running thread receives it at its next check, which is a call or a backward jump. Two checks are harmful:
 
@@ -110,7 +110,7 @@ class _Function:
         return [*targets, index + 1] if goes_on and index + 1 < len(self._offsets) else targets
 
     def _instead_of_call(self, call: int) -> int | None:
-        if self._instructions[call - 1].opname == "LOAD_SPECIAL":  # `__enter__`, from Python 3.14
+        if self._instructions[call - 1].opname == "LOAD_SPECIAL":  # `__enter__`
             return call
         if self._instructions[call].line_number not in self._acquiring_lines:
             return None

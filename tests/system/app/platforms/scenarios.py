@@ -81,7 +81,7 @@ def test_django_sends():
         TASKS={"default": backend},
     )
     django.setup()
-    tasks = importlib.import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
+    tasks = importlib.import_module("django.tasks")
 
     assert is_stored(tasks.task(django_task).enqueue().id)
 

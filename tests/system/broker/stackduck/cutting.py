@@ -28,7 +28,6 @@ class Cutter:
     async def forward(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, server_port: int
     ) -> None:
-        # Early versions of Python 3.11 leave a connection open when its handler fails.
         with closing(writer), suppress(ConnectionError):
             await self._relay(reader, writer, server_port)
 

@@ -57,7 +57,7 @@ async def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Se
 async def test_broker_stops_though_a_question_is_answered_in_the_same_turn_of_the_loop(
     servers: Servers,
 ) -> None:
-    """With both stores down, the request finishes in its first step, which `gather` mishandles on 3.12."""
+    """With both stores down, the request finishes in its first step, which `gather` mishandles."""
 
     async def ask_after(turns: int, broker: Broker) -> None:
         for _ in range(turns):

@@ -70,11 +70,7 @@ class Release(NamedTuple):
 
 RELEASES = {
     "newest": Release(("celery", "django", "sqlalchemy"), 374, KNOWN_FAILURES),
-    "oldest": Release(
-        ("celery==5.3.*", "kombu==5.3.*", "pytest-subtests"),
-        197,
-        KNOWN_FAILURES | {"test_nested_group_chord_body_chain"},
-    ),
+    "oldest": Release(("celery==5.6.*", "kombu==5.6.*", "django", "sqlalchemy"), 197, KNOWN_FAILURES),
 }
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from dataclasses import asdict, fields
+from dataclasses import asdict
 
 import pytest
 from django.conf import settings
@@ -93,7 +93,7 @@ def test_a_result_names_the_backend_that_enqueued_it(store, tq_app):
 
 
 def test_a_missing_result_and_that_of_another_task_are_refused(store, tq_app):
-    # The task raises this one, and is of Django's own class from Django 6.
+    # The task raises this one, and is of Django's own class.
     with pytest.raises(tuple(loaded("exceptions", "TaskResultMismatch"))):
         store.fail.get_result(store.echo.enqueue().id)
     with pytest.raises(TaskResultDoesNotExist, match="123"):
@@ -138,33 +138,9 @@ def test_what_a_release_stored_is_still_read(store, tq_app, cause, stored, raise
     assert result.enqueued_at == info.created_at
 
 
-@pytest.mark.parametrize("version", ["0.7.0", "0.8.1", "0.11.0"])
-def test_a_backport_that_cannot_enqueue_is_refused_with_the_version_needed(monkeypatch, version):
-    from tq.integrations.django.tasks_api import check_backport
-
+@pytest.mark.parametrize("version", ["0.7.0", "0.10.0", "0.11.0"])
+def test_a_backport_whose_tasks_would_fail_is_refused_with_the_version_needed(store, monkeypatch, version):
     monkeypatch.setattr("django_tasks.__version__", version)
 
     with pytest.raises(ImproperlyConfigured, match=f"needs django-tasks 0.12 or later, but {version} is"):
-        check_backport()
-
-
-@pytest.mark.parametrize(("version", "is_old"), [("0.10.0", True), ("0.12.0", False), ("1.0.0", False)])
-def test_a_backport_whose_tasks_run_gets_at_most_a_warning(monkeypatch, caplog, version, is_old):
-    from tq.integrations.django.tasks_api import check_backport
-
-    monkeypatch.setattr("django_tasks.__version__", version)
-
-    check_backport()
-
-    assert ("needs django-tasks 0.12 or later" in caplog.text) == is_old
-
-
-def test_an_old_backports_decorator_is_told_the_version_needed(store, monkeypatch):
-    """On Django 6 the backend's task class is not the backport's own."""
-    monkeypatch.setattr("django_tasks.__version__", "0.7.0")
-    create = task_backends.create_connection("default").task_class
-    values = {each.name: getattr(store.echo, each.name) for each in fields(store.echo)}
-
-    assert create(**values) == store.echo
-    with pytest.raises(ImproperlyConfigured, match=r"needs django-tasks 0\.12 or later, but 0\.7\.0"):
-        create(**values, enqueue_on_commit=None)
+        task_backends.create_connection("default")

@@ -3,8 +3,6 @@
 import re
 import sys
 
-import django
-
 from lab.builds import run
 from lab.processes import program
 from tests.support.paths import ROOT
@@ -45,8 +43,6 @@ def test_the_pages_own_test_passes(tmp_path):
     with (tmp_path / "shop/settings.py").open("a") as settings:
         settings.write(f"INSTALLED_APPS += ['shop']\n{file_in_page('settings.py')}")
     tasks = file_in_page("shop/tasks.py")
-    if django.VERSION < (6,):
-        tasks = tasks.replace("from django.tasks", "from django_tasks")
     (tmp_path / "shop/tasks.py").write_text(tasks)
     (tmp_path / "shop/models.py").write_text(MODELS)
     (tmp_path / "conftest.py").write_text(CONFTEST)

@@ -92,7 +92,7 @@ async def test_the_end_of_a_job_is_written_when_redis_takes_writes_again(deploym
 
 
 class SwallowsCancellation(Watched):
-    """Swallows one cancellation, as redis-py can on Python 3.11 right after sending a command."""
+    """Swallows one cancellation, as a library's cleanup can."""
 
     async def end_jobs(self, ends: Sequence[End], worker_id: str) -> Sequence[bool]:
         if not self._has_refused.is_set():

@@ -92,5 +92,5 @@ def test_a_conversion_to_a_class_names_the_package(hint, value):
 def test_a_json_call_needs_pydantic_only_for_a_class():
     assert subprocess.check_output([sys.executable, "-c", WITHOUT_PYDANTIC], text=True).splitlines() == [
         "([], {'ids': [1], 'share': 1.0})",
-        "converting on to datetime.date needs pydantic; pip install 'pydantic>=2.8'",
+        "converting on to datetime.date needs pydantic; pip install pydantic",
     ]

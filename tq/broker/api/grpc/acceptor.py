@@ -9,7 +9,8 @@ import grpc
 
 from tq.broker.api.grpc.dispatch import OVERLOAD_RETRY_MS, GrpcDispatcher
 from tq.broker.api.grpc.runtime.call import Call, CallEnded, Handler
-from tq.broker.api.grpc.runtime.interfaces import Listener, Options, Runtime, Stream
+from tq.broker.api.grpc.runtime.completion_queue import Runtime
+from tq.broker.api.grpc.runtime.cygrpc import Listener, Options, Stream
 from tq.broker.api.grpc.runtime.response_limit import ResponseLimit
 from tq.broker.output.budget import CONGESTED_UNREAD_MS, SMALL_BYTES
 from tq.broker.shares import Shares

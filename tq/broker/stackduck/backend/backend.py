@@ -315,7 +315,7 @@ class StackDuckBackend:
     async def _wait_for_tasks(self) -> None:
         """Wait for all background tasks."""
         while tasks := tuple(self._context.tasks):
-            # Not `gather`: since Python 3.12 it does not yield for finished tasks, so they would never leave
+            # Not `gather`: it does not yield for finished tasks, so they would never leave
             # the set.
             await asyncio.wait(tasks)
 

@@ -161,7 +161,7 @@ class RequestTracker:
             vars(self._request).pop(name, None)  # they form a reference cycle
         lease = self._lease
         lease.record(outcome)
-        # Celery defers acknowledgements to its consumer loop, and 5.3 drops the last ones when it stops.
+        # Celery defers acknowledgements to its consumer loop, which may stop before it sends them.
         is_deferred = self._request.acknowledged and lease.acknowledgement is None
         if is_deferred and (lease.has_start_record or outcome.cause == Cause.DONE):  # so it is no rejection
             lease.acknowledge()

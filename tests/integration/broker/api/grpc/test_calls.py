@@ -15,8 +15,6 @@ from tq.errors import AuthenticationFailed, RateLimited, Unsupported
 from tq.messages import Submit
 from tq.proto import taskqueue_pb2 as pb
 
-pytestmark = pytest.mark.usefixtures("runtime")
-
 TASK = pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t"))
 
 

@@ -1,12 +1,8 @@
 """Draining a worker that uses the gRPC Work stream."""
 
-import pytest
-
 from tests.integration.broker.api.grpc.serving import serving
 from tq.messages import Drained, DrainWorker
 from tq.proto import taskqueue_pb2 as pb
-
-pytestmark = pytest.mark.usefixtures("runtime")
 
 
 async def test_drained_worker_is_notified_and_gets_no_more_tasks() -> None:

@@ -8,8 +8,6 @@ from tests.support.samples import TASK
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 
-pytestmark = pytest.mark.usefixtures("runtime")
-
 
 @pytest.mark.parametrize("named", [None, "default"])
 async def test_responses_errors_and_streams_repeat_a_named_namespace(named):

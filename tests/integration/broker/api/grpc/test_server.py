@@ -19,8 +19,6 @@ from tq.clock import SystemClock
 from tq.messages import Submit
 from tq.proto import taskqueue_pb2 as pb
 
-pytestmark = pytest.mark.usefixtures("runtime")
-
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 
 

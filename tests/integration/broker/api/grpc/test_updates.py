@@ -3,14 +3,11 @@
 from typing import Any
 
 import grpc
-import pytest
 
 from tests.integration.broker.api.grpc.serving import refused, serving
 from tests.integration.broker.engine.harness import FEED_EVENTS
 from tests.support.waiting import async_wait_until
 from tq.proto import taskqueue_pb2 as pb
-
-pytestmark = pytest.mark.usefixtures("runtime")
 
 ID = "018f0000-0000-7000-8000-000000000001"
 

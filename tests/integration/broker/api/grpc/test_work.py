@@ -12,8 +12,6 @@ from tq.messages import Draining
 from tq.model.task import Cause, State
 from tq.proto import taskqueue_pb2 as pb
 
-pytestmark = pytest.mark.usefixtures("runtime")
-
 ID = "018f0000-0000-7000-8000-000000000001"
 
 

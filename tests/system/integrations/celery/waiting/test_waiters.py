@@ -1,4 +1,4 @@
-"""Every waiter for a result gets it. `tests/interop` repeats this with eventlet, Celery 5.3 and Redis."""
+"""Every waiter for a result gets it. `tests/interop` repeats this with eventlet, Celery 5.6 and Redis."""
 
 import uuid
 from contextlib import ExitStack

@@ -1,1 +1,1 @@
-"""The gRPC transport: a fast runtime on grpcio internals, and a fallback on its public API."""
+"""The gRPC transport: calls and streams on grpcio's C core."""

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import grpc
 
-from tq.broker.api.grpc.runtime.interfaces import Metadata, Runtime, Status, Stream
+from tq.broker.api.grpc.runtime.completion_queue import Runtime
+from tq.broker.api.grpc.runtime.cygrpc import Metadata, Status, Stream
 from tq.broker.api.grpc.runtime.response_limit import LARGE_BYTES
 from tq.broker.output.budget import OutputBudget
 from tq.broker.service import Caller, Service

@@ -1,4 +1,4 @@
-"""The fast runtime: it delivers the C core's events to the event loop in batches.
+"""Delivers the C core's events to the event loop in batches.
 
 A thread blocks for the first event. The loop then drains the queue itself before the thread waits again, so a
 busy loop is not woken per event and concurrent submits share a log entry.
@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 
 from tq.broker.api.grpc.runtime import cygrpc
-from tq.broker.api.grpc.runtime.interfaces import Options, Stream
+from tq.broker.api.grpc.runtime.cygrpc import Options, Stream
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("grpc")
@@ -26,8 +26,8 @@ EVENTS_PER_TURN_MAX = 64
 """Events handled before yielding to the event loop."""
 
 
-class CoreRuntime:
-    """Implements `interfaces.Runtime` with one completion queue and its thread."""
+class Runtime:
+    """One completion queue and its thread. Every method and callback runs on the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -45,10 +45,12 @@ class CoreRuntime:
         credentials: grpc.ServerCredentials | None,
         options: Options,
         on_call: Callable[[Stream], None],
-    ) -> cygrpc.CoreListener:
-        return cygrpc.CoreListener(self._queue, address, credentials, options, on_call)
+    ) -> cygrpc.Listener:
+        """Start serving. Raises RuntimeError if the address cannot be bound."""
+        return cygrpc.Listener(self._queue, address, credentials, options, on_call)
 
     def poll(self) -> None:
+        """Run the callback of an operation that has already completed, if the runtime can."""
         event = cygrpc.ready_event(self._queue)
         if event is None:
             return
@@ -58,6 +60,7 @@ class CoreRuntime:
             self._dispatch(event)
 
     def expect_reply(self) -> None:
+        """A hint that a reply is imminent, so that polling may pause briefly."""
         self._expects_reply = True
 
     def reply_sent(self) -> None:
@@ -68,6 +71,7 @@ class CoreRuntime:
             self._loop.call_soon(self._resume)
 
     async def close(self) -> None:
+        """Release the runtime after all its listeners have shut down."""
         self._queue.shutdown()
         await self._ended
         self._thread.join()

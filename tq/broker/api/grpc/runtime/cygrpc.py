@@ -2,24 +2,32 @@
 
 `grpc.aio.server` accepts one call at a time and creates four tasks for each, which costs more than the rest
 of a submit. The names used here are those of grpcio's own synchronous server. The gRPC integration tests are
-the contract: run them on a new grpcio release before adding it to `server.CORE_RELEASES`.
+the contract: run them on a new grpcio release before raising its bound in pyproject.toml.
 
 Each operation's tag is a callable that receives its completion event. The core never blocks in these calls
 and completes every operation, with `success` false if the call has ended.
 """
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import grpc
 from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
-from tq.broker.api.grpc.runtime.interfaces import Metadata, Options, Status, Stream
-
 NO_FLAGS = 0
 ACCEPT_SLOTS = 128
 """Calls that the core can deliver between two polls. Further ones wait inside it."""
+
+
+type Metadata = Sequence[tuple[str, str]]
+type Options = Sequence[tuple[str, int]]
+
+
+class Status(NamedTuple):
+    code: grpc.StatusCode = grpc.StatusCode.OK
+    details: str = ""
+    trailing: Metadata = ()
 
 
 def completion_queue() -> Any:
@@ -40,7 +48,7 @@ def is_shutdown(event: Any) -> bool:
     return bool(event.completion_type == cygrpc.CompletionType.queue_shutdown)
 
 
-class CoreListener:
+class Listener:
     def __init__(
         self,
         queue: Any,
@@ -63,12 +71,14 @@ class CoreListener:
         self.replenish()
 
     def replenish(self) -> None:
+        """A hint that a call has just finished, so this is a cheap time to prepare for new ones."""
         if not self._is_stopping:
             for _ in range(self._used_slots):
                 self._server.request_call(self._queue, self._queue, self._on_accept)
             self._used_slots = 0
 
     def shutdown(self) -> asyncio.Future[None]:
+        """Stop accepting calls. The future completes when all calls have finished."""
         stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done(_event: Any) -> None:
@@ -87,10 +97,10 @@ class CoreListener:
         if self._used_slots >= ACCEPT_SLOTS // 2:
             self.replenish()
         if event.success:  # false for the unused slots that a shutdown returns
-            self._on_call(CoreStream(event))
+            self._on_call(Stream(event))
 
 
-class CoreStream:
+class Stream:
     __slots__ = (
         "_call",
         "_is_watched",
@@ -105,7 +115,9 @@ class CoreStream:
         self.method: bytes = accepted.call_details.method
         self.metadata: Metadata = accepted.invocation_metadata or ()
         self.response_metadata: Metadata = ()
+        """Sent with the response headers. Empty unless it is set before them."""
         self.deadline_s: float = accepted.call_details.deadline
+        """Wall time; very large if the call has no deadline."""
         self._call = accepted.call
         self._sent_headers = self._is_watched = False
 
@@ -114,24 +126,29 @@ class CoreStream:
         return peer.decode() if isinstance(peer, bytes) else peer
 
     def receive(self, done: Callable[[bytes | None], None]) -> None:
+        """Read a message. `done` gets None once the peer has closed its side or disconnected."""
         batch = (cygrpc.ReceiveMessageOperation(NO_FLAGS),)
         self._call.start_server_batch(batch, lambda event: done(event.batch_operations[0].message()))
 
     def on_close(self, done: Callable[[bool], None]) -> None:
+        """Call `done` when the call closes, with True if it was cancelled before its status was sent."""
         self._is_watched = True
         batch = (cygrpc.ReceiveCloseOnServerOperation(NO_FLAGS),)
         self._call.start_server_batch(batch, lambda event: done(event.batch_operations[0].cancelled()))
 
     def send_headers(self, done: Callable[[bool], None]) -> None:
+        """Send the response headers ahead of the first message."""
         self._call.start_server_batch(tuple(self._headers()), lambda event: done(event.success))
 
     def send(self, data: bytes, done: Callable[[bool], None], *, more_follows: bool) -> None:
+        """Write a message and report success. With `more_follows` it may be buffered until the next."""
         # The core does not complete a buffered write that carries the headers.
         flags = cygrpc.WriteFlag.buffer_hint if more_follows and self._sent_headers else NO_FLAGS
         batch = (*self._headers(), cygrpc.SendMessageOperation(data, flags))
         self._call.start_server_batch(batch, lambda event: done(event.success))
 
     def finish(self, data: bytes | None, status: Status, done: Callable[[], None]) -> None:
+        """Send the last message, if any, and the status."""
         batch = self._headers()
         if data is not None:
             batch.append(cygrpc.SendMessageOperation(data, NO_FLAGS))
