@@ -12,6 +12,7 @@ settled exactly once:
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import batched
 from math import inf
 from typing import Protocol
 
@@ -432,8 +433,7 @@ class InflightRequests:
 
     def _send_watches(self) -> None:
         task_ids, self._unsent_watch_ids = self._unsent_watch_ids, []
-        for start in range(0, len(task_ids), WATCH_IDS_MAX):
-            chunk = tuple(task_ids[start : start + WATCH_IDS_MAX])
+        for chunk in batched(task_ids, WATCH_IDS_MAX):
             waiter = _WatchWaiter(self, chunk)
             try:
                 self.send(Watch(chunk), waiter)

@@ -180,9 +180,7 @@ class SyncValue(LiveValue):
             self.discard_if_failed()
             ended.set_result(None)
 
-        self._opener = threading.Thread(
-            target=copy_context().run, args=(run,), name="tq-resource", daemon=True
-        )
+        self._opener = threading.Thread(target=run, context=copy_context(), name="tq-resource", daemon=True)
         try:
             self._opener.start()
         except RuntimeError:  # thread limit reached

@@ -1,7 +1,5 @@
 """The object that `@app.task` returns: call it to run the function locally, or send it as a task."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -5,6 +5,7 @@ lease for its remaining time before the first tick.
 """
 
 from collections.abc import Callable
+from itertools import batched
 
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
@@ -64,6 +65,5 @@ def renew_leases(state: MachineState, proposer: Proposer, then_ms: int) -> None:
             lease = state.live_tasks[task_id].lease
             assert lease is not None, "a session's tasks have leases"
             items.append((task_id, token, max(1, lease.deadline_ms - then_ms)))
-        for start in range(0, len(items), LEASES_MAX):
-            part = tuple(items[start : start + LEASES_MAX])
+        for part in batched(items, LEASES_MAX):
             proposer.add(ExtendLeases(session_id, part), ignore_reply, tasks=len(part))

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import batched
 from typing import cast
 
 from tq.client.aio.transport import ClientTransport
@@ -93,8 +94,8 @@ class AsyncKeyValue:
         """
         wanted = (keys,) if isinstance(keys, str) else tuple(keys)
         items: list[KvItem] = []
-        for start in range(0, len(wanted), KV_ITEMS_MAX):
-            request: KvGet | None = KvGet(wanted[start : start + KV_ITEMS_MAX], field)
+        for part in batched(wanted, KV_ITEMS_MAX):
+            request: KvGet | None = KvGet(part, field)
             while request is not None:
                 page = await self._read(request, call_timeout)
                 items += page.items

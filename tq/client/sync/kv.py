@@ -5,6 +5,7 @@ Generated from `tq/client/aio/kv.py` by `scripts/unasync.py`. Do not edit.
 
 import os
 from collections.abc import Callable, Iterable, Iterator
+from itertools import batched
 from typing import cast
 
 from tq.client.changes import Change, next_read
@@ -94,8 +95,8 @@ class KeyValue:
         """
         wanted = (keys,) if isinstance(keys, str) else tuple(keys)
         items: list[KvItem] = []
-        for start in range(0, len(wanted), KV_ITEMS_MAX):
-            request: KvGet | None = KvGet(wanted[start : start + KV_ITEMS_MAX], field)
+        for part in batched(wanted, KV_ITEMS_MAX):
+            request: KvGet | None = KvGet(part, field)
             while request is not None:
                 page = self._read(request, call_timeout)
                 items += page.items

@@ -8,6 +8,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import batched
 from math import inf
 from types import TracebackType
 from typing import Any, Protocol, Self
@@ -85,8 +86,8 @@ class Stream[Item: (Change, TopicMessage)]:
         """
         timeout_s = self._timeout_s if call_timeout is None else duration_s(call_timeout, "call_timeout")
         wanted = _listed(names)
-        for start in range(0, len(wanted), NAMES_MAX):
-            check_request(self.request(tuple(wanted[start : start + NAMES_MAX])))
+        for part in batched(wanted, NAMES_MAX):
+            check_request(self.request(part))
         self._check_scope()
         if self.is_closed:
             raise self._closed_error()

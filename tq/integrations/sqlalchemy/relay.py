@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from datetime import timedelta
+from itertools import batched
 from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Table, and_, case, func, or_, select, text
@@ -130,8 +131,8 @@ class Relay(BaseRelay):
             self._app.client.submit_tasks(specs, call_timeout=call_timeout)
 
     def _delete(self, rows: list[Any]) -> None:
-        for start in range(0, len(rows), DELETE_ROWS_MAX):
-            delete, some = self._table.delete(), rows[start : start + DELETE_ROWS_MAX]
+        for some in batched(rows, DELETE_ROWS_MAX):
+            delete = self._table.delete()
             if not self._can_lock:  # another relay may have deleted a row, and SQLite reuses its id
                 delete = delete.where(self._table.c.task_id.in_([row.task_id for row in some]))
             for has_id in self._matching([row.id for row in some]):

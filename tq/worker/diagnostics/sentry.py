@@ -35,8 +35,10 @@ def report_failure(context: RunningTask, message: str) -> None:
     """
     sdk = _active_sdk()
     if sdk is not None and _report_slots.acquire(blocking=False):
-        arguments = (_capture_message, sdk, context, message)
-        threading.Thread(target=copy_context().run, args=arguments, name="tq-sentry").start()
+        arguments = (sdk, context, message)
+        threading.Thread(
+            target=_capture_message, args=arguments, context=copy_context(), name="tq-sentry"
+        ).start()
 
 
 def _capture_message(sdk: Any, context: RunningTask, message: str) -> None:

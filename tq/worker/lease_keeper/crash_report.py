@@ -6,6 +6,7 @@ was not settled here.
 
 import asyncio
 from contextlib import suppress
+from itertools import batched
 from typing import Any
 
 from tq.client.aio.connection import ClientConnection
@@ -66,8 +67,8 @@ async def _settle_all(
         if is_killed and session.is_draining:
             error = f"The worker process {how}."
             items = [item._replace(cause=Cause.LEASE_LOST, error=error) for item in items]
-        for start in range(0, len(items), SETTLE_ITEMS_MAX):
-            await connection.request(Settle(tuple(items[start : start + SETTLE_ITEMS_MAX])))
+        for part in batched(items, SETTLE_ITEMS_MAX):
+            await connection.request(Settle(part))
         connection.close()
         await connection.wait_closed()
 

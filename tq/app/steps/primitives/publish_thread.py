@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import suppress
+from itertools import batched
 from typing import Protocol
 
 from tq.app.interpreter.shared_locks import new_shared_lock
@@ -44,8 +45,8 @@ def watch(app: ClientProvider, run: PublishingRun) -> None:
 def _serve(app: ClientProvider) -> None:
     while runs := _next_round(app):
         due = [(run, request) for run in runs if (request := run.next_request()) is not None]
-        for start in range(0, len(due), PIPELINED_REQUESTS_MAX):
-            _send(app, dict(due[start : start + PIPELINED_REQUESTS_MAX]))
+        for part in batched(due, PIPELINED_REQUESTS_MAX):
+            _send(app, dict(part))
 
 
 def _next_round(app: ClientProvider) -> list[PublishingRun]:

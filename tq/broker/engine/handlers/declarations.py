@@ -1,5 +1,6 @@
 """Logs the task options that workers declare when they register, if those have changed."""
 
+from itertools import batched
 from typing import TypeAlias
 
 from tq.broker.backend import Handler, Peer, ReplyCallback
@@ -74,8 +75,7 @@ class OptionDeclarations(Component):
         latest = {each.task_type: each for declaration, _ in oldest_first for each in declaration}
         changed = [each for each in latest.values() if each != self._current(each.task_type)]
         self._proposed = latest
-        for start in range(0, len(changed), COMMAND_TYPES_MAX):
-            types = tuple(changed[start : start + COMMAND_TYPES_MAX])
+        for types in batched(changed, COMMAND_TYPES_MAX):
             self._proposer.add(DeclareOptions(types), self._on_declared, tasks=2 * len(types))
 
     def _current(self, task_type: str) -> DeclaredOptions:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from functools import partial
+from itertools import batched
 from typing import TypeAlias
 
 from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
@@ -97,8 +98,8 @@ class ParameterDeclarations(Component):
                 changed.append(TypeParameters(task_type, tuple(sorted(in_use))))
             if not is_complete and current - in_use:
                 self._unchecked.add(task_type)
-        for start in range(0, len(changed), COMMAND_TYPES_MAX):
-            command = DeclareParameters(tuple(changed[start : start + COMMAND_TYPES_MAX]), is_complete)
+        for types in batched(changed, COMMAND_TYPES_MAX):
+            command = DeclareParameters(types, is_complete)
             on_reply = partial(self._on_declared, command)
             self._proposer.add(command, on_reply, tasks=10 * len(command.types))
 

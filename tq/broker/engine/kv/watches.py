@@ -8,7 +8,7 @@ keys.
 
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from itertools import batched, islice
 
 from tq.broker.backend import Peer, is_behind
 from tq.broker.engine.subscriptions import Subscriptions
@@ -64,8 +64,8 @@ class KeyWatches:
             for peer in peers:
                 due.setdefault(peer, []).append(change)
         for peer, own in due.items():
-            for start in range(0, len(own), KV_ITEMS_MAX):
-                push = KvChanged(tuple(own[start : start + KV_ITEMS_MAX]))
+            for part in batched(own, KV_ITEMS_MAX):
+                push = KvChanged(part)
                 if not _try_push(peer, push):
                     self._stale.setdefault(peer, {}).update({change.key: None for change in push.changes})
                     self.skipped += len(push.changes)

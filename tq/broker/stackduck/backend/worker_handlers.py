@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.sessions.registry import not_registered_error
@@ -413,8 +414,7 @@ class WorkerHandlers:
             for each in context.sessions.held.values()
             if each.member and not each.settling and each.started_ms < since_ms
         ]
-        for start in range(0, len(held), PAGE):
-            page = held[start : start + PAGE]
+        for page in batched(held, PAGE):
             leases = await context.queue.lease_of([each.job.job_id for each in page])
             over = await context.rows.over([(each.job.job_id, each.job.retries) for each in page])
             ended = [each for each in page if each.job.job_id in over]

@@ -5,6 +5,7 @@ import random
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import NamedTuple
 
 from tq.clock import SystemClock
@@ -124,8 +125,7 @@ class DeploymentEngine:
     async def _add(self, jobs: Sequence[NewJob], deadline_ms: int, on_progress: Callable[[], None]) -> None:
         before: asyncio.Task[None] | None = None
         try:
-            for first in range(0, len(jobs), ADD_BATCH_MAX):
-                part = jobs[first : first + ADD_BATCH_MAX]
+            for part in batched(jobs, ADD_BATCH_MAX):
                 batch = await self._store([self._new(job) for job in part], deadline_ms)
                 # Store each batch while the previous one is being published.
                 if before is not None:

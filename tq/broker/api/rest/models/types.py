@@ -7,7 +7,7 @@ import binascii
 from base64 import b64decode
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, TypeAlias, TypeGuard
+from typing import Annotated, Any, TypeAlias, TypeIs
 
 from pydantic import (
     AfterValidator,
@@ -131,7 +131,7 @@ def _timestamp(value: object) -> int:
     raise ValueError("should be an ISO 8601 time after 1970, such as 2030-01-31T08:00:00Z")
 
 
-def _is_number(value: object) -> TypeGuard[int | float]:
+def _is_number(value: object) -> TypeIs[int | float]:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
