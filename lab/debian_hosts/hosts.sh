@@ -1,7 +1,7 @@
 #!/bin/bash
 # Boots and stops Debian hosts inside a sandbox. site.py runs this, and explains the verbs.
 # LAB is the directory for their disks, SYSTEM the Debian system under each disk, and WHEELS the package index.
-# Every host sees the directory CACHE as /var/cache/lab.
+# Every host sees the directory CACHE as /var/cache/lab. DOWNLOADS is where it finds the list of Pythons for uv.
 set -euo pipefail
 DISK_SIZE=4G
 verb=$1
@@ -59,6 +59,8 @@ create() {
     >etc/systemd/network/10-lab.network
   printf '%s\n' '[global]' "index-url = http://$GATEWAY/" "trusted-host = $GATEWAY" \
     'disable-pip-version-check = true' >etc/pip.conf
+  mkdir -p etc/uv
+  printf '%s\n' "index-url = 'http://$GATEWAY/'" "python-downloads-json-url = '$DOWNLOADS'" >etc/uv/uv.toml
   tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
   ssh-keygen -q -t ed25519 -N '' -f etc/ssh/ssh_host_ed25519_key
   install -d -o 1000 -g 1000 -m 700 var/lib/admin/.ssh

@@ -1,16 +1,19 @@
 """What the hosts are made of. Nothing else in this package uses the network."""
 
+import json
+import os
+import platform
 import sys
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from lab import debian
 from lab.builds import run
 
 SUITE = "bookworm"
-PYTHONS = ("3.11", "3.13")
-"""The Python of SUITE, and that of the next Debian release."""
+PYTHONS = ("3.11", "3.14")
+"""The Python of SUITE, on which the last release runs, and the one that a deploy downloads."""
 PACKAGES = (
     *("systemd", "systemd-sysv", "systemd-container", "dbus", "libpam-systemd", "openssh-server", "sudo"),
     *("python3", "python3-venv", "iproute2", "ca-certificates", "procps", "curl", "openssl"),
@@ -32,6 +35,43 @@ def system() -> Path:
     return debian.system(SUITE, PACKAGES, AS_A_CLOUD_IMAGE)
 
 
+def python_download(seen_as: Callable[[Path], Path]) -> Path:
+    """Return a list of downloads for uv, whose only Python is conda-forge's.
+
+    seen_as: gives the path under which the hosts read a cached file.
+    """
+
+    def make(directory: Path) -> None:
+        prefix = directory / "python"
+        channel = ("--override-channels", "--channel", "conda-forge")
+        run("micromamba", "create", "--yes", "--prefix", prefix, *channel, f"python={PYTHONS[-1]}")
+        version = run(prefix / "bin/python", "--version").split()[1]
+        run(
+            "tar",
+            "--create",
+            "--gzip",
+            "--remove-files",
+            "--file",
+            "python.tar.gz",
+            "python",
+            directory=directory,
+        )
+        (directory / "version").write_text(version)
+
+    directory = debian.cached("python-download", PYTHONS[-1], make)
+    version = (directory / "version").read_text()
+    download = {
+        "name": "cpython",
+        "arch": {"family": platform.machine()},
+        "os": "linux",
+        "libc": "gnu",
+        **dict(zip(("major", "minor", "patch"), map(int, version.split(".")), strict=True)),
+        "url": seen_as(directory / "python.tar.gz").as_uri(),
+    }
+    (path := directory / f"downloads-{os.getpid()}.json").write_text(json.dumps({version: download}))
+    return path.replace(directory / "downloads.json")
+
+
 def wheels(checkout: Path, others: Sequence[str]) -> Path:
     """Return a directory with what `checkout` needs to be built and run, and with each of `others`."""
     declared = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]["dependencies"]
@@ -44,7 +84,7 @@ def wheels(checkout: Path, others: Sequence[str]) -> Path:
         download = (*pip, "download", "--only-binary=:all:", "--find-links", directory, "--dest", directory)
         for version in PYTHONS:
             python = f"--python-version={version}"
-            run(*download, python, "--constraint", constraints, *declared, "setuptools", "wheel")
+            run(*download, python, "--constraint", constraints, *declared, "setuptools", "wheel", "pip", "uv")
             for each in others:
                 run(*download, python, "--no-deps", each)
 

@@ -99,7 +99,7 @@ def check_machine() -> None:
         "loop devices": Path("/dev/loop-control").exists(),
         "a mounted cgroup v2 hierarchy": " cgroup2 " in Path("/proc/mounts").read_text(),
     }
-    require(("debootstrap", "dnsmasq", "mkfs.ext4", "losetup", "ssh-keygen"), facilities)
+    require(("debootstrap", "dnsmasq", "micromamba", "mkfs.ext4", "losetup", "ssh-keygen"), facilities)
 
 
 @contextmanager
@@ -110,6 +110,7 @@ def site(directory: Path, wheels: Path) -> Iterator[Site]:
         "WHEELS": wheels,
         "CACHE": cache_directory(),
         "PYTHON": sys.executable,
+        "DOWNLOADS": path_on_hosts(images.python_download(path_on_hosts)),
     }
     with sandbox(directory, {name: str(path) for name, path in paths.items()}) as place:
         place.run("bash", SCRIPT, "start_network")

@@ -2,12 +2,15 @@
 
 import re
 import tomllib
+from collections import defaultdict
 
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from tests.static.distributions import DISTRIBUTIONS, EXTRAS
 from tests.static.sources import ROOT, name_of, sources
-from tq.installation import BROKER_LIBRARIES
+from tq.installation import BROKER_LIBRARIES, BROKER_PYTHON
 
 FULL_TEXT = (ROOT / "pyproject.toml").read_text()
 FULL = tomllib.loads(FULL_TEXT)["project"]
@@ -25,13 +28,36 @@ def with_extras(project):
     ]
 
 
-def test_both_have_the_same_version_pythons_and_licence():
+def test_both_have_the_same_version_and_licence():
     version_file = ROOT / "packaging/sdk" / SDK_FILE["tool"]["hatch"]["version"]["path"]
 
     assert version_file.samefile(ROOT / "tq/version.py")
-    for key in ("dynamic", "requires-python", "license", "classifiers"):
+    for key in ("dynamic", "license"):
         assert SDK[key] == FULL[key]
     assert (ROOT / "packaging/sdk/LICENSE").read_text() == (ROOT / "LICENSE").read_text()
+
+
+def test_the_broker_needs_the_python_of_development_and_the_sdk_takes_later_ones():
+    assert (ROOT / ".python-version").read_text().strip() == BROKER_PYTHON == "3.14"
+    assert (
+        f"PYTHON_VERSION={BROKER_PYTHON}\n" in (ROOT / "tq/admin/deployment/templates/install.sh").read_text()
+    )
+    assert (FULL["requires-python"], SDK["requires-python"]) == (">=3.14,<3.15", ">=3.14")
+
+
+def test_each_floor_is_the_minor_version_that_the_tests_use():
+    lines = (ROOT / "constraints.txt").read_text().splitlines()[1:]
+    pins = defaultdict(list, celery=[Version("5.6")])  # for Airflow
+    for pin in map(Requirement, lines):
+        pins[canonicalize_name(pin.name)] += [Version(each.version) for each in pin.specifier]
+    floors = {
+        requirement.name: Version(bound.version).release[:2]
+        for requirement in map(Requirement, with_extras(FULL))
+        for bound in requirement.specifier
+        if bound.operator == ">="
+    }
+
+    assert floors == {name: min(pins[name]).release[:2] for name in floors}
 
 
 def test_both_have_the_same_entry_points_except_the_broker():

@@ -203,7 +203,7 @@ def test_online_commands_reach_the_broker_and_offline_ones_say_what_to_install(p
         assert exit_code in (0, 1) and "install" not in errors, (command, errors)
     for command in OFFLINE:
         exit_code, errors = outcomes[command]
-        assert exit_code == 1 and "`pip install .`" in errors, (command, errors)
+        assert exit_code == 1 and "`uv tool install --python 3.14 " in errors, (command, errors)
 
 
 def test_every_command_is_listed_as_online_or_offline():
@@ -215,14 +215,14 @@ def test_every_command_is_listed_as_online_or_offline():
 
 
 def test_broker_says_what_to_install(python):
-    assert "`pip install .`" in python("-m", "tq.broker", "--port", "0", exit_code=2)
+    assert "`uv tool install --python 3.14 " in python("-m", "tq.broker", "--port", "0", exit_code=2)
 
 
 def test_dev_without_a_broker_on_the_path_says_what_to_install(python, free_address, tmp_path):
     variables = {"PATH": str(tmp_path), "TQ_BROKER_ADDR": free_address}
     output = python(program("tq-worker"), "jobs:app", "--dev", exit_code=2, **variables)
 
-    assert "needs tq-broker on PATH" in output and "`pip install .`" in output
+    assert "needs tq-broker on PATH" in output and "`uv tool install --python 3.14 " in output
 
 
 def test_dev_uses_the_broker_on_the_path_which_ends_with_it(env, free_address, tmp_path):

@@ -2,11 +2,17 @@
 
 import asyncio
 import gc
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from tq import host
+from tq.telemetry.logs import get_logger
 
+_log = get_logger("broker")
+
+GENERATIONAL_SINCE = (3, 14, 5)
+"""Earlier patch releases have an incremental collector, which the thresholds below do not tame."""
 TRIM_INTERVAL_SECONDS = 5.0
 RECLAIM_INTERVAL_SECONDS = 5.0
 RECLAIM_TASKS_MAX = 100_000
@@ -30,6 +36,11 @@ def tune_collector() -> None:
     objects are frozen. The first threshold matches the broker's allocation rate. The second stays low to keep
     each collection small: at 20, pauses reached 236 ms.
     """
+    if sys.version_info < GENERATIONAL_SINCE:
+        _log.warning(
+            "slow_collector",
+            "this Python's garbage collector stalls a broker that has a large backlog; use 3.14.5 or later",
+        )
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 2, 1_000)

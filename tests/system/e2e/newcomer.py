@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from typing import NamedTuple
 from urllib.request import Request, urlopen
 
 from lab.ports import ReservedPort
-from lab.processes import Process, broker_address, program, wait_until
+from lab.processes import Process, broker_address, wait_until
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 
@@ -51,15 +52,15 @@ def blocks_of(page: str) -> list[Block]:
 class Newcomer(ExitStack):
     """Runs documented commands on free ports. Leaving the `with` block stops what it started."""
 
-    def __init__(self, directory: Path, address: str | None = None) -> None:
-        """`address` is that of a broker that already runs."""
+    def __init__(self, directory: Path, address: str | None = None, path: str | None = None) -> None:
+        """`address` is that of a broker that already runs, and `path` the PATH of another installation."""
         super().__init__()
         self.directory = directory
         self.address = address or f"127.0.0.1:{self.enter_context(ReservedPort()).number}"
         self.rest = f"127.0.0.1:{self.enter_context(ReservedPort()).number}"
         self._dev: Process | None = None
         self._environment = {
-            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
+            "PATH": path or os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "TQ_BROKER_ADDR": self.address,
             "TQ_PORT": self.address.partition(":")[2],
             "TQ_REST_PORT": self.rest.partition(":")[2],
@@ -70,7 +71,9 @@ class Newcomer(ExitStack):
     def start(self, command: str) -> Process:
         """Start a command that stays in its terminal."""
         name, *arguments = shlex.split(command)
-        return self.start_program([program(name), *arguments], "-".join(command.split()))
+        return self.start_program(
+            [shutil.which(name, path=self._environment["PATH"]), *arguments], "-".join(command.split())
+        )
 
     def start_program(self, command: list[str], log_name: str = "program") -> Process:
         log_path = self.directory / f"{log_name}.log"

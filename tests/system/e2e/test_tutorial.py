@@ -11,8 +11,9 @@ INSTALL, CHANGE_DIRECTORY, *STEPS = blocks_of("docs/tutorial.md")
 
 
 def test_the_tutorial_installs_as_the_readme_does():
-    assert blocks_of("README.md")[1] == INSTALL
-    assert CHANGE_DIRECTORY.text.endswith("cd ../tq-tutorial\n")
+    assert blocks_of("README.md")[1].text.splitlines()[0] == INSTALL.text.splitlines()[0]
+    assert INSTALL.text.endswith("../tq-tutorial/.venv ./packaging/sdk\n")
+    assert CHANGE_DIRECTORY.text.startswith("cd ../tq-tutorial\n")
 
 
 def test_every_step_prints_what_the_page_shows(tmp_path):

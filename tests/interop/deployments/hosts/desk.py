@@ -25,8 +25,8 @@ from tests.support.waiting import wait_until
 UNDER_TEST = os.environ.get("RELEASE") or None
 """A release to test in place of the working tree, which shows what the tests would have caught."""
 CHECKOUT = ("tq", "deploy", "docs/operations", "pyproject.toml", "constraints.txt", "README.md", "LICENSE")
-LIBRARIES = ("humanize==4.9.0", "humanize==4.11.0", "psutil", "structlog==26.1.0")
-"""What the application installs, and what only the last release requires."""
+LIBRARIES = ("humanize==4.9.0", "humanize==4.11.0", "psutil")
+"""What the application installs."""
 THREE = ("host1", "host2", "host3")
 WORKER = "tq-worker@shop"
 PRELUDE = """
@@ -34,8 +34,9 @@ cd ~/tq
 test ! -e .venv || . .venv/bin/activate
 test ! -e ~/tq-prod/operator.env || . ~/tq-prod/operator.env
 """
+INSTALL_UV = "python3 -m venv uv; uv/bin/pip install -q uv; sudo ln -s ~/uv/bin/uv /usr/local/bin"
 AS_THE_APPLICATION = """cd ~/application
-env $(cat ~/tq-prod/app.env) TQ_TLS_CA=$HOME/tq-prod/ca.pem PYTHONPATH=libraries python3 -m"""
+env $(cat ~/tq-prod/app.env) TQ_TLS_CA=$HOME/tq-prod/ca.pem PYTHONPATH=libraries ./python -m"""
 
 
 def commands_under(heading):
@@ -50,6 +51,7 @@ class Desk:
         self.site = site
         self.hosts = site.hosts
         self.machine = site.add("desk")
+        self.machine.run(INSTALL_UV)
         self._sender = None
 
     def command(self, script):
@@ -128,6 +130,7 @@ class Desk:
         archive = _output("tar", "--create", "--exclude=__pycache__", "--directory", APPLICATION, "shop")
         _unpack(self.machine, archive, "rm -rf application; mkdir application; tar -xf - -C application")
         self.run("cp -a .venv/lib/python3*/site-packages ~/application/libraries")
+        self.run('ln -s "$(readlink -f .venv/bin/python)" ~/application/python')
         command = self.machine.command(f"{AS_THE_APPLICATION} shop.sender")
         self._sender = Process(command, log_path=self.site.sandbox.directory / "sender.log")
 

@@ -212,14 +212,44 @@ def test_an_environment_is_whole_if_the_power_fails_as_soon_as_it_is_marked_comp
     assert desk.result_of("describe")["humanize"] == "4.9.0"
 
 
-def test_deploys_repair_a_host_whose_python_was_upgraded(desk, host):
+def pythons_in_use(host):
+    pids = (host.show(unit, "MainPID") for unit in ("tq-broker", WORKER))
+    return {host.run(f"sudo readlink /proc/{pid}/exe") for pid in pids}
+
+
+def test_an_upgrade_to_debian_13_leaves_the_downloaded_python_in_use(desk, host):
+    (python,) = pythons_in_use(host)
     install_packages(host, "trixie", "python3", "python3-venv", "python3-pip-whl", "python3-setuptools-whl")
     desk.stop_sender()
-    host.run(f"sudo systemctl restart tq-broker {WORKER}")
-    wait_until(lambda: "No module named" in host.journal(), what=host.journal, every=0.3)
 
+    host.run(f"sudo systemctl restart tq-broker {WORKER}")
+    await_broker(desk)
+
+    assert desk.result_of("describe")["humanize"]
+    assert pythons_in_use(host) == {python}
+    assert python.startswith("/opt/tq/pythons/3.14")
+
+
+def test_debian_13_downloads_its_python_and_changes_nothing_if_it_cannot(desk, host):
+    before = pythons_in_use(host)
+    desk.run("sed -i '/^uv==/d' ~/tq-prod/packages/constraints.txt")  # as if the release pinned another
+    host.run("sudo sed -i 's/downloads.json/missing.json/' /etc/uv/uv.toml")
+
+    assert "Install it as /usr/local/bin/python3.14" in desk.refusal(DEPLOY_BROKER)
+    assert pythons_in_use(host) == before
+
+    host.run("sudo sed -i 's/missing.json/downloads.json/' /etc/uv/uv.toml")
     desk.run(f"{DEPLOY_BROKER}; {DEPLOY_WORKER}")
 
     assert desk.result_of("describe")["humanize"]
-    for unit in ("tq-broker", WORKER):
-        assert host.run(f"sudo readlink /proc/{host.show(unit, 'MainPID')}/exe") == "/usr/bin/python3.13"
+    assert not pythons_in_use(host) & before
+
+
+def test_a_python_of_the_host_is_preferred(desk, host):
+    (downloaded,) = pythons_in_use(host)
+    host.run(f"sudo cp -a {downloaded.removesuffix('/bin/python3.14')} /opt/own")
+    host.run("sudo ln -s /opt/own/bin/python3.14 /usr/local/bin")
+
+    desk.run(DEPLOY_BROKER)
+
+    assert pythons_in_use(host) == {"/opt/own/bin/python3.14", downloaded}

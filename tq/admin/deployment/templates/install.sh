@@ -8,6 +8,7 @@ cd "$(dirname "$0")"
 bundle=$PWD
 LOCK=/run/tq-install.lock
 LOCK_WAIT_SECONDS=1800
+PYTHON_VERSION=3.14
 
 fail() {
   echo "install.sh: $*" >&2
@@ -30,17 +31,51 @@ add_user() {
   useradd --system --gid "$1" --home-dir "/var/lib/$1" --shell /usr/sbin/nologin "$1"
 }
 
+# create_environment PYTHON DIRECTORY
+create_environment() {
+  "$1" -m venv --clear "$2" ||
+    fail "cannot create $2, for the reason above; if that is ensurepip, Debian needs ${1##*/}-venv"
+}
+
+# A power loss must neither keep the mark without the files, nor lose the mark of a directory that is in use.
+mark_complete() {
+  sync --file-system "$1"
+  touch "$1/complete"
+  sync "$1/complete" "$1"
+}
+
+# Sets $python to the host's own Python of this version, or else to one that uv downloads. A release of tq
+# that pins a later uv gets a later patch release.
+choose_python() {
+  for python in /usr/local/bin/python$PYTHON_VERSION /usr/bin/python$PYTHON_VERSION; do
+    test ! -x $python || return 0
+  done
+  uv=$(grep -s '^uv==' "$bundle/packages/constraints.txt" || echo uv)
+  home=/opt/tq/pythons/$PYTHON_VERSION-$(echo "$uv" | tr -cd 'a-z0-9.')
+  python=$home/bin/python$PYTHON_VERSION
+  test ! -e "$home/complete" || return 0
+  echo "downloading Python $PYTHON_VERSION into $home"
+  rm -rf "$home"
+  create_environment python3 "$bundle/uv"
+  "$bundle/uv/bin/pip" install --quiet --find-links "$bundle/packages" "$uv" &&
+    UV_PYTHON_BIN_DIR=$home/bin PATH=$home/bin:$PATH "$bundle/uv/bin/uv" python install --quiet --no-cache \
+      --system-certs --compile-bytecode --install-dir "$home" $PYTHON_VERSION ||
+    fail "cannot download Python $PYTHON_VERSION, for the reason above; nothing that runs was changed.
+Install it as /usr/local/bin/python$PYTHON_VERSION, or set python-install-mirror in /etc/uv/uv.toml"
+  rm -rf "$bundle/uv"
+  mark_complete "$home"
+}
+
 # build_release OPTION FILE: set $release to a virtual environment with tq and a constraints or requirements
 # file. It is named after its inputs, so running programs never see their files change.
 build_release() {
   test -f "$2" || set -- --constraint /dev/null
-  python3 -Ic 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "python3 must be 3.11 or newer"
+  choose_python
   named=$(name_release /opt/tq/releases "$bundle/packages" "$1" "$2")
   release=${named% hashed}
   test ! -e "$release/complete" || return 0
   echo "building $release"
-  python3 -m venv --clear "$release" ||
-    fail "cannot create $release, for the reason above; if that is ensurepip, Debian needs python3-venv"
+  create_environment "$python" "$release"
   if test "$release" != "$named"; then
     # One hash makes pip demand hashes for everything in the command, and tq has none.
     pip_install "$2" "$1" "$2"
@@ -49,10 +84,7 @@ build_release() {
   else
     pip_install "tq and $2" "$1" "$2" "$bundle"/packages/tq-*.whl
   fi
-  # A power loss must neither keep the mark without the files, nor lose the mark of a release that is in use.
-  sync --file-system "$release"
-  touch "$release/complete"
-  sync "$release/complete" "$release"
+  mark_complete "$release"
 }
 
 # pip_install WHAT ARGUMENT...
@@ -64,7 +96,7 @@ pip_install() {
 }
 
 name_release() {
-  python3 -I - "$@" <<'END'
+  "$python" -I - "$@" <<'END'
 # tq-admin init puts environment_name.py here.
 END
 }

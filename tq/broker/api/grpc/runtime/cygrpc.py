@@ -101,6 +101,8 @@ class Listener:
 
 
 class Stream:
+    """The transport of one call. One receive and one send may be in flight; callbacks never run inline."""
+
     __slots__ = (
         "_call",
         "_is_watched",
