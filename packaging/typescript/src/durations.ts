@@ -1,10 +1,20 @@
-/** Durations, in the forms that `tq.model.parsing` takes. */
+/** Durations, in the forms that `tq.model.parsing` takes, and times. */
+
+import { types } from "node:util";
 
 import { BadRequest } from "./errors.js";
 import { show, warnOnce } from "./text.js";
 
-/** A string such as `"250ms"`, `"5m"` or `"1h30m"`, or a number of **seconds**. */
-export type Duration = string | number;
+/** A string such as `"250ms"`, `"5m"` or `"1h30m"`, a number of **seconds**, or a `Temporal.Duration`. */
+export type Duration = string | number | TemporalDuration;
+/** A `Date`, a `Temporal.Instant` or a `Temporal.ZonedDateTime`. */
+export type Time = Date | { readonly epochMilliseconds: number };
+
+/** Described by its shape, so that a program compiles without TypeScript's library for Temporal. */
+interface TemporalDuration {
+  readonly [Symbol.toStringTag]: "Temporal.Duration";
+  toString(): string;
+}
 
 const DURATION_MS_MAX = 100 * 365 * 86_400_000;
 const TEXT_CHARS_MAX = 64;
@@ -24,10 +34,11 @@ const ISO_DURATION = /^p((?:[\d.]+[wd])*)(?:t((?:[\d.]+[hms])+))?$/;
 
 /** Convert to whole milliseconds. A positive duration gives at least 1. */
 export function durationMs(value: Duration, name: string): number {
-  const ms = typeof value === "string" ? textMs(value) : typeof value === "number" ? value * 1000 : NaN;
+  const given = isTemporalDuration(value) ? value.toString() : value;
+  const ms = typeof given === "string" ? textMs(given) : typeof given === "number" ? given * 1000 : NaN;
   if (!(ms >= 0 && ms <= DURATION_MS_MAX)) {
     throw new BadRequest(
-      `${name} is ${show(value)}; a duration is up to 100 years, as seconds or a string like "30s", "5m" or "1h30m"`,
+      `${name} is ${show(given)}; a duration is up to 100 years, as seconds, a string like "30s", "5m" or "1h30m", or a Temporal.Duration without months or years`,
     );
   }
   if (typeof value === "number" && value >= SUSPECT_SECONDS) {
@@ -36,6 +47,26 @@ export function durationMs(value: Duration, name: string): number {
     );
   }
   return ms > 0 ? Math.max(1, Math.round(ms)) : 0;
+}
+
+/** Whether an option that takes a duration or an object has been given a duration. */
+export function isDuration(value: unknown): value is Duration {
+  return typeof value !== "object" || isTemporalDuration(value);
+}
+
+function isTemporalDuration(value: unknown): value is TemporalDuration {
+  return (
+    (value as Partial<TemporalDuration> | null | undefined)?.[Symbol.toStringTag] === "Temporal.Duration"
+  );
+}
+
+/** Convert to milliseconds since 1970. A Temporal value without a zone names no moment, and is refused. */
+export function epochMs(time: Time, name: string): number {
+  const ms = types.isDate(time) ? time.getTime() : (time as Exclude<Time, Date> | null)?.epochMilliseconds;
+  if (typeof ms === "number" && ms > 0) return ms;
+  throw new BadRequest(
+    `${name} is ${show(time)}; it must be a Date after 1970, or a Temporal.Instant or ZonedDateTime`,
+  );
 }
 
 function textMs(given: string): number {

@@ -1,5 +1,5 @@
 export { App, type AppOptions, type HandlerOptions } from "./app.js";
-export type { Duration } from "./durations.js";
+export type { Duration, Time } from "./durations.js";
 export {
   AuthenticationFailed,
   BadRequest,

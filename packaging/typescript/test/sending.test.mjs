@@ -193,3 +193,22 @@ test("a sender that states no options gets those of the worker, and every listed
   await assert.rejects(handle.result(), /failed 6 of 6/);
   assert.equal((await task.send({ user: { id: 2 } })).id, handle.id);
 });
+
+test("Temporal values are taken as durations and times", async () => {
+  const at = Temporal.Instant.from("2100-01-01T00:00:00Z");
+  const hour = Temporal.Duration.from({ minutes: 59, seconds: 59, milliseconds: 1000 });
+  const stored = async (options) => (await unserved.send({}, options)).info();
+
+  for (const scheduleAt of [at, at.toZonedDateTimeISO("Europe/Berlin")]) {
+    const task = await stored({ scheduleAt, expires: scheduleAt.add(hour), timeout: hour });
+    assert.deepEqual(
+      [task.scheduleAtMs, task.expiresAtMs, task.timeoutMs],
+      [at.epochMilliseconds, at.epochMilliseconds + 3_600_000, 3_600_000],
+    );
+  }
+  const before = Date.now();
+  const task = await stored({ expires: hour.add(hour), debounce: hour });
+  assert.ok(task.expiresAtMs >= before + 7_200_000 && task.expiresAtMs <= Date.now() + 7_200_000);
+  await assert.rejects(stored({ delay: Temporal.Duration.from({ months: 1 }) }), /'P1M'.*without months/);
+  await assert.rejects(stored({ scheduleAt: Temporal.PlainDate.from("2100-01-01") }), /Temporal.Instant/);
+});

@@ -1,7 +1,7 @@
 /** Flow control: its options, and their keys for one input. See docs/guides/flow-control.md. */
 
 import { checkInteger, checkOptions, isPlainObject } from "../arguments.js";
-import { type Duration, durationMs } from "../durations.js";
+import { type Duration, durationMs, isDuration } from "../durations.js";
 import { BadRequest } from "../errors.js";
 import type { ConcurrencySpec, FlowSpec, RateSpec } from "../generated/messages.js";
 import { show } from "../text.js";
@@ -76,7 +76,7 @@ export function flowSpec(options: FlowOptions, keys: KeySource): FlowSpec | unde
     moreRates,
   };
   if (debounce != null) {
-    const given = typeof debounce === "object" ? debounce : { period: debounce };
+    const given = isDuration(debounce) ? { period: debounce } : debounce;
     checkOptions(given, ["period", "key", "maxWait"], "debounce");
     flow.debounceMs = durationMs(given.period, "debounce");
     flow.debounceKey = keys.key(given.key);

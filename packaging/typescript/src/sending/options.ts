@@ -1,9 +1,7 @@
 /** The options of a task, which have the names of Python's in camel case, and their conversion to a TaskSpec. */
 
-import { types } from "node:util";
-
 import { checkInteger, checkOptions } from "../arguments.js";
-import { type Duration, durationMs } from "../durations.js";
+import { type Duration, durationMs, epochMs, isDuration, type Time } from "../durations.js";
 import { BadRequest } from "../errors.js";
 import {
   CONVERT,
@@ -44,7 +42,7 @@ export interface TaskOptions extends FlowOptions {
   timeout?: Duration;
   retry?: Retry;
   /** The task expires if it has not started by then. */
-  expires?: Duration | Date;
+  expires?: Duration | Time;
   /** How long the task is kept after it completes. */
   resultTtl?: Duration;
   /** A template. While a task of this type has the key, sending it again returns that task. */
@@ -54,7 +52,7 @@ export interface TaskOptions extends FlowOptions {
 
 export interface CallOptions extends TaskOptions {
   delay?: Duration;
-  scheduleAt?: Date;
+  scheduleAt?: Time;
   /** Like `unique`, but a literal that all task types share. */
   uniqueKey?: string;
   /** The tasks that must complete first, as ids or handles. */
@@ -151,9 +149,9 @@ export function omittedOf({ queue, priority, timeout, maxRetries }: CallOptions)
   );
 }
 
-/** Throws BadRequest if a duration ends before the task is due. A Date is a deliberate deadline. */
-export function checkExpiry(task: TaskSpec, expires: Duration | Date | undefined): void {
-  if (expires === undefined || typeof expires === "object") return;
+/** Throws BadRequest if a duration ends before the task is due. A time is a deliberate deadline. */
+export function checkExpiry(task: TaskSpec, expires: Duration | Time | undefined): void {
+  if (expires === undefined || !isDuration(expires)) return;
   const { debounceMs = 0, debounceMaxWaitMs } = task.flow ?? {};
   const waitMs = Math.max(
     task.scheduleAtMs ? task.scheduleAtMs - Date.now() : (task.delayMs ?? 0),
@@ -165,17 +163,9 @@ export function checkExpiry(task: TaskSpec, expires: Duration | Date | undefined
   );
 }
 
-export function epochMs(time: Date, name: string): number {
-  if (!types.isDate(time) || !(time.getTime() > 0))
-    throw new BadRequest(`${name} is ${show(time)}; it must be a Date after 1970`);
-  return time.getTime();
-}
-
-export function expiryMs(expires: Duration | Date | undefined): number | undefined {
+export function expiryMs(expires: Duration | Time | undefined): number | undefined {
   if (expires === undefined) return undefined;
-  return typeof expires === "object"
-    ? epochMs(expires, "expires")
-    : Date.now() + durationMs(expires, "expires");
+  return isDuration(expires) ? Date.now() + durationMs(expires, "expires") : epochMs(expires, "expires");
 }
 
 export function priorityOf(priority: number | string): number {

@@ -1,6 +1,6 @@
 /** Tells the broker the options in a task's definition, for senders that do not know them. */
 
-import { durationMs } from "../durations.js";
+import { durationMs, isDuration } from "../durations.js";
 import { TEXT_CHARS_MAX } from "../generated/constants.js";
 import type { DeclaredOptions } from "../generated/messages.js";
 import { type TaskOptions, taskSpec } from "../sending/options.js";
@@ -32,7 +32,7 @@ export function declaredOptions(taskType: string, options: TaskOptions): Declare
       timeoutMs: spec.timeoutMs,
       maxRetries: options.maxRetries,
       retry: spec.retry,
-      expiresMs: expires === undefined || typeof expires === "object" ? 0 : durationMs(expires, "expires"),
+      expiresMs: expires === undefined || !isDuration(expires) ? 0 : durationMs(expires, "expires"),
       resultTtlMs: spec.resultTtlMs,
       unique,
       uniqueTtlMs: durationMs(uniqueTtl ?? 0, "uniqueTtl"),

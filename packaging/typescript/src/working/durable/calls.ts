@@ -1,13 +1,13 @@
 /** The durable calls of a context. Each is an operation of the run. */
 
 import { checkOptions } from "../../arguments.js";
-import { type Duration, durationMs } from "../../durations.js";
+import { type Duration, durationMs, epochMs, isDuration, type Time } from "../../durations.js";
 import { BadRequest, TimeoutError } from "../../errors.js";
 import { NO_PROGRESS, STEP_BYTES_MAX, StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { idFromText, idToText } from "../../ids.js";
 import { decodeResult, Handle } from "../../sending/handle.js";
-import { type Abortable, epochMs } from "../../sending/options.js";
+import type { Abortable } from "../../sending/options.js";
 import { hasRawResult, rootOf } from "../../sending/workflows.js";
 import { show } from "../../text.js";
 import { traceStep } from "../../tracing.js";
@@ -130,7 +130,7 @@ function stepValue(op: Operation, value: Uint8Array | null): unknown {
 export function sleep(
   run: Run,
   name: string,
-  until: Duration | Date,
+  until: Duration | Time,
   options: Abortable = {},
 ): Promise<unknown> {
   return run.operate(StepKind.SLEEP, name, (op) => {
@@ -306,6 +306,6 @@ export function timeoutMsOf({ timeout }: SignalOptions): number {
   return timeout === undefined ? NO_TIMEOUT : deadlineMs(timeout, "timeout");
 }
 
-function deadlineMs(until: Duration | Date, name: string): number {
-  return typeof until === "object" ? Math.max(0, epochMs(until, name) - Date.now()) : durationMs(until, name);
+function deadlineMs(until: Duration | Time, name: string): number {
+  return isDuration(until) ? durationMs(until, name) : Math.max(0, epochMs(until, name) - Date.now());
 }
