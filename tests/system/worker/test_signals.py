@@ -55,7 +55,7 @@ JOBS = """
         subprocess.run(["sh", "-c", "echo $$ > new; mv new command; exec sleep 60"], check=True)
 
     def run_tidy_command(name):
-        script = f"trap 'exit 3' TERM; touch {name}; while :; do sleep 1; done"
+        script = f"trap 'exit 3' TERM INT; touch {name}; while :; do sleep 1; done"
         subprocess.run(["sh", "-c", script], check=True)
 
     def hold(name):
@@ -63,7 +63,7 @@ JOBS = """
         time.sleep(60)
 
     def use_pool(name):
-        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        with ProcessPoolExecutor(1, multiprocessing.get_context(name.split("_")[0])) as pool:
             pool.submit(hold, name).result()
 
     def convert(name):
@@ -83,7 +83,8 @@ JOBS = """
 
     for kind in ("thread", "process"):
         app.task(name=f"jobs.tidy_{kind}", kind=kind)(run_tidy_command)
-        app.task(name=f"jobs.pool_{kind}", kind=kind)(use_pool)
+        for method in ("spawn", "forkserver"):
+            app.task(name=f"jobs.{method}_{kind}", kind=kind)(use_pool)
 
     @app.task(kind="process")
     def die_of_sigterm():
@@ -186,19 +187,19 @@ def test_a_failure_of_the_tasks_own_counts_during_a_drain(project):
     assert first_attempt(project, crashing).cause == Cause.CRASH
 
 
-def test_a_command_that_catches_the_signal_and_a_broken_pool_use_no_retry(project):
-    worker = start(project)
-    names = [f"{what}_{kind}" for what in ("tidy", "pool") for kind in ("thread", "process")]
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_command_that_catches_the_signal_and_a_pool_that_gets_it_use_no_retry(project, number):
+    worker = start(project, "--concurrency", "6")
+    names = [f"{what}_{kind}" for what in ("tidy", "spawn", "forkserver") for kind in ("thread", "process")]
     task_ids = [project.send(name, name) for name in names]
     wait_for_files(project, *names)
 
-    send_to_all(family_of(worker.pid), signal.SIGTERM)
+    send_to_all(family_of(worker.pid), number)
 
     assert worker.wait() == 0
     attempts = [first_attempt(project, each) for each in task_ids]
-    assert [(each.cause, "died of the SIGTERM" in each.error) for each in attempts] == [
-        (Cause.RELEASED, True)
-    ] * 4
+    found = [(each.cause, f"died of the {number.name}" in each.error) for each in attempts]
+    assert found == [(Cause.RELEASED, True)] * len(names)
 
 
 def test_a_step_whose_command_dies_of_the_signal_runs_again(project):

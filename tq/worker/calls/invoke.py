@@ -37,7 +37,7 @@ from tq.model.limits import PARK_REASON_CHARS_MAX
 from tq.telemetry.tracing import run_span
 from tq.worker.calls.batch import BatchCall
 from tq.worker.calls.envelope import unpack_batch
-from tq.worker.calls.stop_casualties import aexcuse, excuse, requeued_for
+from tq.worker.calls.stop_casualties import aexcuse, excuse, note_interrupt, requeued_for
 from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics import sentry
 from tq.worker.diagnostics.task_logs import keep_command_errors
@@ -118,6 +118,7 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
         return result
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
         keep_command_errors(error)
+        note_interrupt(context, error)
         result = _suspended(context) or result_from_exception(error, definition)
         if isinstance(error, GeneratorExit) or _has_not_begun(error, result):
             return result
@@ -186,6 +187,7 @@ def _run_sync(
         return result.final.result() if isinstance(result, DeferredResult) and not may_defer else result
     except BaseException as error:  # noqa: BLE001  as above
         keep_command_errors(error)
+        note_interrupt(context, error)
         result = excuse(context, _suspended(context) or result_from_exception(error, definition))
         if _has_not_begun(error, result) or (steps := _steps_of(context, has_raised=True)) is None:
             return result

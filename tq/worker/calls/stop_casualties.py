@@ -13,6 +13,7 @@ It waits as long after a SIGKILL during a drain, which may be about to reach the
 """
 
 import asyncio
+import math
 import signal
 import time
 
@@ -23,11 +24,22 @@ from tq.model.task import DRAIN_KILLS_MAX
 from tq.telemetry.logs import get_logger
 from tq.worker.calls.envelope import pack_results, unpack_batch, unpack_results
 from tq.worker.results import ERROR, FATAL, LEASE_LOST, RELEASED, AttemptResult, truncate_error
-from tq.worker.subprocesses.tracking import commands_of
+from tq.worker.subprocesses.tracking import Owner, commands_of, record
 
 log = get_logger("worker")
 
 POLL_S = 0.01
+
+
+def note_interrupt(context: RunningTask, error: BaseException) -> None:
+    """Count a KeyboardInterrupt as a command that died of SIGINT.
+
+    The worker keeps SIGINT from its tasks, but a process pool raises the interrupt of one of its processes.
+    """
+    if isinstance(error, KeyboardInterrupt):
+        command = record(Owner(context, ()), list)
+        command.started_at = -math.inf  # leaving the pool's block may have taken long
+        command.note_exit(-signal.SIGINT)
 
 
 def excuse(context: RunningTask, result: AttemptResult) -> AttemptResult:
