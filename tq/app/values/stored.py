@@ -4,7 +4,6 @@ Both directions block if the value is in the object store, and reading also if i
 On an event loop, ask `is_large` or `needs_download` first, and then use a thread.
 """
 
-from os.path import commonprefix
 from typing import Protocol
 
 from tq.app.values.encryption import Encryption, decrypt, encrypt
@@ -16,8 +15,8 @@ from tq.errors import PayloadTooLarge
 from tq.model.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tq.model.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX, REFERENCE_PREFIX
 
-_ANY_PREFIX = commonprefix([ENCRYPTED_PREFIX, OFFLOADED_PREFIX, REFERENCE_PREFIX]) or b""
-"""Lets one search rule out all three."""
+_ANY_PREFIX = ENCRYPTED_PREFIX.removesuffix(b"Encrypted")
+"""The offloaded and the referenced values begin alike, so one search rules out all three."""
 
 
 class ValueOwner(Protocol):
