@@ -10,6 +10,7 @@ import typer
 
 from tq.admin import offline, values
 from tq.admin.session import failure, print_message
+from tq.host import paths
 from tq.object_stores.access import URL_EXAMPLES, is_store_url, is_url
 from tq.telemetry.logs import iso_time
 
@@ -34,9 +35,9 @@ class BackupSource:
             if not is_store_url(text):
                 raise typer.BadParameter(f"give a directory, or a URL such as {URL_EXAMPLES}")
             self.url = text
-        elif any(path.is_dir() for path in self.path.glob(f"{_GENERATIONS}/bases")):
+        elif any(paths.is_dir(path / "bases") for path in self.path.glob(_GENERATIONS)):
             self.url = self.path.absolute().as_uri()
-        self.is_plain = not (self.url or (self.path / offline.MARKER).exists())
+        self.is_plain = not (self.url or paths.exists(self.path / offline.MARKER))
         for option, value in (("--until", until), ("--generation", generation)):
             if value is not None and not self.url:
                 raise typer.BadParameter(f"{text} is not a continuous backup", param_hint=option)

@@ -1,6 +1,7 @@
 """Scheduled backups of a real broker, driven by a manual clock."""
 
 import errno
+import os
 import shutil
 from contextlib import asynccontextmanager
 from functools import partial
@@ -123,3 +124,27 @@ def test_the_stackduck_backend_rejects_a_backup_directory(tmp_path):
 
     with pytest.raises(ConfigProblems, match="backup tools of PostgreSQL"):
         load_broker(str(file), {"TQ_BACKUP_DIR": "/backups"})
+
+
+@pytest.mark.parametrize("unreadable", ["manifest.json", "CURRENT"])
+async def test_a_passing_io_error_deletes_no_backup_and_leaves_no_partial_one(
+    tmp_path, monkeypatch, unreadable
+):
+    clock, directory = ManualClock(), tmp_path / "backups"
+
+    def stat(path, *, real=os.stat, **options):
+        if str(path).startswith(str(directory)) and str(path).endswith(unreadable):
+            raise OSError(errno.EIO, "Input/output error")
+        return real(path, **options)
+
+    async with schedules(tmp_path, clock) as restart:
+        schedule = restart()
+        await schedule.poll()
+        before = names(directory)
+        clock.advance(DAY_MS)
+        with monkeypatch.context() as patch, logged() as log:
+            patch.setattr(os, "stat", stat)
+            await schedule.poll()
+
+    assert names(directory) == before != []
+    assert "Input/output error" in log.lines("backup_failed")[0]["message"]

@@ -13,6 +13,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import PRIVATE, PUBLIC, Writer
 from tq.admin.deployment.nodes import address_of, node_id_of
+from tq.host import paths
 
 CA_CERTIFICATE, CA_KEY = "ca.pem", "secrets/ca.key"
 CA_LIFETIME = timedelta(days=3650)
@@ -31,7 +32,7 @@ class Authority:
         self._writer = writer
         self._now = now
         path = writer.root / CA_CERTIFICATE
-        if not path.exists():
+        if not paths.exists(path):
             writer.create(CA_KEY, _new_key(), PRIVATE)
             self._sign_itself(_load_key(writer.root / CA_KEY))
         self._certificate = _load_certificate(path)
@@ -41,7 +42,7 @@ class Authority:
         names = x509.SubjectAlternativeName(map(_alternative_name, dict.fromkeys((host, *proxies))))
         key_name, name = f"hosts/{host}/broker.key", f"hosts/{host}/broker.pem"
         key_path, path = self._writer.root / key_name, self._writer.root / name
-        if path.exists() and key_path.exists() and not renew:
+        if paths.exists(path) and paths.exists(key_path) and not renew:
             certificate = _load_certificate(path)
             if self._is_current(certificate, _load_key(key_path), names):
                 key_path.chmod(PRIVATE)
@@ -76,7 +77,7 @@ class Authority:
     def _signing_key(self, host: str) -> ec.EllipticCurvePrivateKey:
         """Load the CA's key, and extend the CA if it would not outlive a new certificate."""
         path = self._writer.root / CA_KEY
-        if not path.exists():
+        if not paths.exists(path):
             raise InitFailed(f"{host} needs a new certificate, but {path} is missing; put it back")
         key = _load_key(path)
         if key.public_key() != self._certificate.public_key():
@@ -93,7 +94,7 @@ class Authority:
         self._certificate = builder.sign(key, hashes.SHA256())
         path = self._writer.root / CA_CERTIFICATE
         # While a CA is being replaced, the file has a second one that the nodes must keep trusting.
-        others = x509.load_pem_x509_certificates(path.read_bytes())[1:] if path.exists() else []
+        others = x509.load_pem_x509_certificates(path.read_bytes())[1:] if paths.exists(path) else []
         self._writer.replace(CA_CERTIFICATE, "".join(map(_pem, (self._certificate, *others))), PUBLIC)
 
     def _builder(

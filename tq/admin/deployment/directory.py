@@ -21,6 +21,7 @@ from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, install_script, template
 from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.config import BrokerConfig
+from tq.host import paths
 
 RAFT_SECRET = "raft"
 SECOND_RAFT_SECRET = "secrets/raft-second.key"
@@ -64,15 +65,15 @@ def initialize(
     proxies = _read_proxies(root) if proxies is None else sorted(proxies)
     _claim(root)
     writer = Writer(root)
-    if not (root / FOUNDERS).exists():
+    if not paths.exists(root / FOUNDERS):
         _create_secrets(writer, hosts, now)
     keys = {name: _read_secret(root / "secrets" / f"{name}.key") for name in (*API_KEYS, RAFT_SECRET)}
     for needed in ((cluster_file.NAME,), (CA_CERTIFICATE, CA_KEY)):
-        if not any((root / name).exists() for name in needed):
+        if not any(paths.exists(root / name) for name in needed):
             raise InitFailed(f"{root / needed[0]} is missing; restore it from a copy of {root}")
     text, config = cluster_file.load(root / cluster_file.NAME, hosts)
     raft_secrets = {"TQ_RAFT_SECRET": keys[RAFT_SECRET]}
-    if (root / SECOND_RAFT_SECRET).exists():
+    if paths.exists(root / SECOND_RAFT_SECRET):
         raft_secrets["TQ_RAFT_SECOND_SECRET"] = _read_secret(root / SECOND_RAFT_SECRET)
     authority = Authority(writer, now)
     founders = _update_founders(writer, hosts)
@@ -109,12 +110,13 @@ def _resolve_hosts(root: Path, hosts: Sequence[str] | None) -> Sequence[str]:
 
 
 def _present_hosts(root: Path) -> list[str]:
-    return sorted(path.parent.name for path in root.glob("hosts/*/broker.key"))
+    hosts = (root / "hosts").iterdir() if paths.is_dir(root / "hosts") else ()
+    return sorted(host.name for host in hosts if paths.exists(host / "broker.key"))
 
 
 def _read_proxies(root: Path) -> list[str]:
     path = root / PROXIES
-    text = _read_text(path) if path.exists() else ""
+    text = _read_text(path) if paths.exists(path) else ""
     try:
         return sorted(parse_proxies(text))
     except InitFailed as error:
@@ -157,7 +159,7 @@ def _read_text(path: Path) -> str:
 
 
 def _read_secret(path: Path) -> str:
-    if not path.exists():
+    if not paths.exists(path):
         raise InitFailed(f"{path} is missing; restore it. init never replaces a secret that may be in use")
     secret = _read_text(path).strip()
     if not _SECRET.fullmatch(secret):

@@ -7,6 +7,7 @@ from pathlib import Path
 from string import Template
 
 from tq.admin.backups import sync_directory
+from tq.host import paths
 
 PRIVATE, PUBLIC, EXECUTABLE = 0o600, 0o644, 0o700
 
@@ -41,7 +42,7 @@ class Writer:
 
     def replace(self, name: str, text: str, mode: int) -> None:
         path = self.root / name
-        if path.exists() and path.read_bytes() == text.encode():
+        if paths.exists(path) and path.read_bytes() == text.encode():
             path.chmod(mode)
         else:
             self._write(name, text, mode, may_replace=True)

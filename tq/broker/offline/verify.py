@@ -25,6 +25,7 @@ from tq.broker.storage import data_dir, rocks
 from tq.broker.storage.keys import name_key
 from tq.broker.tables import Table
 from tq.errors import BadRequest, StoreDamaged
+from tq.host import paths
 from tq.panics import failures
 
 CACHE_BYTES = 16 * 1024**2
@@ -57,12 +58,12 @@ def verify_directory(path: str | Path, on_progress: OnProgress) -> Report:
     verifier = _Verifier(on_progress)
     if has_database(str(directory)):
         verifier.store(directory)
-    elif (directory / data_dir.MARKER_NAME).exists():
+    elif paths.exists(directory / data_dir.MARKER_NAME):
         with data_dir.locked(directory):
             verifier.marker(directory)
             verifier.store(directory / data_dir.STORE_NAME)
             verifier.journal(directory / data_dir.JOURNAL_NAME)
-    elif (directory / data_dir.STORE_NAME).exists():
+    elif paths.exists(directory / data_dir.STORE_NAME):
         verifier.store(directory / data_dir.STORE_NAME)
     else:
         raise BadRequest(f"{directory} is neither a data directory nor a backup of tq")

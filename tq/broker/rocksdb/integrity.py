@@ -20,6 +20,7 @@ from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.sync_marker import SyncPosition, read_sync_marker
 from tq.broker.rocksdb.wal_reader import corruption_at, end_of_records
 from tq.errors import StoreDamaged
+from tq.host import paths
 from tq.panics import failures
 
 EAGER_BYTES_MAX = 16 * 1024**2
@@ -127,7 +128,7 @@ def _check_framing(path: str, synced: SyncPosition) -> None:
     if number < synced.manifest:
         raise StoreDamaged(f"{Path(path, CURRENT)} names manifest {number}, but {synced.manifest} was in use")
     manifest = manifest_path(path, number)
-    if not manifest.exists():
+    if not paths.exists(manifest):
         raise StoreDamaged(f"{manifest} is missing, and {Path(path, CURRENT)} names it")
     valid_bytes = end_of_records(manifest)
     if number == synced.manifest and valid_bytes < synced.manifest_bytes:

@@ -20,6 +20,7 @@ from tq.broker.storage.data_dir import (
 )
 from tq.clock import Clock
 from tq.errors import StoreDamaged
+from tq.host import paths
 from tq.model.ids import new_id, to_text
 
 QUARANTINE_PREFIX = "damaged-"
@@ -62,7 +63,7 @@ def quarantine(directory: Path, clock: Clock) -> Path | None:
 def quarantined_at_ms(directory: Path) -> int:
     """Return the Unix time at which a quarantine began the present disk generation, or 0."""
     marker = read_marker(directory)
-    if marker is None or not (directory / f"{QUARANTINE_PREFIX}{marker.disk_generation - 1}").exists():
+    if marker is None or not paths.exists(directory / f"{QUARANTINE_PREFIX}{marker.disk_generation - 1}"):
         return 0
     return marker.created_ms
 
@@ -85,10 +86,10 @@ def finish_discard(directory: Path, clock: Clock) -> None:
     may be full. Raises OSError, StoreDamaged or Unsupported.
     """
     request = directory / DISCARD_NAME
-    if not request.exists() or (marker := read_marker(directory)) is None:
+    if not paths.exists(request) or (marker := read_marker(directory)) is None:
         return
     for path in (directory / name for name in REPLICA_NAMES):
-        if path.exists():
+        if paths.exists(path):
             shutil.rmtree(path)
     sync_directory(directory)
     renewed = Marker(

@@ -12,6 +12,7 @@ import msgpack
 from tq.app.tasks.definition import Registry
 from tq.client.aio.client import AsyncClient
 from tq.errors import BadRequest, TaskNotFound
+from tq.host.paths import files_under, is_dir, is_file
 from tq.messages import (
     Delivery,
     GetTask,
@@ -131,9 +132,13 @@ def save(history: History, directory: Path) -> None:
 
 def load_all(source: Path) -> Iterator[History]:
     """Read one file, or those in a directory. Raises BadRequest if there are none, or one cannot be read."""
-    # macOS puts a hidden `._` file beside each one that it copies or archives.
-    visible = (path for path in source.glob(f"**/*{SUFFIX}") if not path.name.startswith("."))
-    if not (paths := [source] if source.is_file() else sorted(visible)):
+    try:
+        # macOS puts a hidden `._` file beside each one that it copies or archives.
+        visible = (path for path in files_under(source) if path.match(f"[!.]*{SUFFIX}"))
+        paths = list(visible) if is_dir(source) else [source] if is_file(source) else []
+    except OSError as error:
+        raise BadRequest(f"{source} cannot be read: {error}") from None
+    if not paths:
         raise BadRequest(f"{source} has no {SUFFIX} files; write some with --check-replay --save DIR")
     for path in paths:
         try:

@@ -52,6 +52,24 @@ def test_other_users_cannot_read_data_backups_or_what_is_restored(tmp_path, umas
     assert [access_of_others(each) for each in opened] == [access] * 2
 
 
+def test_a_backup_follows_the_umask_although_its_tables_were_restored_under_another(tmp_path):
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    with start_broker(tmp_path / "first", *TCP_ONLY) as broker, Client(broker_address(broker)) as client:
+        client.submit_task("secret", b"argument")
+        first = client.backup(str(tmp_path / "one")).directory
+    restore = ("restore", first, "--data-dir", tmp_path / "second/data")
+    subprocess.run([*with_umask("077", "tq-admin"), *restore], check=True, capture_output=True)
+
+    second = start_broker(tmp_path / "second", *TCP_ONLY, command=with_umask("027", "tq-broker"))
+    with second, Client(broker_address(second)) as client:
+        client.backup(str(tmp_path / "two"))
+
+    files = [path for path in (tmp_path / "two").rglob("*") if path.is_file()]
+    assert any(path.suffix == ".sst" for path in files)
+    assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o640}
+
+
 def test_a_page_under_a_strangers_name_cannot_read_or_subscribe(tmp_path):
     page = {"host": "page.example", "accept-language": "en"}
     with start_broker(tmp_path) as broker:

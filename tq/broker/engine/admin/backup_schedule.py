@@ -7,6 +7,7 @@ survives restarts and several nodes can share a directory.
 import asyncio
 import re
 import shutil
+import stat
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -18,6 +19,7 @@ from tq.broker.metrics.samples import BackupSamples
 from tq.clock import Clock
 from tq.config import BackupSection
 from tq.errors import BrokerUnavailable, TqError
+from tq.host import paths
 from tq.messages import BackedUp, Backup, GetHealth, Health, Reply, Request
 from tq.telemetry.logs import get_logger
 
@@ -110,10 +112,10 @@ class BackupSchedule:
         pattern = re.compile(rf"{re.escape(self._node_id)}-(\d{{8}}T\d{{6}}Z)")
         entries = []
         for path in self._directory.iterdir():
-            if (match := pattern.fullmatch(path.name)) and path.is_dir() and not path.is_symlink():
+            if (match := pattern.fullmatch(path.name)) and stat.S_ISDIR(path.lstat().st_mode):
                 with suppress(ValueError):  # not a date
                     started_ms = int(datetime.fromisoformat(match[1]).timestamp()) * 1000
-                    entries.append(_Entry(started_ms, path, (path / MANIFEST).is_file()))
+                    entries.append(_Entry(started_ms, path, paths.is_file(path / MANIFEST)))
         return sorted(entry for entry in entries if entry.started_ms <= self._clock.now_ms())
 
     def _make_room(self) -> None:

@@ -32,7 +32,7 @@ from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.interfaces import SnapshotInfo
 from tq.broker.rocksdb.files import sync_directory, write_durably
 from tq.errors import StoreDamaged
-from tq.host import sync_file
+from tq.host import paths, sync_file
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("raft")
@@ -219,7 +219,7 @@ class StoreSnapshots:
             return info.size
         self._refused = None
         self._space.end_backoff()
-        if not incoming.exists():
+        if not paths.exists(incoming):
             incoming.mkdir(parents=True)
             write_durably(incoming / "info.json", _pack_info(info))
         return held
@@ -296,7 +296,7 @@ class StoreSnapshots:
 
 def has_pending_install(directory: Path) -> bool:
     """Whether a received snapshot is waiting to replace the store."""
-    return (directory / NAME / "install.json").exists()
+    return paths.exists(directory / NAME / "install.json")
 
 
 def finish_install(directory: Path, free_bytes: FreeBytes = free_bytes_of) -> tuple[EntryId, bytes] | None:
@@ -323,8 +323,8 @@ def _swap(directory: Path) -> None:
     root = directory / NAME
     store, unpacked, old = directory / "store", root / "unpacked", root / "old"
     shutil.rmtree(root / "incoming", ignore_errors=True)
-    if unpacked.exists():
-        if store.exists():
+    if paths.exists(unpacked):
+        if paths.exists(store):
             shutil.rmtree(old, ignore_errors=True)
             store.rename(old)
         unpacked.rename(store)
@@ -351,12 +351,12 @@ def _remove_leftovers(directory: Path, free_bytes: FreeBytes) -> None:
 def _held(incoming: Path, info: SnapshotInfo) -> int:
     """Return the number of bytes received so far."""
     stream = incoming / "stream"
-    return min(stream.stat().st_size, info.size) if stream.exists() else 0
+    return min(stream.stat().st_size, info.size) if paths.exists(stream) else 0
 
 
 def _describe(target: Path, entry_id: EntryId, members: bytes) -> _Checkpoint:
     """Read a checkpoint once, for its digest."""
-    files = sorted(path for path in target.rglob("*") if path.is_file())
+    files = list(paths.files_under(target))
     names = [(str(path.relative_to(target)), path.stat().st_size) for path in files]
     listing = msgpack.packb(names)
     header = len(listing).to_bytes(_LENGTH_BYTES, "big") + listing
@@ -396,7 +396,7 @@ def _unpack(root: Path, info: SnapshotInfo) -> bool:
         for name, size in reversed(files):
             end -= size
             _move_tail(file, end, size, _path_within(target, name))
-    for directory in sorted({path.parent for path in target.rglob("*")} | {target}):
+    for directory in sorted({path.parent for path in paths.files_under(target)} | {target}):
         sync_directory(directory)
     sync_directory(root)
     write_durably(root / "install.json", _pack_info(info))
