@@ -6,7 +6,7 @@ from tests.static.sources import name_of, nodes_of, sources, tree_of
 
 FORGIVING = ("exists", "is_file", "is_dir", "isfile", "isdir", "rglob")
 ALLOWED = {
-    "tq/admin/deployment/environment_name.py": "it runs before tq is installed, and pip reports a missing file",
+    "tq/admin/deployment/environment_name.py": "it runs without tq, and pip reports a missing file",
     "tq/broker/admission/rejoin.py": "an estimate of disk space",
     "tq/broker/api/rest/routes/dashboard.py": "the files of tq's own package",
     "tq/broker/stackduck/stores/postgres_connection.py": "it looks for a file as libpq does",

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from tq.app.app import App
 from tq.app.tasks.function import TaskFunction
-from tq.app.values.classes import own_annotations, signature_of
+from tq.app.values.annotations import own_annotations, signature_of
 from tq.errors import BadRequest
 
 DEFAULT_ATTRIBUTE = "app"

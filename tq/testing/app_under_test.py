@@ -18,7 +18,7 @@ from tq.app.steps.runner import outside_steps
 from tq.app.tasks.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.tasks.function import TaskFunction
 from tq.app.tasks.workflows import Workflow
-from tq.app.values.classes import signature_of
+from tq.app.values.annotations import signature_of
 from tq.app.values.encrypted_text import give_keys
 from tq.app.values.encryption import Encryption
 from tq.app.values.failures import typed

@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 
 from tq.app.tasks.definition import Definition
-from tq.app.values.classes import underlying
+from tq.app.values.annotations import underlying
 
 FILES_MAX = 10_000
 """Source files that are read of each package or directory."""

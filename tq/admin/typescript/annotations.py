@@ -4,28 +4,25 @@ import inspect
 import json
 import re
 from collections import Counter, abc, deque
-from dataclasses import InitVar, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from datetime import datetime, timedelta
 from enum import Enum, Flag
 from types import NoneType, UnionType
 from typing import (
     Annotated,
     Any,
-    Final,
     Literal,
-    LiteralString,
     NamedTuple,
     NotRequired,
     Required,
-    TypeVar,
     Union,
     get_args,
     get_origin,
 )
 
-from tq.admin.typescript.generics import alias_value, field_hints, upper_bound
 from tq.admin.typescript.pydantic_types import AwareDatetime, value_hint
-from tq.app.values.classes import is_alias, signature_of
+from tq.app.values.annotations import signature_of
+from tq.app.values.generics import ALIASES_MAX, bare, field_hints, unwrap
 from tq.errors import TaskFailed
 from tq.model.payloads import SCALARS
 
@@ -45,7 +42,6 @@ _PRIMITIVES: dict[Any, str] = {
 _SEQUENCES = (abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
 _TAKEN_NAMES = ("App", "Array", "Date", "Map", "Record", "Set", "Uint8Array")
 _TASK_FAILED = 'import("tq-sdk").TaskFailed'
-_ALIASES_MAX = 20
 
 
 class Member(NamedTuple):
@@ -92,9 +88,9 @@ class Translator:
         def each(hints: abc.Iterable[Any]) -> list[str]:
             return [self.type_of(one, is_input=is_input, outer=(*outer, hint)) for one in hints]
 
-        hint, metadata = _unwrap(hint)
+        hint, metadata = unwrap(hint)
         origin, args = get_origin(hint) or hint, get_args(hint)
-        if hint in outer or len(outer) > _ALIASES_MAX or self._has_converter(origin):
+        if hint in outer or len(outer) > ALIASES_MAX or self._has_converter(origin):
             return "unknown"
         if (value := value_hint(hint, metadata, is_input=is_input)) is not hint:
             return each([value])[0]
@@ -139,32 +135,6 @@ class Translator:
                     body += f" | {self.type_of(hint, is_input=False)}"  # a result has no aliases
             self.interfaces[name] = f"export type {name} = {body};"
         return self._names[key]
-
-
-def bare(hint: Any) -> Any:
-    """Return the type behind `Annotated`, a NewType, an alias and the like."""
-    return _unwrap(hint)[0]
-
-
-def _unwrap(hint: Any) -> tuple[Any, list[object]]:
-    """Return the bare type, and the metadata of each `Annotated` around it."""
-    metadata: list[object] = []
-    for _ in range(_ALIASES_MAX):
-        origin = get_origin(hint)
-        if origin in (Annotated, Required, NotRequired, Final) or repr(origin).endswith(".ReadOnly"):
-            hint, *added = get_args(hint)
-            metadata += added
-        elif isinstance(hint, InitVar):
-            hint = hint.type
-        elif isinstance(hint, TypeVar):
-            hint = upper_bound(hint)
-        elif is_alias(origin or hint):
-            hint = alias_value(hint)
-        elif hint is LiteralString:
-            hint = str
-        elif not isinstance(hint, type):
-            hint = getattr(hint, "__supertype__", hint)
-    return NoneType if hint is None else hint, metadata
 
 
 def members_of(hint: Any, *, is_input: bool) -> dict[str, Member] | None:

@@ -31,7 +31,7 @@ from tq.app.resources.values import (
     log_failed_opening,
 )
 from tq.app.resources.waits import LOCK, poll_delays, thread_blocked
-from tq.app.values.classes import underlying
+from tq.app.values.annotations import underlying
 from tq.model.parsing import Duration
 from tq.telemetry.logs import get_logger
 

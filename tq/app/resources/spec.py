@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable
 
-from tq.app.values.classes import signature_of, underlying
+from tq.app.values.annotations import signature_of, underlying
 from tq.errors import BadRequest
 from tq.model.parsing import Duration, duration_s
 

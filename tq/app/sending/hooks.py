@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
-from tq.app.values.classes import signature_of
+from tq.app.values.annotations import signature_of
 from tq.errors import BadRequest
 from tq.model.limits import METADATA_ITEMS_MAX
 from tq.model.task import METADATA_BYTES_MAX, TaskSpec

@@ -9,7 +9,7 @@ from typing import Any
 
 from tq.app.hints import warn_once
 from tq.app.tasks.options import SubmitOptions
-from tq.app.values.classes import signature_of
+from tq.app.values.annotations import signature_of
 from tq.app.values.encrypted_text import encrypt_key
 from tq.app.values.encryption import Encryption, digest, warn_if_digests_will_change
 from tq.client.flow import Rate, listed

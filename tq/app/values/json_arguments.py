@@ -8,7 +8,8 @@ from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
-from tq.app.values.classes import ValueTypes, function_hints, signature_of
+from tq.app.values.annotations import function_hints, signature_of
+from tq.app.values.classes import ValueTypes
 from tq.app.values.without_pydantic import convert_plain
 from tq.errors import BadRequest
 from tq.installation import missing_libraries

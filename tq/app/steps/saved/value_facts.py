@@ -11,7 +11,8 @@ from itertools import islice
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 
-from tq.app.values.classes import builtin_converter, class_hints
+from tq.app.values.annotations import class_hints
+from tq.app.values.classes import builtin_converter
 from tq.app.values.encryption import Encryption, decrypt_text, encrypt_text
 
 OBJECTS_MAX = 100

@@ -1,16 +1,55 @@
-"""Replaces the type variables of generic records and aliases with their arguments."""
+"""Finds the types that aliases, NewTypes, qualifiers and type variables stand for."""
 
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import InitVar
-from types import SimpleNamespace, UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
+from types import NoneType, SimpleNamespace, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    LiteralString,
+    NotRequired,
+    Required,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
-from tq.app.values.classes import EVALUATION_ERRORS, class_hints, own_annotations
+from tq.app.values.annotations import EVALUATION_ERRORS, class_hints, is_alias, own_annotations
 
+ALIASES_MAX = 20
 _NESTING_MAX = 8
 """A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown."""
+
+
+def bare(hint: Any) -> Any:
+    """Return the type behind `Annotated`, a NewType, an alias and the like."""
+    return unwrap(hint)[0]
+
+
+def unwrap(hint: Any) -> tuple[Any, list[object]]:
+    """Return the bare type, and the metadata of each `Annotated` around it."""
+    metadata: list[object] = []
+    for _ in range(ALIASES_MAX):
+        origin = get_origin(hint)
+        if origin in (Annotated, Required, NotRequired, Final) or repr(origin).endswith(".ReadOnly"):
+            hint, *added = get_args(hint)
+            metadata += added
+        elif isinstance(hint, InitVar):
+            hint = hint.type
+        elif isinstance(hint, TypeVar):
+            hint = upper_bound(hint)
+        elif is_alias(origin or hint):
+            hint = alias_value(hint)
+        elif hint is LiteralString:
+            hint = str
+        elif not isinstance(hint, type):
+            hint = getattr(hint, "__supertype__", hint)
+    return NoneType if hint is None else hint, metadata
 
 
 def field_hints(hint: Any) -> dict[str, Any]:
