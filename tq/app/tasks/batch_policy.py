@@ -4,7 +4,8 @@ import inspect
 from collections.abc import Callable
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
-from tq.app.values.annotations import function_hints, signature_of, underlying
+from tq.app.values.annotations import signature_of, underlying
+from tq.app.values.generics import function_hints
 from tq.errors import BadRequest
 from tq.model.limits import BATCH_SIZE_MAX, BATCH_WAIT_MS_MAX
 from tq.model.parsing import Duration, duration_ms

@@ -13,9 +13,10 @@ from tq.app.tasks.batch_policy import BatchPolicy, item_function
 from tq.app.tasks.key_templates import key_templates
 from tq.app.tasks.options import OPTION_NAMES, ExceptionTypes, SubmitOptions
 from tq.app.tasks.parameters import item_parameters, parameters_of
-from tq.app.values.annotations import function_hints, signature_of, underlying, warn_of_ignored_annotations
+from tq.app.values.annotations import signature_of, underlying, warn_of_ignored_annotations
 from tq.app.values.classes import ValueTypes, importable_module
 from tq.app.values.encryption import Encryption, encrypt
+from tq.app.values.generics import function_hints
 from tq.app.values.large_results import ResultReader
 from tq.app.values.object_store import Deadline
 from tq.app.values.offload import Offload, Uploads

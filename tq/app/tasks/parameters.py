@@ -4,7 +4,8 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, get_args, get_origin
 
-from tq.app.values.annotations import function_hints, signature_of
+from tq.app.values.annotations import signature_of
+from tq.app.values.generics import function_hints
 from tq.model.limits import PARAMETER_CHARS_MAX, PARAMETERS_MAX
 from tq.model.parameters import UNKNOWN, Parameters
 

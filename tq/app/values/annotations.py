@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NewType, TypeVar, cast, get_args, get_origin
 
 from tq.app.hints import warn_once
 
-EVALUATION_ERRORS = (NameError, AttributeError, SyntaxError, TypeError)
+EVALUATION_ERRORS = (NameError, AttributeError, ImportError, SyntaxError, TypeError)
 """What evaluating an annotation raises if only a type checker can read it."""
 
 
@@ -28,7 +28,7 @@ def namespace_of(function: Callable[..., object]) -> dict[str, Any]:
     names = dict(getattr(inner, "__globals__", {}))
     with suppress(TypeError, ValueError):  # a builtin, or a variable that is not assigned yet
         names.update(inspect.getclosurevars(inner).nonlocals)
-    return names
+    return names | {each.__name__: each for each in getattr(inner, "__type_params__", ())}
 
 
 def own_annotations(owner: Callable[..., object]) -> dict[str, Any]:
@@ -42,11 +42,6 @@ def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
     except ValueError:
         return inspect.signature(lambda *args, **kwargs: None)
-
-
-def function_hints(function: Callable[..., object]) -> dict[str, Any]:
-    """Return the annotations that can be resolved, including `return`."""
-    return resolve_function(function).hints
 
 
 def class_hints(cls: type) -> dict[str, Any]:
@@ -118,7 +113,7 @@ def _resolve(annotations: Mapping[str, Any], names: dict[str, Any]) -> Resolved:
             resolved.evaluated[name] = hint
             _evaluate_lazy_parts(hint)
             resolved.hints[name] = hint
-        except (NameError, AttributeError) as error:  # a submodule that is not imported gives the latter
+        except (NameError, AttributeError, ImportError) as error:  # also for a submodule or a lazy import
             resolved.missing[name] = error.name or str(annotation)
         except SyntaxError, TypeError:
             continue

@@ -9,6 +9,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import chain
 from types import BuiltinFunctionType, FrameType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any, NoReturn
 
@@ -17,6 +18,7 @@ import msgpack
 from tq.app.control import HANDLED_ATTRIBUTE
 from tq.app.values.classes import ValueTypes, importable_module
 from tq.app.values.failure_classes import untyped
+from tq.app.values.lazy_imports import import_in_turn
 from tq.app.values.serialization import pack_step_value, unpack_result
 from tq.errors import BadRequest, PayloadTooLarge, TaskFailed, TqError
 from tq.model.limits import STEP_ERROR_CHARS_MAX, STEP_EXCEPTION_BYTES_MAX
@@ -228,7 +230,7 @@ def _attributes(error: Exception) -> Iterator[tuple[str, object]]:
 
 
 def restore(record: dict[str, Any], types: ValueTypes) -> Exception:
-    cls = _find_class(record["type"])
+    cls = _find_class(record["type"], types)
     args = tuple(_restore_item(item, types) for item in record["args"])
     error: Exception
     if "members" in record:
@@ -377,7 +379,14 @@ def _imported_name(cls: type[Exception]) -> str:
     return f"{importable_module(cls.__module__)}:{cls.__qualname__}"
 
 
-def _find_class(name: str) -> type[Exception]:
+def _find_class(name: str, types: ValueTypes) -> type[Exception]:
+    for _ in chain([None], import_in_turn(name, types.namespaces())):
+        if (cls := _loaded_class(name)) is not None:
+            return cls
+    raise BadRequest(f"the exception class {name!r:.200} is not loaded; import it in the task's module")
+
+
+def _loaded_class(name: str) -> type[Exception] | None:
     module, _, qualname = name.partition(":")
     found: Any = sys.modules.get(module)
     for part in qualname.split("."):
@@ -386,9 +395,7 @@ def _find_class(name: str) -> type[Exception]:
         return found  # type: ignore[no-any-return]
     # A class that was created in a function, or has moved, is no attribute of that module.
     classes = [cls for cls in _exception_classes() if name in (saved_name(cls), _imported_name(cls))]
-    if not classes:
-        raise BadRequest(f"the exception class {name!r:.200} is not loaded; import it in the task's module")
-    return classes[0] if len(classes) == 1 else _in_scope(classes)
+    return _in_scope(classes) if len(classes) > 1 else next(iter(classes), None)
 
 
 def _exception_classes() -> Iterator[type[Exception]]:

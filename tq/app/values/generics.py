@@ -1,7 +1,7 @@
 """Finds the types that aliases, NewTypes, qualifiers and type variables stand for."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import InitVar
 from types import NoneType, SimpleNamespace, UnionType
@@ -9,8 +9,12 @@ from typing import (
     Annotated,
     Any,
     Final,
+    ForwardRef,
+    Literal,
     LiteralString,
+    NewType,
     NotRequired,
+    ReadOnly,
     Required,
     TypeVar,
     Union,
@@ -19,11 +23,51 @@ from typing import (
     get_type_hints,
 )
 
-from tq.app.values.annotations import EVALUATION_ERRORS, class_hints, is_alias, own_annotations
+from tq.app.values.annotations import (
+    EVALUATION_ERRORS,
+    class_hints,
+    is_alias,
+    own_annotations,
+    resolve_function,
+)
 
 ALIASES_MAX = 20
 _NESTING_MAX = 8
 """A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown."""
+
+
+def function_hints(function: Callable[..., object]) -> dict[str, Any]:
+    """Return the annotations that can be resolved, including `return`, each as `plain` gives it."""
+    return {name: plain(hint) for name, hint in resolve_function(function).hints.items()}
+
+
+def plain(hint: Any, outer: tuple[Any, ...] = ()) -> Any:
+    """Unwrap an annotation at every depth, and keep the metadata of each `Annotated`.
+
+    A variable without a bound stays. So does an alias inside itself, or one whose value is written as text.
+    outer: the annotations that contain this one.
+    """
+    if hint in outer or len(outer) > ALIASES_MAX:
+        return hint
+    inner, metadata = unwrap(hint)
+    if _is_free_variable(hint) or _has_text(inner):
+        return hint
+    origin, args = get_origin(inner), get_args(inner)
+    if origin not in (None, Literal, Callable):
+        inner = _with_arguments(inner, origin, args, tuple(plain(each, (*outer, hint)) for each in args))
+    return Annotated[inner, *metadata] if metadata else inner
+
+
+def _is_free_variable(hint: Any) -> bool:
+    return isinstance(hint, TypeVar) and not (
+        hint.evaluate_bound or hint.evaluate_constraints or hint.has_default()
+    )
+
+
+def _has_text(hint: Any) -> bool:
+    origin = get_origin(hint)
+    parts = () if origin is Literal else get_args(hint)[: 1 if origin is Annotated else None]
+    return isinstance(hint, str | ForwardRef) or any(map(_has_text, parts))
 
 
 def bare(hint: Any) -> Any:
@@ -36,7 +80,7 @@ def unwrap(hint: Any) -> tuple[Any, list[object]]:
     metadata: list[object] = []
     for _ in range(ALIASES_MAX):
         origin = get_origin(hint)
-        if origin in (Annotated, Required, NotRequired, Final) or repr(origin).endswith(".ReadOnly"):
+        if origin in (Annotated, Required, NotRequired, ReadOnly, Final):
             hint, *added = get_args(hint)
             metadata += added
         elif isinstance(hint, InitVar):
@@ -47,8 +91,10 @@ def unwrap(hint: Any) -> tuple[Any, list[object]]:
             hint = alias_value(hint)
         elif hint is LiteralString:
             hint = str
-        elif not isinstance(hint, type):
-            hint = getattr(hint, "__supertype__", hint)
+        elif isinstance(hint, NewType):
+            hint = hint.__supertype__
+        else:
+            break
     return NoneType if hint is None else hint, metadata
 
 
@@ -134,7 +180,10 @@ def _substitute(hint: Any, arguments: Mapping[Any, Any]) -> Any:
     if origin is None and (model := getattr(hint, "__pydantic_generic_metadata__", None)):
         # pydantic's `Page[T]` is a class, which `typing` does not look into.
         origin, args = hint, model["parameters"]
-    replaced = tuple(_substitute(each, arguments) for each in args)
+    return _with_arguments(hint, origin, args, tuple(_substitute(each, arguments) for each in args))
+
+
+def _with_arguments(hint: Any, origin: Any, args: tuple[Any, ...], replaced: tuple[Any, ...]) -> Any:
     if replaced == args:
         return hint
     generic: Any = Union if origin is UnionType else origin

@@ -5,11 +5,11 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Any, Union, get_args, get_origin
 
-from tq.app.values.annotations import function_hints, signature_of
+from tq.app.values.annotations import signature_of
 from tq.app.values.classes import ValueTypes
+from tq.app.values.generics import bare, function_hints
 from tq.app.values.without_pydantic import convert_plain
 from tq.errors import BadRequest
 from tq.installation import missing_libraries
@@ -123,7 +123,7 @@ class JsonArguments:
     def _is_whole_record(self, name: str, document: dict[str, Any]) -> bool:
         """Whether the object is the parameter's value. A model would ignore keys that it does not know."""
         hint = self._hints.get(name, Any)
-        for cls in get_args(hint) if get_origin(hint) in (Union, UnionType, Annotated) else (hint,):
+        for cls in map(bare, get_args(inner) if get_origin(inner := bare(hint)) is Union else (inner,)):
             fields = getattr(cls, "model_fields", None)
             if fields is not None and cls.model_config.get("extra") != "allow":
                 return document.keys() <= {*fields, *(field.alias for field in fields.values())}
@@ -131,7 +131,7 @@ class JsonArguments:
 
     def _is_valid_sequence(self, name: str, items: list[Any]) -> bool:
         """Whether `[1]` is the list that `f(ids: list[int])` takes, as `[1, 2]` would be."""
-        hint = self._hints.get(name)
+        hint = bare(self._hints.get(name))
         if hint in (list, set, frozenset, tuple):
             return list(map(type, items)) != [list]
         if not get_args(hint) or Any in get_args(hint):

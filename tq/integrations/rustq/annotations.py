@@ -73,10 +73,9 @@ def _convert_serde(convert: Callable[[Any], Any], hint: Any, data: Any) -> Any:
 
 
 def _mentions(hint: Any, classes: tuple[type, ...]) -> bool:
-    inner = getattr(hint, "__supertype__", hint)  # a NewType
-    if arguments := get_args(inner):
+    if arguments := get_args(hint):
         return any(_mentions(argument, classes) for argument in arguments)
-    return isinstance(inner, type) and issubclass(inner, classes)
+    return isinstance(hint, type) and issubclass(hint, classes)
 
 
 def _convert_or_warn(convert: Callable[[Any], Any], label: str, data: Any) -> Any:
@@ -101,8 +100,6 @@ def _records_in(hint: Any) -> Iterator[type]:
     cls = get_origin(hint) or hint
     if isinstance(cls, type) and any(hasattr(cls, mark) for mark in (*_RECORD_MARKS, _TYPED_DICT_MARK)):
         yield cls
-    elif (aliased := getattr(hint, "__supertype__", None)) is not None:  # a NewType
-        yield from _records_in(aliased)
     for argument in get_args(hint):
         yield from _records_in(argument)
 

@@ -5,9 +5,9 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
 from types import UnionType
-from typing import Annotated, Any, NotRequired, Required, TypeVar, Union, get_args, get_origin
+from typing import Any, TypeVar, Union, get_args, get_origin
 
-from tq.app.framework.annotations import class_hints
+from tq.app.framework.annotations import bare, class_hints
 
 CLASSES_REMEMBERED_MAX = 1_024
 _NUMBER_LISTS = (Any, object, list, list[int], list[Any], Sequence[int])
@@ -17,14 +17,12 @@ def from_serde(hint: Any, value: Any) -> Any:
     """Convert the parts of a JSON value that `hint` declares as bytes or timedelta, if they fit."""
     if not isinstance(value, list | dict):
         return value
+    hint = bare(hint)
     origin, args = get_origin(hint) or hint, get_args(hint)
-    if origin in (Annotated, Required, NotRequired):
-        return from_serde(args[0], value)
     if origin in (Union, UnionType):
         return _from_union(args, value)
-    if not isinstance(origin, type):  # a NewType or a `type` statement
-        aliased = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
-        return value if aliased is None else from_serde(aliased, value)
+    if not isinstance(origin, type):
+        return value
     if origin in (bytes, bytearray):
         is_bytes = isinstance(value, list) and all(type(each) is int and 0 <= each <= 255 for each in value)
         return origin(value) if is_bytes else value

@@ -85,7 +85,7 @@ def test_a_wrong_value_is_named(hint, value, text):
     ("hint", "value"), [(date | None, "2026-01-02"), (tuple[int, int], [1, 2]), (set[int], [1])]
 )
 def test_a_conversion_to_a_class_names_the_package(hint, value):
-    with pytest.raises(NeedsPydantic, match="pip install 'pydantic"):
+    with pytest.raises(NeedsPydantic, match="pip install pydantic"):
         convert_plain("x", hint, value)
 
 
