@@ -194,21 +194,26 @@ test("a sender that states no options gets those of the worker, and every listed
   assert.equal((await task.send({ user: { id: 2 } })).id, handle.id);
 });
 
-test("Temporal values are taken as durations and times", async () => {
-  const at = Temporal.Instant.from("2100-01-01T00:00:00Z");
-  const hour = Temporal.Duration.from({ minutes: 59, seconds: 59, milliseconds: 1000 });
-  const stored = async (options) => (await unserved.send({}, options)).info();
+test("Temporal values are taken as durations and times", async (t) => {
+  const short = Temporal.Duration.from({ milliseconds: 30 });
+  const long = Temporal.Duration.from({ hours: 1, minutes: 30 });
+  const { nap } = serve(t, {
+    nap: async (_, ctx) => {
+      await ctx.sleep("for", short);
+      await ctx.sleep("until", Temporal.Now.instant().add(short));
+      return "rested";
+    },
+  });
+  const later = Temporal.Now.zonedDateTimeISO("Europe/Berlin").add(long);
+  const statusOf = async (options) => (await unserved.send({}, options)).status();
 
-  for (const scheduleAt of [at, at.toZonedDateTimeISO("Europe/Berlin")]) {
-    const task = await stored({ scheduleAt, expires: scheduleAt.add(hour), timeout: hour });
-    assert.deepEqual(
-      [task.scheduleAtMs, task.expiresAtMs, task.timeoutMs],
-      [at.epochMilliseconds, at.epochMilliseconds + 3_600_000, 3_600_000],
-    );
+  assert.equal(await resultOf(nap, {}, { timeout: long, expires: later }), "rested");
+  for (const options of [{ scheduleAt: later }, { scheduleAt: later.toInstant() }, { delay: long }]) {
+    assert.equal(await statusOf(options), "scheduled");
   }
-  const before = Date.now();
-  const task = await stored({ expires: hour.add(hour), debounce: hour });
-  assert.ok(task.expiresAtMs >= before + 7_200_000 && task.expiresAtMs <= Date.now() + 7_200_000);
-  await assert.rejects(stored({ delay: Temporal.Duration.from({ months: 1 }) }), /'P1M'.*without months/);
-  await assert.rejects(stored({ scheduleAt: Temporal.PlainDate.from("2100-01-01") }), /Temporal.Instant/);
+  assert.equal(await statusOf({ debounce: long }), "scheduled");
+  await assert.rejects(statusOf({ delay: "91m", expires: long }), /expires before it is due/);
+  assert.equal(await statusOf({ delay: "89m", expires: long }), "scheduled");
+  await assert.rejects(statusOf({ delay: Temporal.Duration.from({ months: 1 }) }), /'P1M'.*without months/);
+  await assert.rejects(statusOf({ scheduleAt: later.toPlainDateTime() }), /Temporal.Instant/);
 });

@@ -2,10 +2,12 @@
 
 import asyncio
 import platform
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
+from tests.support.logged import logged
 from tests.support.nodes import config, node
 from tests.support.waiting import async_wait_until
 from tq.broker import garbage
@@ -32,3 +34,13 @@ async def test_freed_buffers_between_live_ones_leave_the_process(tmp_path, monke
         await async_wait_until(lambda: peak - resident_bytes() > BUFFER_BYTES * BUFFERS // 2)
     finally:
         await broker.stop(asyncio.Event())
+
+
+@pytest.mark.parametrize(("patch", "count"), [(4, 1), (5, 0)])
+def test_a_python_with_an_incremental_collector_is_named_at_the_start(monkeypatch, patch, count):
+    monkeypatch.setattr(garbage, "sys", SimpleNamespace(version_info=(3, 14, patch, "final", 0)))
+
+    with logged() as log:
+        garbage.tune_collector()
+
+    assert len(log.lines("slow_collector")) == count

@@ -521,3 +521,21 @@ async def test_a_coroutine_that_has_passed_its_error_to_a_step_goes_on(world):
     may_go_on.set()
     await async_wait_until(readers[0].done)
     assert readers[0].result() == "still reading"
+
+
+async def test_an_attempt_that_never_suspends_is_freed_under_an_eager_task_factory(world, monkeypatch):
+    monkeypatch.setattr("tq.worker.executors.event_loop.new_worker_loop", asyncio.SelectorEventLoop)
+
+    @world.app.on_startup
+    async def start_tasks_eagerly():
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+
+    @world.app.task(name="instant")
+    async def instant():
+        world.watched.append(weakref.ref(asyncio.current_task()))
+
+    async with worker_of_broker(world.app, world._address):
+        for handle in await instant.asend_many([()] * 20):
+            await handle.aresult(timeout=DEADLINE_S)
+
+        await until_freed(world.watched)

@@ -139,11 +139,10 @@ def test_dev_without_a_broker_prints_a_command_that_installs_one(installer, sour
         script += "for each in . packaging/sdk; do uv build --wheel --out-dir ../wheels $each; done\n"
     script += f"{installer} install {SOURCES[source]}; cd ..; tq-worker --dev"
     with ReservedPort() as port:
-        refusal = shell(script, clone, with_uv | {"TQ_BROKER_ADDR": f"127.0.0.1:{port.number}"}).stderr
-    (command,) = re.findall(r"install the broker with `(.*?)`$", refusal, re.MULTILINE) or pytest.fail(
-        refusal
-    )
+        refusal = shell(script, clone, with_uv | {"TQ_BROKER_ADDR": f"127.0.0.1:{port.number}"})
+    commands = re.findall(r"install the broker with `(.*?)` \[", refusal.stdout + refusal.stderr)
+    assert len(commands) == 1, refusal
 
-    done = shell(f"{command}; tq-broker --version", clone.parent, with_uv)
+    done = shell(f"{commands[0]}; tq-broker --version", clone.parent, with_uv)
 
     assert done.stdout.split() == ["tq-broker", VERSION], done.stderr

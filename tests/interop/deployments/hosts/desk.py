@@ -2,7 +2,6 @@
 
 import base64
 import json
-import os
 import re
 import shlex
 import subprocess
@@ -22,8 +21,6 @@ from tests.support.paths import ROOT
 from tests.support.release import RELEASES
 from tests.support.waiting import wait_until
 
-UNDER_TEST = os.environ.get("RELEASE") or None
-"""A release to test in place of the working tree, which shows what the tests would have caught."""
 CHECKOUT = ("tq", "deploy", "docs/operations", "pyproject.toml", "constraints.txt", "README.md", "LICENSE")
 LIBRARIES = ("humanize==4.9.0", "humanize==4.11.0", "psutil")
 """What the application installs."""
@@ -74,7 +71,7 @@ class Desk:
         assert done.returncode == 1, done.stdout
         return done.stdout
 
-    def check_out(self, release=UNDER_TEST):
+    def check_out(self, release=None):
         """Put a release in `~/tq`, or the working tree for None."""
         if release:
             archive = _output("git", "archive", RELEASES[release], *CHECKOUT)

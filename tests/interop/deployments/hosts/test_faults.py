@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.deployments.hosts.desk import THREE, UNDER_TEST, WORKER, commands_under, desk_with
+from tests.interop.deployments.hosts.desk import THREE, WORKER, commands_under, desk_with
 from tests.interop.deployments.ledger import NOTHING
 from tests.interop.deployments.pages import blocks_under
 from tests.support.release import LAST_RELEASE, extract_release
@@ -61,9 +61,8 @@ def test_an_upgrade_replaces_brokers_and_workers_and_keeps_keys_certificates_and
         desk.run(commands_under("Upgrade").replace("shop host1", "shop host1 host2"))
     desk.start_sender()
 
-    version = UNDER_TEST or VERSION
-    assert {member["version"] for member in desk.members().values()} == {version}
-    assert desk.result_of("describe")["tq"] == version
+    assert {member["version"] for member in desk.members().values()} == {VERSION}
+    assert desk.result_of("describe")["tq"] == VERSION
     assert desk.hosts["host1"].run(kept) == before
     assert desk.hosts["host1"].run("sudo find /var/lib/tq -mindepth 1 -perm /o=rwx") == ""
     assert cost == NOTHING
