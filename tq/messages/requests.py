@@ -150,6 +150,7 @@ class ListTasks(NamedTuple):
     parked: only parked tasks, whether they wait for other code or for a retry.
     where: further filters. Like the last three, they take no `offset`, and a request examines a bounded
     number of tasks, so even an empty page need not be the last.
+    with_warm: with the state in_progress, also list the tasks whose runs are in a warm wait.
     """
 
     state: StateFilter = 0
@@ -168,6 +169,7 @@ class ListTasks(NamedTuple):
     awaited_signal: Annotated[NameOrEmpty, Since(3)] = ""
     parked: Annotated[bool, Since(5)] = False
     where: Where = None
+    with_warm: Annotated[bool, Since(10, is_hint=True)] = False
 
 
 class Purge(NamedTuple):

@@ -221,11 +221,15 @@ class HoldWait(NamedTuple):
 
     The reply is as for `AwaitStep`. The broker may reply WAITING at any time, and the run then ends as usual.
     A later request for the same wait ends the earlier one, so a `wait_ms` of 0 ends a hold.
+
+    is_for_any: the run may have other open waits. The reply then has no value, and is DONE once any of them
+    has an outcome, for which the run sends `AwaitStep`.
     """
 
     step: StepRef
     kind: Annotated[int, Bounds(SLEEP, SIGNAL)]
     wait_ms: Annotated[int, Bounds(0, limits.WARM_MS_MAX)] = 0
+    is_for_any: Annotated[bool, Since(10, is_hint=True)] = False
 
 
 class Step(NamedTuple):

@@ -74,7 +74,7 @@ class World(conversations.World):
             return ENDED
         if conversations.is_stopped(root):
             return PARKED
-        if self.broker.warm and ROOT_ID in self.broker.warm.holds:
+        if self.broker.warm and ROOT_ID in self.broker.warm.holds.waits:
             return WAITING
         return WAITING if STATUS_OF_STATE[root.state] in ("blocked", "scheduled") else BUSY
 

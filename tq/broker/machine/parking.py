@@ -69,7 +69,7 @@ def park(state: MachineState, task: LiveTask, lease: Lease, item: SettleItem) ->
         state.clock_ms,
         0 if earlier is None else earlier.waits,
     )
-    state.suspended.append((task.policy.queue_type, state.clock_ms - lease.started_ms))
+    state.suspended.append((task, lease))
     task.attempts -= 1
     _keep_progress(state, task, extras)
     _wait(state, task, extras, parking)

@@ -236,7 +236,7 @@ class MachineState:
         self.attempt_sessions: list[Session] = []
         self.completions: list[tuple[Session, int]] = []
         self.opened_or_closed: list[Session] = []
-        self.suspended: list[tuple[ReadyQueue, int]] = []
+        self.suspended: list[tuple[LiveTask, Lease]] = []
         self.revived = 0
         # For the fields of `Settled` with these names: one item for each such task.
         self.compensated_types: list[str] = []

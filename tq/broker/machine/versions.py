@@ -20,6 +20,8 @@ LONE_QUEUE_VERSION = 9
 """A session's turn among its queues moved even while only one of them had tasks."""
 AWAITED_RETRY_VERSION = 9
 """`SettleItem.awaits_retry` was ignored."""
+CLOSED_WAITS_VERSION = 9
+"""A sleep or call stayed among a run's open waits after the run had been told its outcome."""
 
 
 def require_supported(version: int) -> None:

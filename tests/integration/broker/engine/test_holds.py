@@ -13,7 +13,7 @@ from tq.errors import BadRequest, LeaseLost
 from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, TIMED_OUT, WAITING
 from tq.model.ids import new_id
 from tq.model.limits import WARM_MS_MAX
-from tq.model.task import IN_PROGRESS, Cause
+from tq.model.task import BLOCKED, IN_PROGRESS, SCHEDULED, Cause, FlowSpec
 
 
 @pytest.fixture
@@ -109,11 +109,11 @@ async def test_a_resend_gets_the_outcome_that_is_in_flight(engine, task):
     "change",
     [
         m.PauseQueue("default"),
-        m.SetLimit("queue", "default", 9),
-        m.SetLimit("type", "echo", 9),
+        m.SetLimit("queue", "default", rate_count=9, rate_period_ms=1_000),
+        m.SetLimit("type", "echo", rate_count=9, rate_period_ms=1_000),
         m.DrainWorker("w1"),
     ],
-    ids=["pause", "override of the queue", "override of the type", "drain"],
+    ids=["pause", "rate of the queue", "rate of the type", "drain"],
 )
 @pytest.mark.parametrize("is_signalled", [False, True])
 async def test_an_operators_change_ends_the_hold_before_any_message(engine, task, change, is_signalled):
@@ -164,7 +164,7 @@ async def test_every_view_shows_the_warm_wait(engine, task):
         *(await engine.call(m.SearchTasks(task_type="echo"))).tasks,
     ]
 
-    expected = IN_PROGRESS, "waiting for the signal 'go'; warm on worker w1"
+    expected = BLOCKED, "waiting for the signal 'go'; warm on worker w1"
     assert [(view.state, view.state_reason) for view in views] == [expected] * 3
     assert (await engine.call(m.GetWorkflow(task.task_id))).nodes[0].state_reason == expected[1]
     assert not (await engine.call(m.ListTasks(awaited_signal="other"))).tasks
@@ -221,3 +221,150 @@ async def test_a_hold_needs_the_lease_and_a_wait(engine, task):
         await engine.call(hold(task))
     with pytest.raises(LeaseLost):
         await engine.call(hold(task._replace(token=task.token + 1)))
+
+
+# Several waits
+
+
+async def hold_any(engine, task):
+    """Open a call, a wait for a signal and a sleep of a second, and hold them."""
+    await send(engine, call(), ref(task, "child"))
+    await engine.call(m.AwaitStep(ref(task, "nap"), SLEEP, 1_000))
+    await engine.call(m.AwaitStep(ref(task, "go"), SIGNAL))
+    return hold(task)._replace(is_for_any=True)
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+@pytest.mark.parametrize("kind", [CALL, SIGNAL, SLEEP])
+async def test_any_outcome_ends_a_hold_for_any_until_the_run_has_asked_for_it(
+    engine, worker, task, kind, is_early
+):
+    request = await hold_any(engine, task)
+    held = None if is_early else engine.begin(request)
+    if kind == CALL:
+        await settle(engine, worker, (await worker.delivered(1))[0], 7)
+    elif kind == SIGNAL:
+        await engine.call(signal(task))
+    else:
+        engine.clock.advance(1_000)
+
+    assert (await (held or engine.begin(request))).state == DONE
+
+    name = {CALL: "child", SIGNAL: "go", SLEEP: "nap"}[kind]
+    assert (await engine.call(m.AwaitStep(ref(task, name), kind))).state == DONE
+    if kind == SIGNAL:
+        request = request._replace(step=ref(task, "child"), kind=CALL)
+    assert (await engine.call(request._replace(wait_ms=1))).state == WAITING
+
+
+# Limits
+
+
+async def hold_under(engine, worker, flow):
+    await engine.submit(spec(flow=flow))
+    (task,) = await worker.delivered(1)
+    return task, await begin_wait(engine, task)
+
+
+@pytest.mark.parametrize(
+    "flow",
+    [FlowSpec(fair_key="a"), FlowSpec(concurrency=1, is_ordered=True), FlowSpec(concurrency=2)],
+    ids=["fair", "ordered", "a free place"],
+)
+async def test_a_hold_stays_if_its_end_would_start_no_other_task(engine, worker, flow):
+    task, held = await hold_under(engine, worker, flow)
+
+    await engine.submit(spec(flow=flow))
+    await engine.call(signal(task))
+
+    assert (await held).state == DONE
+
+
+@pytest.mark.parametrize("is_override", [False, True])
+async def test_a_hold_gives_its_place_to_a_task_that_wants_it(engine, worker, is_override):
+    flow = None if is_override else FlowSpec(concurrency=1)
+    if is_override:
+        await engine.call(m.SetLimit("type", "echo", 1))
+    task, held = await hold_under(engine, worker, flow)
+    assert not held.done()
+
+    (other,) = await engine.submit(spec(flow=flow))
+
+    assert held.result().state == WAITING
+    assert (await engine.call(m.GetStats())).in_progress_count == 1
+    await settle(engine, worker, task, cause=Cause.SNOOZED, delay_ms=0)
+    assert (await worker.delivered(1))[0].task_id == other
+
+
+# A warm wait is a wait
+
+
+@pytest.mark.parametrize(("timeout_ms", "state"), [(-1, BLOCKED), (60_000, SCHEDULED)])
+async def test_filters_and_statistics_count_a_warm_wait_as_a_wait(engine, task, timeout_ms, state):
+    async def listed(state, **fields):
+        return [view.state for view in (await engine.call(m.ListTasks(state, **fields))).tasks]
+
+    engine.clock.advance(60_000)
+    await begin_wait(engine, task, timeout_ms=timeout_ms)
+
+    assert (await listed(state), await listed(IN_PROGRESS)) == ([state], [])
+    assert await listed(0) == await listed(IN_PROGRESS, with_warm=True) == [state]
+    assert await listed(state, where=m.TaskFilter(older_than_ms=30_000)) == []
+    assert await listed(state, where=m.TaskFilter(top_level=True)) == [state]
+    stats = await engine.call(m.GetStats())
+    assert (stats.in_progress_count, stats.blocked_count + stats.scheduled_count) == (0, 1)
+    assert (stats.queues[0].in_progress, stats.longest_running) == (0, None)
+
+
+async def test_warm_time_is_no_processing_time(engine, worker, task):
+    await begin_wait(engine, task)
+    engine.clock.advance(11_000)
+    await engine.call(signal(task))
+    engine.clock.advance(5)
+    assert (await engine.call(m.GetStats())).longest_running.running_ms == 5
+
+    await settle(engine, worker, task)
+
+    assert (await engine.call(m.GetStats())).avg_processing_time_ms == 5
+
+
+async def test_a_bulk_cancel_of_waiting_tasks_includes_a_warm_one(engine, task):
+    held = await begin_wait(engine, task)
+
+    assert (await engine.call(m.CancelMany(state=BLOCKED)))[0] == 1
+    assert isinstance(held.exception(), LeaseLost)
+
+
+@pytest.mark.parametrize(
+    "action", [m.ReplayMany(task_type="echo"), m.Purge(BLOCKED)], ids=["replay", "purge"]
+)
+async def test_a_bulk_action_waits_until_the_run_has_given_way(engine, worker, task, action):
+    held = await begin_wait(engine, task)
+
+    done = engine.begin(action)
+    assert (await held).state == WAITING
+    await settle(engine, worker, task, cause=Cause.SNOOZED, delay_ms=0)
+
+    assert (await done)[0] == 1
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+@pytest.mark.parametrize("is_reported", [True, False])
+async def test_losing_the_worker_is_a_crash_unless_the_run_only_waits(
+    engine, worker, task, is_waiting, is_reported
+):
+    await begin_wait(engine, task)
+    if not is_waiting:
+        await engine.call(hold(task, wait_ms=0))  # as when a branch begins a step
+    engine.backend.disconnected(engine.peer)
+
+    if is_reported:
+        await settle(engine, worker, task, cause=Cause.CRASH, delay_ms=0)
+    else:
+        closed = asyncio.get_running_loop().create_future()
+        workers = engine.backend.default._workers
+        workers._close(*workers._state.sessions, Cause.LEASE_LOST, closed.set_result)
+        await closed
+
+    view = await engine.call(m.GetTask(task.task_id))
+    assert (view.state == BLOCKED, sum(view.counters)) == (is_waiting, not is_waiting)

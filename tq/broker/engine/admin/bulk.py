@@ -120,7 +120,7 @@ class BulkOperations:
             def count(refusals: Refusals) -> None:
                 on_reply(_changed(len(commands), list(refusals.values()), found.next_cursor))
 
-            self._propose(commands, count, on_reply)
+            self._scanner.holds.after_suspending(commands, partial(self._propose, commands, count, on_reply))
 
         self._select(peer, request, (SCHEDULED, BLOCKED), change, on_reply)
 
@@ -300,7 +300,8 @@ class BulkOperations:
             change(Found([(0, task_id) for task_id in request.task_ids], 0), on_reply)
         elif is_simple and wanted.has_only("root_causes"):
             listing = ListTasks(*wanted[:3], request.limit, cursor=request.cursor, oldest_first=is_retry)
-            PageSearch(self._store, self._reads, self._state, listing, states).run(found, peer)
+            warm = self._scanner.warm
+            PageSearch(self._store, self._reads, self._state, listing, states, warm=warm).run(found, peer)
         elif is_simple and wanted.has_only("root_causes", "fingerprint") and wanted.state in (0, DEAD_LETTER):
             self._select_from_group(peer, request, found)
         else:

@@ -73,6 +73,7 @@ class AdminHandlers(Component):
         self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters, limits, scanner, loop)
         self._rates = QueueRates(state, counters)
         self._throttle = scanner.throttle
+        self._holds = scanner.holds
         self._counted_seq = 0
         self._failures = failures
         self._counters = counters
@@ -127,13 +128,16 @@ class AdminHandlers(Component):
 
     def _list_queues(self, peer: Peer, request: ListQueues, on_reply: ReplyCallback) -> None:
         rates = self._rates.rates()
-        job = build_queue_list(self._state, after=request.after, now_ms=self._now_ms(), rates=rates)
+        job = build_queue_list(
+            self._state, self._holds, after=request.after, now_ms=self._now_ms(), rates=rates
+        )
         self._slices.run(job, on_reply)
 
     def _build_stats(self) -> Job[Stats]:
         return build_stats(
             self._state,
             self._registry,
+            self._holds,
             now_ms=self._now_ms(),
             durability=self._durability,
             rates=self._rates.rates(),

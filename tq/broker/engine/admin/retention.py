@@ -284,7 +284,12 @@ class Purger(Component):
     def purge(self, request: Purge, on_reply: ReplyCallback) -> None:
         if request.state not in STATES or request.state == IN_PROGRESS:
             on_reply(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
-        elif request.where is None:
+            return
+        warm = [task_id for task_id, wait in self._scanner.warm.items() if wait.state == request.state]
+        self._scanner.holds.after_suspending(warm, partial(self._purge_suspended, request, on_reply))
+
+    def _purge_suspended(self, request: Purge, on_reply: ReplyCallback) -> None:
+        if request.where is None:
             self._run(self._purge_scanner, request, on_reply, pause_s=0)
         else:
             self._purge_matches(request, on_reply)

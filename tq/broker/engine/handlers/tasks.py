@@ -126,7 +126,8 @@ class TaskHandlers(Component):
         elif moves > 1:
             on_reply(BadRequest("set only one of run_now, a time and a shift"))
         elif request.schedule_at_ms or request.shift_ms:
-            self._proposer.add(ChangeTask(*request), on_reply)
+            propose = partial(self._proposer.add, ChangeTask(*request), on_reply)
+            self._holds.after_suspending((request.task_id,), propose)
         else:
             self._change_waiting(ChangeTask(*request), on_reply)
 

@@ -8,6 +8,7 @@ from asyncio import AbstractEventLoop
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from itertools import batched, starmap
 from operator import attrgetter
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
@@ -71,6 +72,8 @@ RELEASE_TASKS_MAX = 1_000
 PART_ITEMS_MAX = 1_000
 """A larger settle or extension takes several entries. Its items are independent."""
 _park_reason = attrgetter("park_reason")
+_cause = attrgetter("cause")
+_WORKER_LOSSES = frozenset({Cause.CRASH, Cause.LEASE_LOST, Cause.RELEASED})
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL})
 
 
@@ -88,8 +91,10 @@ class WorkerHandlers(Component):
         is_leader: Callable[[], bool],
         grace_ms: int,
         settle_by_id_queue: str,
+        suspension: Callable[[bytes, int], SettleItem | None] = lambda task_id, token: None,
     ) -> None:
-        """is_leader: whether this node is the leader, which alone tracks workers."""
+        """is_leader: whether this node is the leader, which alone tracks workers. suspension: see `Holds`."""
+        self._suspension = suspension
         self._loop = loop
         self._proposer = proposer
         self._registry = registry
@@ -197,6 +202,10 @@ class WorkerHandlers(Component):
             is_costly = self._may_park(session_id, request.items) or self._has_many_durable(request.items)
             weight = PARKED_WEIGHT if is_costly else 1
             whole = self._registry.with_progress(session_id, request.items)
+            if not _WORKER_LOSSES.isdisjoint(map(_cause, whole)):  # a dead worker's lease keeper reports
+                whole = tuple(
+                    (item.cause in _WORKER_LOSSES and self._suspension(*item[:2])) or item for item in whole
+                )
             for items, on_part in _split(whole, on_reply, PART_ITEMS_MAX // weight):
                 command = SettleTasks(session_id, items)
                 if request.abandoned:
@@ -387,7 +396,12 @@ class WorkerHandlers(Component):
                 self._close(session_id, cause, on_reply)
 
         presence, session = self._registry.presence(session_id), self._state.sessions.get(session_id)
-        leases = 0 if session is None else len(session.held)
+        held = {} if session is None else session.held
+        leases = len(held)
+        for waiting in batched(
+            filter(None, starmap(self._suspension, held.items())), PART_ITEMS_MAX, strict=False
+        ):
+            self._proposer.add(SettleTasks(session_id, waiting), ignore_reply, tasks=len(waiting))
         if leases > RELEASE_TASKS_MAX:
             command = ReleaseLeases(session_id, int(cause), RELEASE_TASKS_MAX)
             self._proposer.add(command, released, tasks=2 * RELEASE_TASKS_MAX)

@@ -1,6 +1,6 @@
 """Decides whether one task matches a filter. It runs on the disk thread, and reads only the rows it needs."""
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ from tq.broker.engine.queries.arguments import (
 from tq.broker.engine.queries.dead_letters import DeadLetterScanner
 from tq.broker.engine.queries.error_text import excerpt
 from tq.broker.engine.queries.runs import workflow_rows
+from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.parking import is_parked
 from tq.broker.machine.ready_queue import ReadyQueue
@@ -135,7 +136,7 @@ class Matcher:
         *,
         now_ms: int,
         is_count: bool,
-        warm: Container[bytes],
+        warm: Mapping[bytes, WarmWait],
         dead_letters: DeadLetterScanner,
     ) -> None:
         """is_count: a live task counts even if it has changed since `as_of`. warm: those in warm waits."""
@@ -174,7 +175,10 @@ class Matcher:
         self._tests = [test for name, test in tests.items() if getattr(wanted, name)]
 
     def matches(self, found: Candidate) -> bool:
-        return found.task.state in self._states and all(test(found) for test in self._tests)
+        state = found.task.state
+        if state == IN_PROGRESS and (wait := self._warm.get(found.task_id)) is not None:
+            state, found = wait.state, found._replace(updated_ms=wait.since_ms)
+        return state in self._states and all(test(found) for test in self._tests)
 
     def _was_counted(self, found: Candidate) -> bool:
         """Whether a task that matches now also did at `as_of`."""
@@ -183,7 +187,7 @@ class Matcher:
             return False
         if self._is_count and task.state < COMPLETED:
             return True
-        if wanted.published and task.state == IN_PROGRESS:
+        if wanted.published and task.state == IN_PROGRESS and found.task_id not in self._warm:
             return False  # a value has no time
         if found.updated_ms <= self._as_of_ms:
             return True

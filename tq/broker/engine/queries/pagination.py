@@ -8,12 +8,13 @@ A busy queue leaves many tombstones, and RocksDB skips them about ten times slow
 newest-first page may exhaust is therefore read forwards and reversed in memory.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple, TypeAlias
 
 from tq.broker.engine.queries.batcher import Reads
+from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
@@ -60,8 +61,13 @@ class PageSearch:
         states: tuple[int, ...] = STATES,
         *,
         type_part: str = "",
+        warm: Mapping[bytes, WarmWait] | None = None,
     ) -> None:
-        """states: the states to list if the request names none. type_part: case-folded part of the type."""
+        """states: the states to list if the request names none. type_part: case-folded part of the type.
+
+        warm: the running tasks that are listed under the state of their waits.
+        """
+        self._warm = warm or {}
         self._type_part = type_part
         self._store = store
         self._reads = reads
@@ -83,6 +89,10 @@ class PageSearch:
         else:
             task_type = "" if self._type_part else request.task_type
             self._queue_types = list(state.find_queue_types(request.queue, task_type))
+            if PENDING not in self._states:  # running tasks share its index class
+                self._take_leased(
+                    task_id for task_id, wait in self._warm.items() if wait.state in self._states
+                )
         self._step(done, requester)
 
     def _step(self, done: Callable[[IndexPage | Exception], None], requester: object) -> None:
@@ -125,25 +135,26 @@ class PageSearch:
 
     def _find_running(self) -> None:
         """Running tasks are listed from the sessions, because the index counts them as pending."""
-        request, state = self._request, self._state
-        found = []
-        for session in state.sessions.values():
-            for task_id, token in session.held.items():
-                task = state.live_tasks.get(task_id)
-                if task is None or task.lease is None or task.lease.token != token:
-                    continue
-                queue_type = task.policy.queue_type
-                if (
-                    request.queue in ("", queue_type.queue)
-                    and self._has_type(queue_type)
-                    and request.worker_id in ("", task.lease.worker_id)
-                ):
-                    found.append((task.seq, task_id))
+        request = self._request
+        hidden = self._warm if request.state and not request.with_warm else ()
+        sessions = self._state.sessions.values()
+        self._take_leased(task_id for each in sessions for task_id in each.held if task_id not in hidden)
+
+    def _take_leased(self, task_ids: Iterable[bytes]) -> None:
+        request = self._request
+        found = [
+            (task.seq, task.task_id)
+            for task in map(self._state.live_tasks.get, task_ids)
+            if task is not None
+            and task.lease is not None
+            and request.queue in ("", task.policy.queue_type.queue)
+            and self._has_type(task.policy.queue_type)
+            and request.worker_id in ("", task.lease.worker_id)
+        ]
         above, below = self._bounds()
         self._total = len(found)
-        self._rows = sorted(
-            (row for row in found if above < row[0] < below), reverse=not request.oldest_first
-        )
+        rows = sorted((row for row in found if above < row[0] < below), reverse=not request.oldest_first)
+        self._rows = rows[: self._wanted]
 
     def _bounds(self) -> tuple[int, int]:
         """Return the seqs between which a row can still be on the page."""
@@ -166,8 +177,8 @@ class PageSearch:
             # Running tasks share the pending index class, so filter them out.
             tasks = self._state.live_tasks
             rows = (row for row in rows if (task := tasks.get(row[1])) is not None and task.state == PENDING)
-        if self._rows:
-            rows = merge(self._rows, rows, reverse=not request.oldest_first)
+        if self._rows:  # a warm task may have been suspended since, and so be among both
+            rows = (row for row, _ in groupby(merge(self._rows, rows, reverse=not request.oldest_first)))
         self._rows = list(islice(rows, self._wanted))
 
 

@@ -94,7 +94,7 @@ class TaskReader(Component):
                 on_reply,
             )
             return
-        view = live_view(self._machine, task, self._registry.progress_of(task), is_warm=task_id in self._warm)
+        view = live_view(self._machine, task, self._registry.progress_of(task), warm=self._warm.get(task_id))
         seq = task.seq
         member = None if task.extras is None else task.extras.member
         self._read(
@@ -208,7 +208,7 @@ class TaskReader(Component):
 
         is_simple = request.where is None and not request.worker_id
         if request.where is None and wanted.has_only():
-            PageSearch(self._store, self._reads, self._state, request).run(found, peer)
+            PageSearch(self._store, self._reads, self._state, request, warm=self._warm).run(found, peer)
         elif request.offset:
             on_reply(BadRequest("offset: goes only with a status, a type and a queue; page by cursor"))
         elif is_simple and wanted.has_only("parked") and not wanted.state:

@@ -9,7 +9,7 @@ scan can continue on another leader.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ from tq.broker.engine.queries.matching import Candidate, Matcher, TaskRows
 from tq.broker.engine.queries.pagination import STATES, IndexPage, PageSearch
 from tq.broker.engine.queries.parked import page_of_parked
 from tq.broker.engine.queries.throttle import ReadThrottle
+from tq.broker.engine.workflows.holds import Holds
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
@@ -28,7 +29,7 @@ from tq.clock import Clock
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import ListTasks, TaskFilter
 from tq.model.limits import INT_MAX
-from tq.model.task import BLOCKED, DEAD_LETTER, IN_PROGRESS, SCHEDULED
+from tq.model.task import BLOCKED, DEAD_LETTER, SCHEDULED
 
 FIRST_INDEX_ROWS, INDEX_ROWS = 200, 1_000
 """Rows per read of the index. The first is short, because a throttled request examines few."""
@@ -87,15 +88,16 @@ class Scanner(Component):
         state: MachineState,
         clock: Clock,
         now_ms: Callable[[], int],
-        warm: Collection[bytes],
+        holds: Holds,
     ) -> None:
-        """now_ms: the entry clock. warm: the ids of the tasks that are in a warm wait."""
+        """now_ms: the entry clock."""
         self.store = store
         self.reads = reads
         self.state = state
         self.clock = clock
         self.now_ms = now_ms
-        self.warm = warm
+        self.holds = holds
+        self.warm = holds.waits
         self.throttle = ReadThrottle(reads, clock.monotonic_ns)
         self.dead_letters = DeadLetterScanner(store, reads, state)
         self._running: dict[asyncio.Task[Any], bool] = {}
@@ -161,7 +163,7 @@ class Scan:
         self._state = scanner.state
         self._query = query
         self._reads: Reads = scanner.throttle if query.is_throttled else scanner.reads
-        self._states = _narrowed(query, has_warm_runs=bool(scanner.warm))
+        self._states = _narrowed(query)
         self.rows = TaskRows(scanner.store, scanner.state, wanted.as_of.time_ms if wanted.as_of else INT_MAX)
         self.matcher = Matcher(
             self.rows,
@@ -245,7 +247,13 @@ class Scan:
             return page_of_parked(state, request, (state.parked, state.exhausted))
         request = request._replace(worker_id=query.worker_id)
         search = PageSearch(
-            self._scanner.store, self._reads, state, request, self._states, type_part=query.type_part
+            self._scanner.store,
+            self._reads,
+            state,
+            request,
+            self._states,
+            type_part=query.type_part,
+            warm=self._scanner.warm,
         )
         return await _result_of(search.run)
 
@@ -285,15 +293,14 @@ class Scan:
         return 0 < wanted.until_ms <= task.created_ms or task.created_ms > self.matcher.before_ms
 
 
-def _narrowed(query: Query, *, has_warm_runs: bool) -> tuple[int, ...]:
+def _narrowed(query: Query) -> tuple[int, ...]:
     """Return the states in which a task can match."""
     wanted = query.wanted
     states = (wanted.state,) if wanted.state else query.states
     if wanted.fingerprint:
         states = tuple(state for state in states if state == DEAD_LETTER)
     if wanted.awaited_signal:
-        waiting = (SCHEDULED, BLOCKED, IN_PROGRESS) if has_warm_runs else (SCHEDULED, BLOCKED)
-        states = tuple(state for state in states if state in waiting)
+        states = tuple(state for state in states if state in (SCHEDULED, BLOCKED))
     return states
 
 

@@ -1,6 +1,6 @@
 """Builds the `TaskView` that clients see, from memory and the store."""
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any
 
@@ -9,6 +9,7 @@ from tq.broker.engine.queries.activity import ended_activity, live_activity
 from tq.broker.engine.queries.chain_results import is_packed_chain_result
 from tq.broker.engine.queries.error_text import complete_reason
 from tq.broker.engine.queries.runs import find_run_id, workflow_rows
+from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
@@ -28,6 +29,7 @@ from tq.model.task import (
     ATTEMPTS_SHOWN_MAX,
     COMPLETED,
     DEAD_LETTER,
+    IN_PROGRESS,
     LOGS_SHOWN_MAX,
     NO_COUNTERS,
     PENDING,
@@ -52,10 +54,13 @@ _NO_OPTIONS = _stored_options(_NO_EXTRAS)
 
 
 def live_view(
-    machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None, *, is_warm: bool = False
+    machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None, *, warm: WarmWait | None = None
 ) -> TaskView:
     """Build the in-memory part of a view, on the loop. `ViewReader.complete` adds the stored part."""
+    is_warm = warm is not None and task.state == IN_PROGRESS
     view = _with_rows(machine, task, _view(task, machine.wait_reason(task, is_warm=is_warm), progress))
+    if warm is not None and is_warm:
+        view = view._replace(state=warm.state, updated_ms=warm.since_ms, schedule_at_ms=warm.due_ms)
     activity = live_activity(machine.state.workflows.stored, task, is_warm=is_warm)
     return view._replace(activity=activity) if activity else view
 
@@ -69,7 +74,7 @@ def purged_view(task: LiveTask) -> TaskView:
 class PageViews:
     """Builds live views for one page, computing the pending reason once per queue type."""
 
-    def __init__(self, machine: Machine, warm: Container[bytes]) -> None:
+    def __init__(self, machine: Machine, warm: Mapping[bytes, WarmWait]) -> None:
         self._warm = warm
         self._machine = machine
         self._why_pending: dict[int, str] = {}
@@ -78,7 +83,7 @@ class PageViews:
     def of(self, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
         is_plain = task.attempts <= 1 and (task.extras is None or task.extras.parking is None)
         if task.state != PENDING or not is_plain or task.seq in task.policy.queue_type.keyed:
-            return live_view(self._machine, task, progress, is_warm=task.task_id in self._warm)
+            return live_view(self._machine, task, progress, warm=self._warm.get(task.task_id))
         queue_type = task.policy.queue_type.number
         reason = self._why_pending.get(queue_type)
         if reason is None:

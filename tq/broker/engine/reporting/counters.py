@@ -7,6 +7,7 @@ there are many.
 """
 
 from collections import Counter
+from collections.abc import Callable
 from operator import add
 from typing import NamedTuple
 
@@ -101,6 +102,8 @@ class _Recent:
 
 class TaskCounters:
     def __init__(self, state: MachineState) -> None:
+        self.waited_ms: Callable[[bytes, int], int] = lambda task_id, token: 0
+        """Returns a run's time in warm waits, which is not part of its duration."""
         self._state = state
         self._slices = SliceRunner()
         self._is_surveying = False
@@ -148,7 +151,8 @@ class TaskCounters:
             self._count_waits(outcome.leased)
         notable = self._count_ends(outcome) if outcome.ended else []
         for task, attempt in outcome.attempts:
-            recent, ms = self._recent_for(task.policy.queue_type), attempt.ended_ms - attempt.started_ms
+            recent = self._recent_for(task.policy.queue_type)
+            ms = self._working_ms(task.task_id, attempt.token, attempt.ended_ms - attempt.started_ms)
             if attempt.cause in INTERRUPTED:
                 recent.counters.of_type.runs.observe(ms)
                 recent.tally.interrupted_ms += ms
@@ -156,14 +160,18 @@ class TaskCounters:
                 recent.runs[ms] = recent.runs.get(ms, 0) + 1
             recent.counters.of_type.failed += task.state == RETRYING
             recent.tally.failed += attempt.cause not in INTENTIONAL
-        for queue_type, ms in outcome.suspended:
-            self._recent_for(queue_type).tally.runs.observe(ms)  # the metric times only attempts
+        for task, lease in outcome.suspended:
+            ms = self._working_ms(task.task_id, lease.token, state.clock_ms - lease.started_ms)
+            self._recent_for(task.policy.queue_type).tally.runs.observe(ms)  # the metric times only attempts
         if notable:
             attempted = {task.seq for task, _ in outcome.attempts}
             for task in notable:
                 if task.state == DEAD_LETTER and task.seq not in attempted:
                     self._recent_for(task.policy.queue_type).tally.passed_on += 1
         return notable
+
+    def _working_ms(self, task_id: bytes, token: int, run_ms: int) -> int:
+        return max(run_ms - self.waited_ms(task_id, token), 0)
 
     # An entry's tasks mostly share a queue type, so these loops cache the last look-up.
 
@@ -191,6 +199,8 @@ class TaskCounters:
                 if record is None or not record.attempts:  # a chain or group makes no attempt
                     continue
                 ms = record.ended_ms - record.started_ms
+                if task.extras is not None:
+                    ms = self._working_ms(task.task_id, record.token, ms)
                 runs[ms] = runs.get(ms, 0) + 1
                 if ms > SLOW_MS:
                     notable.append(task)

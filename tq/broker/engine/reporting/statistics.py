@@ -1,10 +1,13 @@
 """Builds broker, queue and worker statistics. Work that grows with the queue types runs in slices."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from operator import attrgetter
 
 from tq.broker.engine.reporting.history.activity import Outcomes
 from tq.broker.engine.reporting.slices import Job, visit, visit_groups
+from tq.broker.engine.workflows.holds import HOUR_MINUTES, Holds
 from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.keys import QUEUE, TYPE
@@ -29,7 +32,6 @@ from tq.model.task import (
     SCHEDULED,
 )
 
-HOUR_MINUTES = 60
 QUEUES_SHOWN_MAX = 5_000
 """Queues per reply, which bounds the time to encode it."""
 TYPES_SHOWN_MAX = 100
@@ -42,6 +44,7 @@ _UNKNOWN = (-1, -1)
 def build_stats(
     state: MachineState,
     registry: WorkerRegistry,
+    holds: Holds,
     *,
     now_ms: int,
     durability: str,
@@ -49,14 +52,17 @@ def build_stats(
 ) -> Job[Stats]:
     """now_ms: the entry clock. rates: queue -> (submitted, finished) per minute."""
     queues: list[QueueStats] = []
-    omitted = yield from _summarize(state, "", now_ms, lambda one: queues.append(one.stats(state, rates)))
+    omitted = yield from _summarize(
+        state, holds, "", now_ms, lambda one: queues.append(one.stats(state, rates))
+    )
     ages = [0, *[queue.oldest_pending_age_ms for queue in queues]]
     if omitted:
         yield from visit(
             state.queue_types.values(),
             lambda some: ages.append(max([oldest_age_ms(each, now_ms) for each in some], default=0)),
         )
-    totals, propagated = state.totals, [0]
+    totals = _with_warm_waits(state.totals, (wait.state for wait in holds.waits.values()))
+    propagated = [0]
     if totals[DEAD_LETTER]:
         yield from visit(
             state.queue_types.values(),
@@ -68,11 +74,12 @@ def build_stats(
             state.sessions.values(),
             lambda some: needing_slots.extend(_needs_slots(state, registry, one) for one in some),
         )
-    longest = (yield from _find_longest_running(state, now_ms)) if totals[IN_PROGRESS] else None
+    longest = (yield from _find_longest_running(state, holds, now_ms)) if totals[IN_PROGRESS] else None
     closed = state.flow.closed_ids.page(("", "", ""), CLOSED_KEYS_NAMED_MAX)
     since = now_ms // MINUTE_MS - HOUR_MINUTES
     minutes = [counts for minute, counts in state.meter.items() if minute > since]
     completed = sum(counts.completed for counts in minutes)
+    run_ms = sum(counts.run_ms for counts in minutes) - holds.completed_waits_ms.total()
     low, normal, high = state.tiers
     return Stats(
         pending_count=totals[PENDING],
@@ -87,7 +94,7 @@ def build_stats(
         completed_last_hour=completed,
         failed_last_hour=sum(counts.failed for counts in minutes),
         worker_count=registry.connected_count(),
-        avg_processing_time_ms=sum(counts.run_ms for counts in minutes) // completed if completed else 0,
+        avg_processing_time_ms=max(run_ms, 0) // completed if completed else 0,
         oldest_pending_age_ms=max(ages),
         depth_high=high,
         depth_normal=normal,
@@ -106,16 +113,36 @@ def build_stats(
     )
 
 
-def _find_longest_running(state: MachineState, now_ms: int) -> Job[RunningTask | None]:
-    """A session holds its leases oldest first, so only one task per worker is compared."""
+def _with_warm_waits(counts: Sequence[int], warm_states: Iterable[int]) -> list[int]:
+    """Return counts by state, in which each warm run has the state of its wait."""
+    moved = list(counts)
+    for state in warm_states:
+        if moved[IN_PROGRESS]:  # the counts may be older than the wait
+            moved[IN_PROGRESS] -= 1
+            moved[state] += 1
+    return moved
+
+
+def _find_longest_running(state: MachineState, holds: Holds, now_ms: int) -> Job[RunningTask | None]:
+    """A session holds its leases oldest first, so each worker is read only up to a run that never waited."""
     found: list[RunningTask] = []
 
+    def runs_of(session: Session) -> Iterator[tuple[int, int, LiveTask]]:
+        for task_id, token in session.held.items():
+            if task_id not in holds.waits:
+                task, resumed_ms = state.live_tasks[task_id], holds.resumed_ms(task_id, token)
+                yield (
+                    resumed_ms or task.updated_ms,
+                    task.seq,
+                    task,
+                )  # it last changed state when it was leased
+                if not resumed_ms:
+                    return
+
     def compare(sessions: list[Session]) -> None:
-        firsts = (state.live_tasks[next(iter(session.held))] for session in sessions if session.held)
-        # A running task last changed state when it was leased.
-        task = min(firsts, key=attrgetter("updated_ms", "seq"), default=None)
-        if task is not None and (lease := task.lease) is not None:
-            running_ms = max(now_ms - lease.started_ms, 0)
+        first = min(chain.from_iterable(map(runs_of, sessions)), default=None)
+        if first is not None and (lease := (task := first[2]).lease) is not None:
+            running_ms = max(now_ms - max(lease.started_ms, holds.resumed_ms(task.task_id, lease.token)), 0)
             task_type = task.policy.queue_type.task_type
             found.append(RunningTask(task.task_id, task_type, lease.worker_id, running_ms))
 
@@ -137,7 +164,8 @@ def _needs_slots(state: MachineState, registry: WorkerRegistry, session: Session
 class _QueueSummary:
     """The sums over the task types of one queue. busiest: those with the most pending tasks."""
 
-    def __init__(self, queue: str, now_ms: int) -> None:
+    def __init__(self, queue: str, now_ms: int, warm_states: Sequence[int]) -> None:
+        self._warm_states = warm_states
         self._queue = queue
         self._now_ms = now_ms
         self._counts = [0] * 10
@@ -158,7 +186,8 @@ class _QueueSummary:
             del self.busiest[TYPES_SHOWN_MAX:]
 
     def stats(self, state: MachineState, rates: Mapping[str, tuple[int, int]]) -> QueueStats:
-        counts, pause = self._counts, state.pauses.get(self._queue)
+        counts = _with_warm_waits(self._counts, self._warm_states)
+        pause = state.pauses.get(self._queue)
         in_per_minute, out_per_minute = rates.get(self._queue, _UNKNOWN)
         return QueueStats(
             queue=self._queue,
@@ -178,16 +207,20 @@ class _QueueSummary:
 
 
 def _summarize(
-    state: MachineState, after: str, now_ms: int, on_queue: Callable[[_QueueSummary], None]
+    state: MachineState, holds: Holds, after: str, now_ms: int, on_queue: Callable[[_QueueSummary], None]
 ) -> Job[int]:
     """Summarize the first QUEUES_SHOWN_MAX queues that sort after `after`, and count the later ones."""
     start = after + "\0"
     names = state.queue_names.page(start, QUEUES_SHOWN_MAX)
     omitted = state.queue_names.count_from(start) - len(names)
+    warm_states: defaultdict[str, list[int]] = defaultdict(list)
+    for task_id, wait in holds.waits.items():
+        if (task := state.live_tasks.get(task_id)) is not None:
+            warm_states[task.policy.queue_type.queue].append(wait.state)
 
     def groups() -> Iterator[tuple[Collection[ReadyQueue], Callable[[list[ReadyQueue]], None]]]:
         for name in names:
-            summary = _QueueSummary(name, now_ms)
+            summary = _QueueSummary(name, now_ms, warm_states[name])
             yield state.find_queue_types(name, ""), summary.add
             on_queue(summary)
 
@@ -196,7 +229,7 @@ def _summarize(
 
 
 def build_queue_list(
-    state: MachineState, *, after: str, now_ms: int, rates: Mapping[str, tuple[int, int]]
+    state: MachineState, holds: Holds, *, after: str, now_ms: int, rates: Mapping[str, tuple[int, int]]
 ) -> Job[Queues]:
     """List a page of queues with their task types and worker counts."""
     queues: list[QueueView] = []
@@ -208,7 +241,7 @@ def build_queue_list(
         ]
         queues.append(QueueView(summary.stats(state, rates), tuple(types)))
 
-    omitted = yield from _summarize(state, after, now_ms, add)
+    omitted = yield from _summarize(state, holds, after, now_ms, add)
     return Queues(tuple(queues), omitted)
 
 

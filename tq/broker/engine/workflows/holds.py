@@ -1,30 +1,47 @@
 """Holds the waits of warm runs; see `HoldWait`. A hold lives only in the leader's memory.
 
 Replying WAITING is always safe while the machine lists the wait, because the run then ends as any other does.
-So a hold ends whenever the scheduler might not start the task at once.
+So a hold ends whenever the scheduler might not start the task at once, or another task wants its place.
 """
 
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
 from tq.broker.machine.commands import ResumeRun
 from tq.broker.machine.effects import ApplyResult, RevokeLease, WaitDecided
+from tq.broker.machine.finalize import MINUTE_MS
+from tq.broker.machine.flow.keys import BREAKER, Key
+from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.owners import find_leased
+from tq.broker.machine.workflows.rows import Durable, StepRecord
+from tq.broker.machine.workflows.waits import deadline_ms
 from tq.errors import BadRequest, TqError
-from tq.messages import HoldWait, Reply, Step
-from tq.messages.workflows import SIGNAL, SLEEP, WAITING
-from tq.model.task import IN_PROGRESS
+from tq.messages import HoldWait, Reply, SettleItem, Step
+from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, WAITING
+from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, PENDING, SCHEDULED, Cause
 
 EARLY_TIMER_SECONDS = 0.001
 """The loop's timers can be early. A deadline is then checked again after this time."""
+HOUR_MINUTES = 60
+SUSPEND_POLL_SECONDS, SUSPEND_POLLS_MAX = 0.01, 200
+"""Bound the wait for the runs that an operator's request has asked to end."""
+
+
+class WarmWait(NamedTuple):
+    """What a task in a warm wait would show if it were suspended: its state, and its times."""
+
+    state: int
+    since_ms: int
+    due_ms: int
 
 
 @dataclass(eq=False, slots=True)
@@ -43,7 +60,7 @@ class _Hold:
 
 
 class Holds(Component):
-    """Handles `HoldWait`, and contains the ids of the tasks that are in a warm wait. Each has one hold."""
+    """Handles `HoldWait`, and knows which tasks are in a warm wait. Each has one hold."""
 
     def __init__(
         self, loop: AbstractEventLoop, state: MachineState, proposer: Proposer, now_ms: Callable[[], int]
@@ -53,24 +70,42 @@ class Holds(Component):
         self._proposer = proposer
         self._now_ms = now_ms
         self._holds: dict[bytes, _Hold] = {}
-        self.task_ids = self._holds.keys()
-        """A live view of the ids that it contains."""
+        self.waits: dict[bytes, WarmWait] = {}
+        """By task id. The disk thread may look one up."""
+        self._limited: dict[_Hold, list[Key]] = {}
+        """The holds that keep places under concurrency limits."""
+        self._ending: set[tuple[bytes, int]] = set()
+        """The leases whose last hold has ended without an outcome, so that their runs only have to end."""
+        self._resumed_ms: dict[tuple[bytes, int], int] = {}
+        self.completed_waits_ms: Counter[int] = Counter()
+        """By minute of the last hour, the time that the runs which completed then had spent in holds."""
         self._waited_ms: Counter[tuple[bytes, int]] = Counter()
         """By task id and token, until the first sweep after that lease has ended."""
-
-    def __contains__(self, task_id: object) -> bool:
-        return task_id in self._holds
 
     def waited_ms(self, task_id: bytes, token: int) -> int:
         """Return how long this leader has held the waits of a run."""
         return self._waited_ms[task_id, token]
+
+    def resumed_ms(self, task_id: bytes, token: int) -> int:
+        """Return when the run's last warm wait ended, or 0."""
+        return self._resumed_ms.get((task_id, token), 0)
+
+    def suspension(self, task_id: bytes, token: int) -> SettleItem | None:
+        """Return how to settle a run whose worker is lost, if that run was only waiting."""
+        hold = self._holds.get(task_id)
+        is_held = hold is not None and hold.request.step.token == token and not hold.is_asking
+        if is_held or (task_id, token) in self._ending:
+            return SettleItem(task_id, token, Cause.SNOOZED, delay_ms=0)
+        return None
 
     def handlers(self) -> HandlerTable:
         return {HoldWait: self._hold}
 
     def on_signal(self, task_id: bytes) -> None:
         """Call right after proposing a signal, so that the same entry gives it to the run."""
-        if (hold := self._holds.get(task_id)) is not None and hold.request.kind == SIGNAL:
+        if (hold := self._holds.get(task_id)) is None or hold.request.is_for_any:
+            return
+        if hold.request.kind == SIGNAL:
             self._ask(hold)
 
     def release(self, task_id: bytes) -> bool:
@@ -79,16 +114,50 @@ class Holds(Component):
             self._end(hold)
         return hold is not None
 
+    def after_suspending(self, task_ids: Iterable[bytes], then: Callable[[], object]) -> None:
+        """Let these tasks be suspended if they are warm, and call `then` once their runs have ended."""
+        refs = [hold.request.step for hold in map(self._holds.get, task_ids) if hold is not None]
+        for ref in refs:
+            self.release(ref.task_id)
+
+        def poll(polls: int) -> None:
+            leases = (find_leased(self._state, ref.task_id, ref.token) for ref in refs)
+            if polls < SUSPEND_POLLS_MAX and any(isinstance(each, LiveTask) for each in leases):
+                self._loop.call_later(SUSPEND_POLL_SECONDS, poll, polls + 1)
+            else:
+                then()
+
+        poll(0)
+
     def on_effects(self, outcome: ApplyResult) -> None:
         for effect in outcome.effects if self._holds else ():
             if isinstance(effect, WaitDecided | RevokeLease) and (hold := self._holds.get(effect.task_id)):
                 self._ask(hold)
+
+    def on_tasks_ended(self, outcome: ApplyResult) -> None:
+        for task_id, record in outcome.archived.items() if self._waited_ms else ():
+            if (
+                record is not None
+                and record.state == COMPLETED
+                and (ms := self.waited_ms(task_id, record.token))
+            ):
+                self.completed_waits_ms[record.ended_ms // MINUTE_MS] += ms
+
+    def on_applied(self, outcome: ApplyResult) -> None:
+        if self._limited and self._state.totals[PENDING]:
+            for hold in [hold for hold, keys in self._limited.items() if any(map(self._is_wanted, keys))]:
+                self._end(hold)
 
     def sweep(self) -> None:
         self._end_where(lambda hold: not self._may_stay(hold))
         for lease in list(self._waited_ms):
             if isinstance(find_leased(self._state, *lease), TqError):
                 del self._waited_ms[lease]
+                self._resumed_ms.pop(lease, None)
+                self._ending.discard(lease)
+        for minute in list(self.completed_waits_ms):
+            if minute <= self._now_ms() // MINUTE_MS - HOUR_MINUTES:
+                del self.completed_waits_ms[minute]
 
     def disconnected(self, peer: Peer) -> None:
         self._end_where(lambda hold: hold.peer is peer)
@@ -96,11 +165,13 @@ class Holds(Component):
     def on_step_down(self) -> None:
         self._end_where(lambda _: True)
         self._waited_ms.clear()
+        self._resumed_ms.clear()
+        self._ending.clear()
 
     stop = on_step_down
 
     def _hold(self, peer: Peer, request: HoldWait, on_reply: ReplyCallback) -> None:
-        ref, kind, wait_ms = request
+        ref, kind, wait_ms, is_for_any = request
         stored = self._state.workflows.stored
         task = find_leased(self._state, ref.task_id, ref.token)
         if isinstance(task, TqError):
@@ -112,26 +183,48 @@ class Holds(Component):
         owner = stored.durable(task.seq)
         earlier = self._holds.get(ref.task_id)
         is_listed = owner.token == ref.token and number in owner.waits
-        if earlier is not None and is_listed:
+        if earlier is not None and (is_listed or is_for_any):
             self._end(earlier)
-        if not is_listed or (wait_ms and earlier is not None and earlier.is_asking):  # it is a resend
+        self._ending.discard((ref.task_id, ref.token))  # the run is alive, and a branch may be at work
+        is_asking = earlier is not None and earlier.is_asking
+        if not is_for_any and (not is_listed or (wait_ms and is_asking)):  # it is a resend
             self._proposer.add(ResumeRun(ref, kind), on_reply)
-            return
-        hold = _Hold(peer, request, on_reply, self._now_ms())
-        due_ms = stored.step(task.seq, number).due_ms
-        is_due_first = 0 < due_ms <= hold.began_ms + wait_ms
-        can_end_in_time = wait_ms > 0 and (is_due_first or kind != SLEEP)
-        if not (can_end_in_time and len(owner.waits) == 1 and self._may_stay(hold)):
+        elif is_listed and wait_ms and not is_asking and (is_for_any or len(owner.waits) == 1):
+            self._begin(_Hold(peer, request, on_reply, self._now_ms()), task, owner)
+        else:
             on_reply(_waiting(request))
+
+    def _begin(self, hold: _Hold, task: LiveTask, owner: Durable) -> None:
+        request, waits = hold.request, self._waits_of(owner)
+        due_ms = min(filter(None, map(deadline_ms, waits)), default=0)
+        is_due_first = 0 < due_ms <= hold.began_ms + request.wait_ms
+        can_end_in_time = is_due_first or any(step.kind != SLEEP for step in waits)
+        if owner.has_more_waits or not (can_end_in_time and self._may_stay(hold)):
+            hold.on_reply(_waiting(request))
             return
-        self._holds[ref.task_id] = hold
+        self._holds[task.task_id] = hold
+        self.waits[task.task_id] = WarmWait(SCHEDULED if due_ms else BLOCKED, hold.began_ms, due_ms)
+        if limits := [key for key in self._contested_keys(task) if key.size.concurrency]:
+            self._limited[hold] = limits
         if is_due_first:
             seconds = max(due_ms - hold.began_ms, 0) / 1000
             hold.timer = self._loop.call_later(seconds, self._on_due, hold, due_ms)
         else:
-            hold.timer = self._loop.call_later(wait_ms / 1000, self._end, hold)
-        if owner.is_woken:
+            hold.timer = self._loop.call_later(request.wait_ms / 1000, self._end, hold)
+        if any(map(self._is_decided, waits)) if request.is_for_any else owner.is_woken:
             self._ask(hold)
+
+    def _waits_of(self, owner: Durable) -> list[StepRecord]:
+        return [self._state.workflows.stored.step(owner.seq, number) for number in owner.waits]
+
+    def _is_decided(self, wait: StepRecord) -> bool:
+        """Whether asking for an open wait would give an outcome, apart from its deadline."""
+        if wait.kind != CALL:
+            return wait.state != WAITING
+        if wait.is_stopped or wait.child_id in self._state.live_tasks:
+            return False
+        child = self._state.archive.get(wait.child_id)
+        return child is not None and not self._state.workflows.stored.is_winding_down(child)
 
     def _may_stay(self, hold: _Hold) -> bool:
         """Whether the run has its lease, and nothing would keep a new run from starting on its worker."""
@@ -141,13 +234,30 @@ class Holds(Component):
             return False
         session = state.sessions[task.lease.session_id]
         return not (
-            state.flow.keys_of(task)
+            any(map(_counts_starts, state.flow.keys_of(task)))
+            or any(map(self._is_wanted, self._contested_keys(task)))
+            or state.flow.has_outdated_key(task)
             or task.policy.queue_type.queue in state.pauses
             or task.extras.parking is not None
             or state.totals[IN_PROGRESS] >= state.lease_limit
             or not session.slots
             or session.is_reserved
         )
+
+    def _contested_keys(self, task: LiveTask) -> tuple[Key, ...]:
+        """Return the keys and caps that a suspension would free. An ordered task keeps its first key."""
+        flow = None if task.extras is None else task.extras.flow
+        return self._state.flow.keys_of(task)[flow is not None and flow.is_ordered :]
+
+    def _is_wanted(self, key: Key) -> bool:
+        """Whether a pending task lacks a place under this limit, or an override has taken places away."""
+        if not key.is_full:
+            return False
+        if key.running > key.size.concurrency:
+            return True
+        if key.is_cap:
+            return any(each.counts[PENDING] for each in self._state.flow.queue_types_of(key))
+        return key.waiting > 0
 
     def _on_due(self, hold: _Hold, due_ms: int) -> None:
         if self._now_ms() < due_ms:
@@ -159,6 +269,8 @@ class Holds(Component):
     def _ask(self, hold: _Hold) -> None:
         if not self._may_stay(hold):
             self._end(hold)
+        elif hold.request.is_for_any:
+            self._reply(hold, _waiting(hold.request)._replace(state=DONE))
         elif not hold.is_asking:
             hold.is_asking = True
             self._proposer.add(ResumeRun(*hold.request[:2]), partial(self._on_asked, hold))
@@ -184,9 +296,19 @@ class Holds(Component):
             hold.timer.cancel()
             hold.timer = None
             ref = hold.request.step
-            del self._holds[ref.task_id]
-            self._waited_ms[ref.task_id, ref.token] += self._now_ms() - hold.began_ms
+            lease, now_ms = (ref.task_id, ref.token), self._now_ms()
+            del self._holds[ref.task_id], self.waits[ref.task_id]
+            self._limited.pop(hold, None)
+            self._waited_ms[lease] += now_ms - hold.began_ms
+            self._resumed_ms[lease] = now_ms
+            if isinstance(reply, Step) and reply.state == WAITING:
+                self._ending.add(lease)
             hold.on_reply(reply)
+
+
+def _counts_starts(key: Key) -> bool:
+    """Whether a rate, a breaker or a pause decides on each run that starts under this key."""
+    return bool(key.size.rate_count) or key.id[0] == BREAKER or key.closure is not None
 
 
 def _waiting(request: HoldWait) -> Step:

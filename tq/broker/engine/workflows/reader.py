@@ -1,11 +1,12 @@
 """Reads trees, results and steps. A page of steps is a bounded number of look-ups, done on the loop."""
 
-from collections.abc import Container
+from collections.abc import Mapping
 from itertools import islice
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.answers import read_answer
+from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.engine.workflows.listing import listed_steps
 from tq.broker.engine.workflows.results import ResultReader
 from tq.broker.engine.workflows.trees import TreeReader
@@ -29,8 +30,8 @@ PAGE_BYTES_MAX = 2 * 1024 * 1024
 
 
 class WorkflowReader(Component):
-    def __init__(self, machine: Machine, warm: Container[bytes] = ()) -> None:
-        self._trees = TreeReader(machine, warm)
+    def __init__(self, machine: Machine, warm: Mapping[bytes, WarmWait] | None = None) -> None:
+        self._trees = TreeReader(machine, {} if warm is None else warm)
         self._results = ResultReader(machine.state)
         self._state = machine.state
         self._archive = machine.state.archive

@@ -4,7 +4,7 @@ A chain or group keeps its counts. The calls of a durable task are visited in sl
 or row may go.
 """
 
-from collections.abc import Container, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.activity import ended_activity, live_activity
 from tq.broker.engine.reporting.slices import SLICE_ITEMS, Job, SliceRunner
+from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import EndedRecord, LiveTask, Member
 from tq.broker.machine.workflows.failure_counts import failed_positions
@@ -20,7 +21,7 @@ from tq.errors import TaskNotFound
 from tq.messages import GetWorkflow, NodeView, WorkflowTree
 from tq.messages.workflows import CALL, CHAIN, GROUP, TASK
 from tq.model.ids import to_text
-from tq.model.task import COMPLETED
+from tq.model.task import COMPLETED, IN_PROGRESS
 
 
 class _Node(NamedTuple):
@@ -52,7 +53,7 @@ type _Counting = Generator[_Node, _Counts, _Counts]
 
 
 class TreeReader(Component):
-    def __init__(self, machine: Machine, warm: Container[bytes] = ()) -> None:
+    def __init__(self, machine: Machine, warm: Mapping[bytes, WarmWait]) -> None:
         self._machine = machine
         self._warm = warm
         self._slices = SliceRunner()
@@ -67,7 +68,7 @@ class TreeReader(Component):
 class _Walk:
     """Serves one request. Calls can nest without limit, so it keeps its own stacks."""
 
-    def __init__(self, machine: Machine, warm: Container[bytes], request: GetWorkflow) -> None:
+    def __init__(self, machine: Machine, warm: Mapping[bytes, WarmWait], request: GetWorkflow) -> None:
         self._machine = machine
         self._warm = warm
         self._request = request
@@ -163,6 +164,7 @@ class _Walk:
 
     def _view(self, node: _Node, depth: int) -> NodeView:
         task_id, task, owner = node.task_id, node.task, node.owner
+        state = task.state
         if isinstance(task, EndedRecord):
             queue_type = self._state.queue_types_by_number[task.queue_type]
             reason = task.reason or "completed"
@@ -170,6 +172,8 @@ class _Walk:
             started_ms, ended_ms = task.started_ms, task.ended_ms
         else:
             queue_type = task.policy.queue_type
+            if state == IN_PROGRESS and (wait := self._warm.get(task_id)) is not None:
+                state = wait.state
             reason = self._machine.wait_reason(task, is_warm=task_id in self._warm)
             activity = live_activity(self._rows, task, is_warm=task_id in self._warm)
             started_ms, ended_ms = task.lease.started_ms if task.lease else 0, 0
@@ -178,7 +182,7 @@ class _Walk:
             depth,
             TASK if owner is None else owner.role,
             queue_type.task_type,
-            task.state,
+            state,
             reason,
             members=0 if owner is None else _listed_members(owner),
             failed_id=owner.failed_id or None if isinstance(owner, Composite) else None,

@@ -41,10 +41,10 @@ def _add_to_full_list(state: MachineState, owner: Durable, number: int) -> None:
             owner.waits, unlisted = (number, *owner.waits), step
             break
     owner.has_more_waits = True
-    owner.more_due_ms = min(filter(None, (owner.more_due_ms, _deadline_ms(unlisted))), default=0)
+    owner.more_due_ms = min(filter(None, (owner.more_due_ms, deadline_ms(unlisted))), default=0)
 
 
-def _deadline_ms(step: StepRecord) -> int:
+def deadline_ms(step: StepRecord) -> int:
     """No deadline applies to a call whose child has failed and is winding down."""
     return 0 if step.kind == CALL and step.ended_ms else step.due_ms
 
@@ -65,7 +65,7 @@ def undo_attempt(state: MachineState, task: LiveTask, lease: Lease) -> None:
     assert extras is not None, "an owner has extras"
     note_suspension(state, task, lease)
     on_run_ended(state.workflows.durable(task.seq), lease.token)
-    state.suspended.append((task.policy.queue_type, state.clock_ms - lease.started_ms))
+    state.suspended.append((task, lease))
     task.attempts -= 1
     extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
     if extras.flow is not None:
@@ -82,7 +82,7 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
         return False
     owner = state.workflows.durable(task.seq)
     undo_attempt(state, task, lease)
-    deadlines = [_deadline_ms(state.workflows.step(task.seq, number)) for number in owner.waits]
+    deadlines = [deadline_ms(state.workflows.step(task.seq, number)) for number in owner.waits]
     owner.due_ms = min(filter(None, (*deadlines, owner.more_due_ms)), default=0)
     if owner.is_woken or not owner.waits or 0 < owner.due_ms <= state.clock_ms:
         owner.waits = ()
