@@ -32,6 +32,8 @@ from tq.worker.calls.invoke import invoke_async, invoke_sync
 from tq.worker.results import AttemptResult
 
 CRASH, DRAIN, CANCEL = FAULTS = "crash", "drain", "cancel"
+FAILOVER = "failover"
+"""A fault of warm runs only, since nothing else of a run is in the leader's memory."""
 STALLS_MAX = 3
 LIMIT_MS = 600_000
 RUNS_MAX = 60
@@ -329,6 +331,9 @@ class Execution:
             self.record.forget(attempt.unsaved, saved_paths(steps), has_crashed=is_lost)
             self.record.forget_withdrawn(steps)
         item = SettleItem(attempt.delivery.task_id, attempt.delivery.token, **result._asdict())
+        if attempt.has_crashed and self.warm and (suspension := self.warm.holds.suspension(*item[:2])):
+            self.warm.seen["crash in a warm wait"] += 1
+            item = suspension
         self._broker.apply(SettleTasks(attempt.session_id, (item,)))
         if park_reason:
             self._on_parked(attempt)
@@ -344,7 +349,8 @@ class Execution:
     def pass_point(self):
         root = next((each for each in self._attempts.values() if each.is_root and each.runner), None)
         is_live = ROOT_ID in self._broker.state.live_tasks
-        self.points.append(() if not is_live else (CANCEL,) if root is None else FAULTS)
+        faults = (*FAULTS, FAILOVER) if self.warm and self.warm.holds.waits else FAULTS
+        self.points.append(() if not is_live else (CANCEL,) if root is None else faults)
         if is_live and (commands := self._rollout.at_point(len(self.points) - 1)):
             self._deploy(commands)
         if len(self.points) - 1 != self.case.point or self.case.fault not in self.points[-1]:
@@ -353,6 +359,8 @@ class Execution:
             self._cancel()
         elif self.case.fault == DRAIN:
             root.is_draining = True
+        elif self.case.fault == FAILOVER:
+            self.warm.fail_over()
         else:
             self.crash(root)
 

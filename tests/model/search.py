@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tests.model.bugs import EXCLUSIONS, FORMS, Bug, BuggyExecution, Candidate, judge_bug, plant
 from tests.model.deploy_judge import is_excused, judge_case
-from tests.model.execution import FAULTS, Case, Execution
+from tests.model.execution import FAILOVER, FAULTS, Case, Execution
 from tests.model.interpreter import IN_NEW_ROUND
 from tests.model.judge import Violation
 from tests.model.mutations import mutate
@@ -37,7 +37,7 @@ class Finding(NamedTuple):
         kind = "strict " * is_strict + ("blocking" if program.is_blocking else "async")
         event = deploy or (f"{fault} at point {point}" if fault else "no fault")
         if warm_ms:
-            kind = f"{kind} (keep_warm {warm_ms} ms)"
+            kind = f"{kind} (keep_warm {warm_ms} ms)" if warm_ms > 0 else f"{kind} (warm by default)"
         if bug:
             event = f"{event} of {bug}"
         return (
@@ -74,7 +74,7 @@ class Search:
         self._unbroken = []
         for order in orders:
             case = Case(program, order, is_strict=self._mutants > 0 and order % 2 == 1, warm_ms=warm_ms)
-            kinds = () if is_sparing and order == orders[0] else FAULTS
+            kinds = () if is_sparing and order == orders[0] else (*FAULTS, FAILOVER)
             if finding := self._check_faults(case, kinds, has_points=is_sparing and order != orders[0]):
                 return finding
         for number in range(self._mutants):

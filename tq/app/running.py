@@ -2,7 +2,7 @@
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Protocol, cast
@@ -26,17 +26,26 @@ WAITED_MS_MAX = 1_000
 """
 AFTER_STEP_MS = 200
 """A step counts as in progress for this long after its save, so that its compensation can be registered."""
+LONG_HISTORY_STEPS, LONG_HISTORY_WARM_MS = 32, 30_000
+"""Without `keep_warm`, a run that has replayed this many steps stays warm for this long."""
+RENEWAL_DIVISOR = 10
+"""When a saved step extends the lease, it adds this part of the timeout, so that the next ones need not."""
 
 
 class Warmth(Protocol):
     """Lets one run keep its slot through a wait. Thread-safe."""
 
     duration_ms: int
+    is_declared: bool
+    """The task has `keep_warm`."""
     is_waiting: bool
     """The run is in a warm wait, so its timeout has stopped."""
 
-    def begin(self, hold: HoldWait) -> bool:
-        """Begin a warm wait, or return False if the worker cannot spare the slot."""
+    def begin(self, hold: HoldWait, steps: int) -> bool:
+        """Begin a warm wait, or return False if the worker cannot spare the slot. steps: those to replay."""
+
+    def send(self, hold: HoldWait, client: Any) -> Any:
+        """Return what a blocking or async client does for the request."""
 
     def end(self, *, has_outcome: bool) -> None:
         """End the warm wait, and start the timeout afresh."""
@@ -51,8 +60,10 @@ class RunningTask:
     __slots__ = (
         "__weakref__",
         "_is_extended",
+        "_leased_ms",
         "_step_ends_ms",
         "_stop_reason",
+        "before_warm_wait",
         "call",
         "clock",
         "handler_context",
@@ -82,7 +93,7 @@ class RunningTask:
         self.delivery = delivery
         self.reporter = reporter
         self.clock = clock
-        self.deadline_ms = now_ms + delivery.timeout_ms
+        self.deadline_ms = self._leased_ms = now_ms + delivery.timeout_ms
         self._is_extended = self.is_in_middleware = self.has_read_token = False
         self._stop_reason = ""
         self.namespace = ""
@@ -103,7 +114,9 @@ class RunningTask:
         self.ended_run: Any = None
         """Set once the steps have been freed."""
         self.warmth: Warmth | None = None
-        """The worker sets it for a task with `keep_warm`."""
+        """The worker sets it if the run may stay warm."""
+        self.before_warm_wait: Callable[[], bool | Awaitable[bool]] | None = None
+        """Returns a framework's database connections, and tells whether they have uncommitted writes."""
         self.log_lines: deque[str] | None = None
         self.unfinished_lines: dict[tuple[str, int], str] | None = None
         self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
@@ -162,9 +175,16 @@ class RunningTask:
         ms = min(duration_ms(duration, "extend"), TIMEOUT_MS_MAX)
         if self.warmth is not None and self.warmth.is_waiting:
             return  # a background task must not shorten the lease while the timeout has stopped
-        self.deadline_ms = self.clock.monotonic_ms() + ms
+        self.deadline_ms = self._leased_ms = self.clock.monotonic_ms() + ms
         self._is_extended = True
         self.reporter.request_extension(self.delivery, ms)
+
+    def keep_lease(self, ms: int, renewal_ms: int = 0) -> None:
+        """Make the lease last at least `ms` from now. If that takes an extension, it adds `renewal_ms`."""
+        now_ms = self.clock.monotonic_ms()
+        if now_ms + ms - self._leased_ms > WAITED_MS_MAX:
+            self._leased_ms = now_ms + ms + renewal_ms
+            self.reporter.request_extension(self.delivery, ms + renewal_ms)
 
     @property
     def logger(self) -> TaskLogger:
@@ -243,8 +263,14 @@ class RunningTask:
         self._step_ends_ms = math.inf if is_in_step else self.clock.monotonic_ms() + AFTER_STEP_MS
 
     def mark_progress(self) -> None:
-        """Note that this run has saved a new step, which resets the broker's count of failures."""
+        """Note that this run has saved a new step, which restarts its timeout and its count of failures."""
         self.has_progressed = True
+        timeout_ms = self.delivery.timeout_ms
+        deadline_ms = self.clock.monotonic_ms() + timeout_ms
+        if deadline_ms > self.deadline_ms and not self._stop_reason:
+            self.deadline_ms = deadline_ms
+            self._is_extended = False
+            self.keep_lease(timeout_ms, timeout_ms // RENEWAL_DIVISOR)
 
     @property
     def is_out_of_retries(self) -> bool:
@@ -267,10 +293,8 @@ class RunningTask:
 
         The broker counts from delivery, so the lease is extended after a long wait.
         """
-        timeout_ms, before_ms = self.delivery.timeout_ms, self.deadline_ms
-        self.deadline_ms = self.clock.monotonic_ms() + timeout_ms
-        if self.deadline_ms - before_ms > WAITED_MS_MAX:
-            self.reporter.request_extension(self.delivery, timeout_ms)
+        self.deadline_ms = self.clock.monotonic_ms() + self.delivery.timeout_ms
+        self.keep_lease(self.delivery.timeout_ms)
 
     def mark_stopped(self, reason: str) -> None:
         """Make `cancelled` true."""

@@ -2,12 +2,13 @@
 
 import asyncio
 import warnings
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from tq.app.app import App
 from tq.app.running import RUNNING, RunningTask
@@ -45,6 +46,7 @@ from tq.testing.claims import Claimer
 from tq.testing.finished_tasks import FinishedTasks
 from tq.testing.finished_tasks import Sent as Sent
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext, ProgressReports
+from tq.testing.kept_runs import Block, KeptRuns
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.real_time import with_real_time
@@ -68,8 +70,16 @@ SCHEDULE_STOPS_MAX = 100
 """After moving the clock this many times, `finish` passes the due times of schedules as an outage would."""
 
 AnyTask = TaskFunction[Any, Any, Any]
-type CallPlain = Callable[[Callable[[], AttemptResult]], Awaitable[AttemptResult]]
+type CallPlain = Callable[[Callable[[], AttemptResult]], Coroutine[Any, Any, AttemptResult]]
 """Calls a sync function outside any running event loop, in a copy of the context."""
+
+
+class _Drain(NamedTuple):
+    """What the runs of one drain share."""
+
+    claimer: Claimer
+    call_sync: CallPlain
+    kept: KeptRuns
 
 
 class AppUnderTest:
@@ -96,6 +106,7 @@ class AppUnderTest:
         broker.namespace_refusal = REFUSAL
         self._progress = ProgressReports()
         self._turns = DrainTurns()
+        self._keepers: dict[bytes, KeptRuns] = {}
         self._failures: list[TaskFailed] = []
         """One for each failed attempt, also of the drains that waiting tasks run."""
         self._clients: dict[Encryption | None, Client] = {}
@@ -225,17 +236,11 @@ class AppUnderTest:
 
         Raises RuntimeError after 10,000 tasks, or inside a running event loop (use `adrain` there).
         """
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            pass
-        else:
-            raise RuntimeError("an event loop is running here: use `await tq_app.adrain()`")
-        return self._drain_blocking(raise_on_failure)
+        return self._drain_blocking(raise_on_failure=raise_on_failure)
 
     async def adrain(self, *, raise_on_failure: bool = False) -> list[Sent]:
         """`drain` for async tests. Sync handlers run in another thread."""
-        return await self._drain(asyncio.to_thread, raise_on_failure)
+        return await self._drain(raise_on_failure=raise_on_failure)
 
     def finish[R](self, handle: Handle[R], *, within: Duration = "365d") -> R:
         """Drain, and move the clock from timer to timer, until a task or workflow ends. Return its result.
@@ -243,14 +248,14 @@ class AppUnderTest:
         Raises TaskFailed if the task fails, after its compensations have ended, or if the task or a child is
         parked. Raises AssertionError if the task has not ended after `within` on the virtual clock.
         """
-        for _ in self._timers(handle, within):
-            self.drain()
+        for _ in (timers := self._timers(handle, within)):
+            self._drain_blocking(timers)
         return handle.result()
 
     async def afinish[R](self, handle: Handle[R], *, within: Duration = "365d") -> R:
         """`finish` for async tests."""
-        for _ in self._timers(handle, within):
-            await self.adrain()
+        for _ in (timers := self._timers(handle, within)):
+            await self._drain(timers)
         return handle.result()
 
     def run_for(self, duration: Duration) -> list[Sent]:
@@ -258,11 +263,13 @@ class AppUnderTest:
 
         Returns the tasks in the order they ran. Raises RuntimeError after 10,000 timers and scheduled runs.
         """
-        return [sent for _ in self._timers_for(duration) for sent in self.drain()]
+        timers = self._timers_for(duration)
+        return [sent for _ in timers for sent in self._drain_blocking(timers)]
 
     async def arun_for(self, duration: Duration) -> list[Sent]:
         """`run_for` for async tests."""
-        return [sent for _ in self._timers_for(duration) for sent in await self.adrain()]
+        timers = self._timers_for(duration)
+        return [sent for _ in timers for sent in await self._drain(timers)]
 
     def stub(self, task: AnyTask | str, function: Callable[..., object]) -> None:
         """Run `function` in place of a task, given as its function or name, until the test ends.
@@ -360,7 +367,15 @@ class AppUnderTest:
                 lines.append(f"{node.task_type}: {node.state_reason}")
         return "\n  ".join(dict.fromkeys(lines))
 
-    async def _drain(self, call_sync: CallPlain, raise_on_failure: bool) -> list[Sent]:
+    async def _drain(
+        self,
+        timers: Iterable[None] = (),
+        *,
+        raise_on_failure: bool = False,
+        call_sync: CallPlain = asyncio.to_thread,
+        block: Block = Future.result,
+    ) -> list[Sent]:
+        """timers: moves the clock. While runs are kept, this drain goes on from timer to timer itself."""
         earlier = len(self._failures)
 
         def must_raise() -> bool:
@@ -369,10 +384,16 @@ class AppUnderTest:
         async with self._turns.for_drain(), AsyncExitStack() as hooks:
             claimer = Claimer(self._compensated_failures)
             await claimer.open(self.address)
+            drain = _Drain(claimer, call_sync, KeptRuns(block, self._keepers))
             try:
                 with outside_steps():
-                    ran = await self._run_all(claimer, call_sync, hooks, must_raise)
+                    ran = await self._run_all(drain, hooks, must_raise)
+                    for _ in timers if drain.kept else ():
+                        ran += await self._run_all(drain, hooks, must_raise)
+                        if not drain.kept:
+                            break
             finally:
+                await drain.kept.close()
                 await claimer.close()
         if must_raise():  # only now, because a worker's hooks never see a task's error
             raise self._failures[earlier]
@@ -418,8 +439,14 @@ class AppUnderTest:
 
     # Internals
 
-    def _drain_blocking(self, raise_on_failure: bool) -> list[Sent]:
+    def _drain_blocking(self, timers: Iterable[None] = (), *, raise_on_failure: bool = False) -> list[Sent]:
         """Stop the loop while a sync handler runs, so that it can start its own as it could in a worker."""
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            pass
+        else:
+            raise RuntimeError("an event loop is running here: use `await tq_app.adrain()`")
         with asyncio.Runner() as runner:
             loop = with_real_time(runner.get_loop())
             waiting: list[tuple[Callable[[], AttemptResult], asyncio.Future[AttemptResult]]] = []
@@ -429,23 +456,27 @@ class AppUnderTest:
                 loop.stop()
                 return await waiting[-1][1]
 
-            draining = loop.create_task(self._drain_and_close(call_sync, raise_on_failure))
-            draining.add_done_callback(lambda _: loop.stop())
-            while not draining.done():
-                loop.run_forever()
-                while waiting:
-                    call, result = waiting.pop()
-                    result.set_result(call())
-            return draining.result()
+            def run_until[T](future: Future[T] | asyncio.Future[T]) -> T:
+                future.add_done_callback(lambda _: loop.stop())
+                while not future.done():
+                    loop.run_forever()
+                    while waiting:
+                        call, result = waiting.pop()
+                        result.set_result(call())
+                return future.result()
 
-    async def _drain_and_close(self, call_sync: CallPlain, raise_on_failure: bool) -> list[Sent]:
-        try:
-            return await self._drain(call_sync, raise_on_failure)
-        finally:
-            await self.aclose()
+            async def drain() -> list[Sent]:
+                try:
+                    return await self._drain(
+                        timers, raise_on_failure=raise_on_failure, call_sync=call_sync, block=run_until
+                    )
+                finally:
+                    await self.aclose()
+
+            return run_until(loop.create_task(drain()))
 
     async def _run_all(
-        self, claimer: Claimer, call_sync: CallPlain, hooks: AsyncExitStack, must_stop: Callable[[], bool]
+        self, drain: _Drain, hooks: AsyncExitStack, must_stop: Callable[[], bool]
     ) -> list[Sent]:
         ran: list[Sent] = []
         for _ in range(RUNS_MAX):
@@ -456,10 +487,10 @@ class AppUnderTest:
                 return ran
             self._finish_ticks()
             served = Registry({name: definition for name, (_, definition) in registry.items()})
-            if not (deliveries := await claimer.claim(served, self._code_of())):
+            if not (deliveries := await drain.claimer.claim(served, self._code_of())):
                 return ran
             entry = registry.get(deliveries[0].task_type) or registry[FALLBACK_NAME]
-            ran += await self._run_claimed(claimer, *entry, deliveries, call_sync)
+            ran += await self._run_claimed(drain, *entry, deliveries)
             if must_stop():
                 return ran
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
@@ -474,19 +505,15 @@ class AppUnderTest:
         return f"tq_app {self._deploys + 1}"
 
     async def _run_claimed(
-        self,
-        claimer: Claimer,
-        app: App,
-        definition: Definition,
-        deliveries: list[Delivery],
-        call_sync: CallPlain,
+        self, drain: _Drain, app: App, definition: Definition, deliveries: list[Delivery]
     ) -> list[Sent]:
         """Run a task, or a batch and any parts of it, and return the tasks that were settled."""
         splitter = BatchSplitter(deliveries, None if definition.batch is None else definition.batch.split)
+        claimer = drain.claimer
         ran = []
         while splitter:
             part = splitter.take()
-            result, failed_steps = await self._invoke(app, definition, part, call_sync)
+            result, failed_steps = await self._invoke(drain, app, definition, part)
             outcomes = splitter.record(
                 *(unpack_results(result, len(part)) if definition.batch else ([result], result))
             )
@@ -536,12 +563,23 @@ class AppUnderTest:
         }
 
     async def _invoke(
-        self, app: App, definition: Definition, deliveries: list[Delivery], call_sync: CallPlain
+        self, drain: _Drain, app: App, definition: Definition, deliveries: list[Delivery]
     ) -> tuple[AttemptResult, tuple[str, ...]]:
         """Return the call's result and its `SettleItem.failed_steps`."""
         if definition not in self._missing_limits:
             self._missing_limits[definition] = MissingLimits(app.registry())
         self._missing_limits[definition].check(deliveries)
+        context, result = await drain.kept.resume(definition, deliveries[0]) or await self._start_run(
+            drain, app, definition, deliveries
+        )
+        is_wanted = result.cause in FAILURES or definition.batch is not None
+        if is_wanted and definition.encryption is None:
+            result = result._replace(logs=logs_of(context))
+        return result, failed_steps_of(context)
+
+    async def _start_run(
+        self, drain: _Drain, app: App, definition: Definition, deliveries: list[Delivery]
+    ) -> tuple[RunningTask, AttemptResult]:
         if definition.batch is None:
             context: RunningTask = PollingContext(deliveries[0], self._progress, self._broker, self.client)
         else:
@@ -553,14 +591,11 @@ class AppUnderTest:
         capture_task_logs()
         payload = context.delivery.payload
         if definition.is_coroutine:
-            # A separate asyncio task isolates the handler's context variables.
-            result = await asyncio.create_task(invoke_async(app, definition, context, payload))
+            invocation = invoke_async(app, definition, context, payload)
         else:
-            result = await call_sync(partial(invoke_sync, app, definition, context, payload))
-        is_wanted = result.cause in FAILURES or definition.batch is not None
-        if is_wanted and definition.encryption is None:
-            result = result._replace(logs=logs_of(context))
-        return result, failed_steps_of(context)
+            invocation = drain.call_sync(partial(invoke_sync, app, definition, context, payload))
+        has_middleware = bool(app.sync_middleware)
+        return context, await drain.kept.start(context, definition, invocation, has_middleware=has_middleware)
 
     def _find(self, task_type: str) -> Definition | None:
         registry = self._registry()

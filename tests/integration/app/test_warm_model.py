@@ -9,6 +9,8 @@ from tests.model.search import Search
 from tests.model.warmth import duration_ms
 
 HOLDS = {f"{form} hold {end} an outcome" for form in ("async", "blocking") for end in ("with", "without")}
+FAULT_SEEDS = (22, 26)
+"""Short programs with waits in branches, and alone."""
 
 
 def test_warm_programs_obey_the_rules_through_faults_deploys_and_bugs():
@@ -18,7 +20,16 @@ def test_warm_programs_obey_the_rules_through_faults_deploys_and_bugs():
         finding = search.check(program, seed, duration_ms(seed))
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
 
-    assert set(search.holds) == HOLDS
+    assert set(search.holds) >= HOLDS | {"any hold with an outcome", "any hold without an outcome"}
+
+
+def test_warm_programs_obey_the_rules_through_a_fault_at_each_point():
+    search = Search(faults_max=0)
+    for seed in FAULT_SEEDS:
+        finding = search.check(Generator(seed).program(), seed, 2_000)
+        assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
+
+    assert set(search.holds) >= {"reply lost", "crash in a warm wait", "any hold with an outcome"}
 
 
 def test_a_program_without_races_has_the_same_outcome_warm_and_cold():

@@ -1,4 +1,4 @@
-"""Tasks with `keep_warm` on a real worker and broker, which both run in the test's process."""
+"""Warm runs on a real worker and broker, which both run in the test's process."""
 
 import asyncio
 import threading
@@ -8,17 +8,17 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
-from sqlalchemy import Column, Integer, MetaData, Table, create_engine
+from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
 from sqlalchemy.orm import sessionmaker
 
 import tq
 from tests.integration.worker.harness import worker_of_broker
 from tests.support.logged import logged
 from tests.support.nodes import config, node
-from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.app.context import context_of
 from tq.app.idempotency import derive_key
+from tq.app.running import LONG_HISTORY_STEPS, LONG_HISTORY_WARM_MS
 from tq.app.steps.run.operations import complete
 from tq.broker.engine.workflows.holds import Holds
 from tq.broker.machine.machine import Machine
@@ -102,7 +102,8 @@ class World:
 
     async def until_suspended(self, handle):
         async def is_suspended():
-            return (await self.view(handle)).state in (BLOCKED, SCHEDULED)
+            view = await self.view(handle)
+            return view.state in (BLOCKED, SCHEDULED) and "; warm on" not in view.state_reason
 
         await async_wait_until(is_suspended)
 
@@ -161,7 +162,7 @@ def test_a_bad_duration_is_refused_by_name(value):
         tq.App().task(keep_warm=value)
 
 
-def test_only_a_declaration_takes_the_option_and_tq_app_replays_all_the_same(tq_app):
+def test_only_a_declaration_takes_the_option_and_tq_app_replays_a_short_history_all_the_same(tq_app):
     runs = []
 
     @tq.App().task(keep_warm="1h")
@@ -178,11 +179,96 @@ def test_only_a_declaration_takes_the_option_and_tq_app_replays_all_the_same(tq_
         tq.App(keep_warm=1)
 
 
-def test_the_manuals_counter_counts_across_rounds(tq_app):
-    page, names = (ROOT / "docs/durable/warm-runs.md").read_text(), {"__name__": __name__}
-    exec(page.split("```")[1].removeprefix("python"), names)
+# By default
 
-    assert [names["counter"].s("a").ask("add", 1, start=True) for _ in range(12)] == list(range(1, 13))
+
+async def long_history(ctx, call, steps=LONG_HISTORY_STEPS):
+    for _ in range(steps):
+        await call(ctx, "step", "fill", int)
+
+
+@both_forms
+@pytest.mark.parametrize(
+    ("steps", "keep_warm", "runs"), [(LONG_HISTORY_STEPS, None, 2), (8, None, 4), (LONG_HISTORY_STEPS, 0, 4)]
+)
+async def test_a_run_stays_warm_once_it_has_replayed_a_long_history(world, steps, keep_warm, runs):
+    async def looping(ctx, call):
+        await long_history(ctx, call, steps)
+        for _ in range(3):
+            await call(ctx, "call", "child", seven.s())
+
+    seven = world.declare(child)
+    handle = await world.start(looping, keep_warm=keep_warm, fair_by="tenant", concurrency=1)
+
+    await handle.aresult(DEADLINE_S)
+
+    assert world.runs[handle.id] == runs
+
+
+async def test_a_loop_of_gathers_stays_warm_although_its_children_fill_the_worker(world, monkeypatch):
+    async def gathering(ctx, call):
+        total = 0
+        for _ in range(3):
+            parts = [ctx.acall("child", seven.s()) for _ in range(5)]
+            total += sum((await asyncio.gather(*parts, ctx.asleep("nap", 0.001)))[:-1])
+        return total + await ctx.acall("last", seven.s())
+
+    monkeypatch.setattr("tq.worker.slots.warm_runs.RESUME_MS", DEADLINE_S * 1000)
+    seven, task = world.declare(child), world.declare(gathering)
+    await world.work(concurrency=2)
+    handle = await task.asend()
+
+    assert (await handle.aresult(DEADLINE_S), world.runs[handle.id]) == (112, 1)
+
+
+async def test_a_run_gives_its_slot_to_a_child_that_takes_longer_than_a_replay(world):
+    async def slow(ctx, call):
+        await asyncio.Event().wait()
+
+    async def parent(ctx, call):
+        await ctx.acall("child", endless.s())
+
+    endless, task = world.declare(slow), world.declare(parent)
+    await world.work(concurrency=2)
+
+    await world.until_suspended(await task.asend())
+
+
+@both_forms
+async def test_a_run_with_uncommitted_writes_does_not_stay_warm_by_default(world, form, tmp_path):
+    database = create_engine(f"sqlite:///{tmp_path}/shop.db", connect_args={"check_same_thread": False})
+
+    async def writing(ctx, call):
+        await long_history(ctx, call)
+        await call(ctx, "sleep", "nap", 0.01)
+        with sessionmaker(database)() as session:
+            session.execute(text("create table if not exists sales (number)"))
+            await waiter(ctx, call)
+
+    handle = await world.start(writing, keep_warm=None)
+    await async_wait_until(lambda: world.runs[handle.id] == 2)
+
+    async def is_cold():
+        return (await world.view(handle)).state_reason == "waiting for the signal 'go'"
+
+    async with asyncio.timeout(LONG_HISTORY_WARM_MS / 1000 - 1):
+        await async_wait_until(is_cold)
+    database.dispose()
+
+
+async def test_the_worker_says_once_why_replays_take_most_of_the_time(world):
+    async def limited(ctx, call):
+        await long_history(ctx, call, LONG_HISTORY_STEPS - 1)
+        world.clock.skipped_ms += MINUTE_MS
+        await long_history(ctx, call, 1)
+        for _ in range(4):
+            await ctx.asleep("nap", 0.01)
+
+    handle = await world.start(limited, keep_warm=None, rate="1000/s", timeout="1h")
+    await handle.aresult(DEADLINE_S)
+
+    (line,) = world.log.lines("slow_replays")
+    assert "it has a rate" in line["message"]
 
 
 # Which waits
@@ -233,7 +319,16 @@ async def test_other_waits_end_the_run(world):
         await ctx.astep("outer", waiter, ctx, call)
 
     async def beside_branch(ctx, call):
-        await asyncio.gather(waiter(ctx, call), ctx.asleep("nap", "10m"))
+        await asyncio.gather(waiter(ctx, call), asyncio.sleep(600))
+
+    async def branch_under_timeout(ctx, call):
+        await asyncio.gather(under_timeout(ctx, call), ctx.asleep("nap", "10m"))
+
+    async def streamed_branch(ctx, call):
+        await asyncio.gather(streamed(ctx, call), ctx.asleep("nap", "10m"))
+
+    async def branch_in_step(ctx, call):
+        await asyncio.gather(in_step(ctx, call), ctx.asleep("nap", "10m"))
 
     async def under_timeout(ctx, call):
         async with asyncio.timeout(3_600):
@@ -245,18 +340,20 @@ async def test_other_waits_end_the_run(world):
     async def long_sleep(ctx, call):
         await ctx.asleep("nap", "61m")
 
-    tasks = [world.declare(each) for each in (in_step, beside_branch, under_timeout, streamed, long_sleep)]
+    alone = (in_step, under_timeout, streamed, long_sleep)
+    branching = (beside_branch, branch_under_timeout, streamed_branch, branch_in_step)
+    tasks = [world.declare(each) for each in (*alone, *branching)]
     await world.work(concurrency=20)
 
     for task in tasks:
         await world.until_suspended(await task.asend())
 
 
-async def test_a_task_under_a_limit_is_never_warm(world):
+async def test_a_task_under_a_rate_or_a_breaker_is_never_warm(world):
     task = world.declare(waiter)
     await world.work()
 
-    for limit in ({"concurrency": 9}, {"rate": "99/s"}, {"breaker": tq.Breaker(9, "1m")}, {"fair_by": "a"}):
+    for limit in ({"rate": "99/s"}, {"breaker": tq.Breaker(9, "1m")}):
         await world.until_suspended(await task.options(**limit).asend())
 
 
@@ -288,14 +385,18 @@ def with_late_branch(may_begin):
     return branching
 
 
-async def test_a_branch_that_begins_later_ends_the_warm_wait(world):
+async def test_a_branch_that_begins_later_joins_the_warm_wait(world):
     may_begin = threading.Event()
     handle = await world.until_warm(await world.start(with_late_branch(may_begin)))
 
     may_begin.set()
 
-    await world.until_suspended(handle)
-    assert await finish(handle) == "went"
+    async def has_two_waits():
+        return len(await world.client.list_steps(handle.id)) == 2
+
+    await async_wait_until(has_two_waits)
+    await world.until_warm(handle)
+    assert (await finish(handle), world.runs[handle.id]) == ("went", 1)
 
 
 async def test_an_outcome_whose_reply_is_lost_after_a_branch_has_begun_still_wakes_the_task(
@@ -457,6 +558,26 @@ async def test_the_lease_outlasts_missed_heartbeats_and_is_extended_only_once_in
         await world.until_warm(handle)
 
     assert len(extensions) == 1 and extensions[0] > (60 + 2 * 60) * MINUTE_MS
+
+
+@both_forms
+async def test_the_timeout_counts_from_the_last_saved_step_and_the_lease_follows(world, monkeypatch):
+    remaining, extensions = [], []
+
+    def take_minutes():
+        world.clock.skipped_ms += 4 * MINUTE_MS
+
+    async def stepping(ctx, call):
+        for _ in range(3):
+            await call(ctx, "step", "work", take_minutes)
+            await call(ctx, "step", "quick", int)
+            remaining.append(ctx.remaining)
+
+    monkeypatch.setattr(HeartbeatSender, "request_extension", lambda _, __, ms: extensions.append(ms))
+    await (await world.start(stepping, keep_warm=None, timeout="10m")).aresult(DEADLINE_S)
+
+    assert min(remaining) > 600 - DEADLINE_S
+    assert extensions[-3:] == [11 * MINUTE_MS] * 3 and len(extensions) <= 4
 
 
 # Operators

@@ -62,7 +62,7 @@ def test_a_chat_survives_a_kill_during_a_turn_and_repeats_no_finished_request(tm
             assert say(browser, "Hello", "first") == "Turn 1: How can I help?"
             with Client(address) as client:
                 (task,) = client.list_tasks().tasks
-                wait_until(lambda: "; warm on worker" in client.get_task(task.task_id).state_reason)
+                wait_until(lambda: client.get_task(task.task_id).status == "scheduled")
             second = pool.submit(say, browser, "Where is my order?", "second")
             wait_until(lambda: "lookup" in fakes.read("calls"))
             worker.kill()

@@ -1,5 +1,7 @@
 """For an integration whose code runs inside a task."""
 
+from collections.abc import Awaitable, Callable
+
 from tq.app.context import TaskContext, running_task
 from tq.app.control import Misconfigured, is_final, mark_final, mark_unserializable, marked_outcome
 from tq.app.middleware import AsyncCall, SyncCall
@@ -12,7 +14,9 @@ __all__ = [
     "Misconfigured",
     "SyncCall",
     "TaskContext",
+    "before_warm_waits",
     "has_writes",
+    "may_stay_warm",
     "is_final",
     "is_snooze",
     "mark_final",
@@ -21,3 +25,13 @@ __all__ = [
     "noting_writers",
     "running_task",
 ]
+
+
+def may_stay_warm(context: TaskContext) -> bool:
+    """Whether this run may continue after a wait, so that its middleware does not see that wait."""
+    return context._running.warmth is not None
+
+
+def before_warm_waits(context: TaskContext, release: Callable[[], bool | Awaitable[bool]]) -> None:
+    """Call `release` before each such wait. It returns True if there are uncommitted writes."""
+    context._running.before_warm_wait = release

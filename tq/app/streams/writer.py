@@ -7,12 +7,12 @@ marker. So does a run whose pass turns out to differ from the stream, as when a 
 import threading
 from collections.abc import Mapping, Sequence
 
+from tq.app.running import RunningTask
 from tq.app.sending.handle import ClientProvider
 from tq.app.steps.exchanges import BestEffort, Exchange, request
 from tq.app.streams.buffer import EmitBuffer
 from tq.app.streams.references import Checkpoint, ItemReader, Reference, read_pass
 from tq.app.streams.segments import Pass, Segment
-from tq.messages import Delivery
 
 
 class Writer:
@@ -27,18 +27,18 @@ class Writer:
 
     def __init__(
         self,
-        delivery: Delivery,
+        context: RunningTask,
         app: ClientProvider,
         pass_: Pass,
         lock: threading.Lock,
     ) -> None:
-        self.reader = ItemReader(delivery.task_id)
+        self.reader = ItemReader(context.delivery.task_id)
         self.queue: list[Segment] = []
         self.needs_marker = False
         self.is_continuing = False
         self.continued: list[int] = []
         self.copied: dict[bytes, int] = {}
-        self._delivery = delivery
+        self._context = context
         self._app = app
         self._pass = pass_
         self._lock = lock
@@ -63,7 +63,7 @@ class Writer:
         return not (self.needs_marker or self.queue or (buffer and (buffer.is_full or buffer.is_rejected)))
 
     def append(self, segment: Segment, value: bytes) -> None:
-        self._buffer = self._buffer or EmitBuffer(self._app, self._delivery)
+        self._buffer = self._buffer or EmitBuffer(self._app, self._context.delivery)
         offset = self._buffer.add(value)
         segment.offsets.append(offset)
         if not segment.steps:
@@ -112,7 +112,7 @@ class Writer:
         """Let the next run continue after these waits, if any, and the broker copy from these children."""
         if not (self._buffer or streaming or self.copied or self.continued):
             return
-        buffer = self._buffer or EmitBuffer(self._app, self._delivery)
+        buffer = self._buffer or EmitBuffer(self._app, self._context.delivery)
         checkpoint = b""
         # A late branch may not have come to a call whose values are in the stream.
         if waits and self.copied.keys() <= {segment.child_id for segment in self._pass.segments}:
@@ -130,7 +130,7 @@ class Writer:
         if segment.child_id and not segment.is_removed:
             values, copied, is_restarted = yield from read_pass(segment.child_id, copied)
         elif segment.inherited:
-            values, read, _ = yield from read_pass(self._delivery.task_id, 0, segment.inherited)
+            values, read, _ = yield from read_pass(self._context.delivery.task_id, 0, segment.inherited)
             values = values[: len(values) - (read - segment.inherited)]
         elif segment.numbers and not segment.is_removed:
             values = yield from self.reader.read(segment.numbers)
@@ -152,7 +152,7 @@ class Writer:
         """Append a marker, and queue the whole pass after it."""
         with self._lock:
             markers = self._markers
-            buffer = self._buffer or EmitBuffer(self._app, self._delivery, drops_checkpoint=True)
+            buffer = self._buffer or EmitBuffer(self._app, self._context.delivery, drops_checkpoint=True)
             self._buffer = buffer
         acknowledge = yield from buffer.send_marker()
         with self._lock:

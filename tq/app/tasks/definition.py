@@ -87,7 +87,7 @@ class Definition:
     parks: bool = False
     _parks_on_deploys: bool = True
     """Neither it nor its App was given `on_exhausted`."""
-    _warm_ms: int = 0
+    _warm_ms: int | None = None
     """Its `keep_warm`."""
 
     @cached_property

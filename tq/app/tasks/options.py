@@ -258,9 +258,11 @@ def parks_when_exhausted(on_exhausted: object) -> bool:
     return on_exhausted == "park"
 
 
-def warm_ms_of(keep_warm: Duration | None) -> int:
+def warm_ms_of(keep_warm: Duration | None) -> int | None:
     """Return the option in milliseconds. Raises BadRequest unless it is None or at most an hour."""
-    if (ms := 0 if keep_warm is None else duration_ms(keep_warm, "keep_warm")) > WARM_MS_MAX:
+    if keep_warm is None:
+        return None
+    if (ms := duration_ms(keep_warm, "keep_warm")) > WARM_MS_MAX:
         raise BadRequest(f"keep_warm: {keep_warm!r} is longer than an hour")
     return ms
 

@@ -1,11 +1,39 @@
 """Middleware that gives each task the database connection handling of a Django request."""
 
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any
+from weakref import WeakSet
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import Error, close_old_connections, connections, reset_queries
 
-from tq.app.framework.running import AsyncCall, SyncCall, TaskContext
+from tq.app.framework.running import AsyncCall, SyncCall, TaskContext, before_warm_waits, may_stay_warm
+
+
+class _WarmConnections(ExitStack):
+    """Gives back this thread's connections before a warm wait, as the end of the run would."""
+
+    def __init__(self, close: Callable[[], None]) -> None:
+        super().__init__()
+        self._close = close
+        self._cursors: WeakSet[Any] = WeakSet()
+        for connection in connections.all():
+            self.enter_context(connection.execute_wrapper(self._note_cursor))
+
+    def release(self) -> bool:
+        """Return True if a transaction is open. A connection also stays while `iterator` reads from it."""
+        opened = [each for each in connections.all(initialized_only=True) if each.connection is not None]
+        if any(each.in_atomic_block or not each.autocommit for each in opened):
+            return True
+        if opened and not self._cursors:
+            self._close()
+        reset_queries()
+        return False
+
+    def _note_cursor(self, execute: Any, sql: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
+        self._cursors.add(context["cursor"])
+        return execute(sql, params, many, context)
 
 
 def clean_connections(call: SyncCall, context: TaskContext) -> object:
@@ -14,7 +42,11 @@ def clean_connections(call: SyncCall, context: TaskContext) -> object:
     _close_stale()
     _close_unusable()
     try:
-        return call()
+        if not may_stay_warm(context):
+            return call()
+        with _WarmConnections(_close_stale) as warm:
+            before_warm_waits(context, warm.release)
+            return call()
     finally:
         # A stop request can interrupt the driver or `atomic` at any instruction.
         if context.cancelled:
@@ -31,6 +63,9 @@ async def clean_connections_async(call: AsyncCall, context: TaskContext) -> obje
     """
     async with ThreadSensitiveContext():  # type: ignore[no-untyped-call, unused-ignore]
         try:
+            if may_stay_warm(context):  # the thread ends with the run, so nothing needs to be undone
+                warm = await sync_to_async(_WarmConnections)(discard_connections)
+                before_warm_waits(context, sync_to_async(warm.release))
             return await call()
         finally:
             await sync_to_async(discard_connections)()

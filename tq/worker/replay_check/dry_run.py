@@ -176,6 +176,7 @@ class _NoStream:
     """
 
     outside_count = 0
+    is_used = False
     is_live = True
 
     def __init__(self, *args: object) -> None:

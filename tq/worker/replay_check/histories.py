@@ -42,7 +42,7 @@ async def read_all(client: AsyncClient, task_type: str, queue: str = "") -> Asyn
     """Yield the history of each unfinished task of a type that has saved steps."""
     seen: set[bytes] = set()
     for state in _UNFINISHED:
-        request = ListTasks(state, task_type, queue, limit=PAGE_TASKS, with_result=False)
+        request = ListTasks(state, task_type, queue, limit=PAGE_TASKS, with_result=False, with_warm=True)
         while True:
             page = cast("TaskPage", await client.call(request))
             task_ids = (task.task_id for task in page.tasks if task.task_id not in seen)

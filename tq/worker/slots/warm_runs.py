@@ -2,14 +2,20 @@
 
 Warm runs never keep the last free slot of the worker or of their executor. So the broker always sees room,
 and needs no rule for them. When a task takes that slot, the run that has waited longest gives way.
+
+One that waits for its children keeps its slot for as long as a replay would take it, provided that other
+tasks run meanwhile. Otherwise a fan-out that fills the worker would replay in every turn.
 """
 
 import asyncio
 from contextlib import suppress
+from typing import Any
 
-from tq.app.running import RunningTask
+from tq.app.running import LONG_HISTORY_STEPS, LONG_HISTORY_WARM_MS, RunningTask
+from tq.app.steps.exchanges import REQUEST_SECONDS
 from tq.clock import Clock
 from tq.messages import HoldWait
+from tq.messages.workflows import CALL
 from tq.worker.link.worker_session import WorkerSession
 from tq.worker.slots.scheduler import SlotScheduler
 
@@ -22,6 +28,8 @@ LEAVING_MS_MAX = 1_000
 """If a run that gives way takes longer to end, as in a slow `finally` block, another gives way too."""
 OVERDUE_MS = 1_000
 """A hold is ended this long after its duration, because a new leader counts from the resent request."""
+RESUME_MS, REPLAYED_STEPS_PER_MS = 10, 20
+"""Estimate how long a replay takes a slot."""
 
 
 class WarmRuns:
@@ -39,6 +47,13 @@ class WarmRuns:
         self._clock = clock
         self._scheduler = scheduler
         self._is_closed = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def adopt(self, context: RunningTask, executor: str, declared_ms: int | None) -> None:
+        """Let an attempt stay warm, if it has `keep_warm` or a long history."""
+        is_long = context.delivery.saved_steps >= LONG_HISTORY_STEPS
+        if executor in WARM_EXECUTORS and (is_long if declared_ms is None else declared_ms):
+            context.warmth = WarmRun(self, context, executor, declared_ms)
 
     @property
     def lease_spare_ms(self) -> int:
@@ -52,14 +67,39 @@ class WarmRuns:
             return False
         return self._scheduler.has_spare_slot(executor, [run.executor for run in list(self.leaving)])
 
+    def may_linger(self, run: WarmRun) -> bool:
+        """Whether a slot that the run's children could use is left to tasks that do not wait. Thread-safe."""
+        if self._is_closed:
+            return False
+        executors = [each.executor for each in {*list(self.holds), run}]
+        pool = self._scheduler.pools[run.executor]
+        return len(executors) < self._scheduler.running and executors.count(run.executor) < pool.limit
+
     def make_room(self) -> None:
         """Call when a slot has been taken."""
         full = [executor for executor in WARM_EXECUTORS if not self.may_keep(executor)]
         for run in list(self.holds) if full else ():
-            if run.executor in full and not run.is_hold_ending:
-                self.leaving[run] = self._clock.monotonic_ms()
+            if run.executor not in full or run.is_hold_ending:
+                continue
+            now_ms = self._clock.monotonic_ms()
+            if now_ms < run.lingers_until_ms and self.may_linger(run):
+                self._make_room_after(run.lingers_until_ms - now_ms)
+            else:
+                self.leaving[run] = now_ms
                 self.end_hold(run)
                 full = [executor for executor in full if not self.may_keep(executor)]
+
+    def _make_room_after(self, ms: int) -> None:
+        due_s = self.loop.time() + ms / 1000
+        if self._timer is not None:
+            if self._timer.when() <= due_s:
+                return
+            self._timer.cancel()
+        self._timer = self.loop.call_at(due_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.make_room()
 
     def end_hold(self, run: WarmRun) -> None:
         if (hold := self.holds.get(run)) is not None:
@@ -86,41 +126,52 @@ class WarmRuns:
 class WarmRun:
     """Implements `Warmth` for one attempt."""
 
-    def __init__(self, runs: WarmRuns, context: RunningTask, executor: str, duration_ms: int) -> None:
+    def __init__(self, runs: WarmRuns, context: RunningTask, executor: str, declared_ms: int | None) -> None:
         self.executor = executor
-        self.duration_ms = duration_ms
+        self.duration_ms = declared_ms or LONG_HISTORY_WARM_MS
+        self.is_declared = declared_ms is not None
         self.is_waiting = False
         self.began_ms = 0
         """When its latest warm wait began."""
+        self.lingers_until_ms = 0
+        """Until then, that wait may keep the last free slot."""
         self.waited_ms = 0
-        """The total of those that have ended."""
+        """The total duration of this run's finished warm waits."""
         self.ending_hold: HoldWait | None = None
         """The latest that the broker was asked to end."""
         self._runs = runs
         self._context = context
-        self._timeout_ms = self._deadline_ms = self._renewal_ms = 0
+        self._timeout_ms = 0
 
     @property
     def is_hold_ending(self) -> bool:
         return self.ending_hold is self._runs.holds.get(self)
 
-    def begin(self, hold: HoldWait) -> bool:
+    def begin(self, hold: HoldWait, steps: int) -> bool:
         runs, context = self._runs, self._context
         runs.leaving.pop(self, None)
-        if context.suspension is not None or context.cancelled or not runs.may_keep(self.executor):
+        if context.suspension is not None or context.cancelled:
+            return False
+        is_full = not runs.may_keep(self.executor)
+        if is_full and not (hold.kind == CALL and runs.may_linger(self)):
             return False
         self.is_waiting = True
         self.began_ms = now_ms = context.clock.monotonic_ms()
+        self.lingers_until_ms = (
+            now_ms + RESUME_MS + steps // REPLAYED_STEPS_PER_MS if hold.kind == CALL else 0
+        )
         # What is left of an extension is kept, because a replay would call `ctx.extend` again.
         self._timeout_ms = max(context.delivery.timeout_ms, context.deadline_ms - now_ms)
-        has_lease_changed = context.deadline_ms != self._deadline_ms
-        if has_lease_changed or now_ms >= self._renewal_ms:
-            self._renewal_ms = now_ms + RENEWAL_MS
-            lease_ms = RENEWAL_MS + self.duration_ms + runs.lease_spare_ms + self._timeout_ms
-            runs.session.heartbeats.request_extension(context.delivery, lease_ms)
+        context.keep_lease(self.duration_ms + runs.lease_spare_ms + self._timeout_ms, RENEWAL_MS)
         context.deadline_ms = now_ms + self.duration_ms + self._timeout_ms
         runs.holds[self] = hold
+        if is_full:
+            with suppress(RuntimeError):  # the worker has stopped
+                runs.loop.call_soon_threadsafe(runs.make_room)
         return True
+
+    def send(self, hold: HoldWait, client: Any) -> Any:
+        return client.call(hold, call_timeout=hold.wait_ms / 1000 + REQUEST_SECONDS)
 
     def end(self, *, has_outcome: bool) -> None:
         self._runs.holds.pop(self, None)
@@ -144,5 +195,5 @@ class WarmRun:
         if self.is_waiting:
             now_ms = self._context.clock.monotonic_ms()
             self.waited_ms += now_ms - self.began_ms
-            self._context.deadline_ms = self._deadline_ms = now_ms + self._timeout_ms
+            self._context.deadline_ms = now_ms + self._timeout_ms
             self.is_waiting = False

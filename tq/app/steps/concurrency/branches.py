@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Any
 
-from tq.app.interpreter.asyncio_internals import Awaiting, find_family
+from tq.app.interpreter.asyncio_internals import Awaiting, find_family, has_timeout
 
 CHECKS_MAX = 2_000
 """How often the end of a run is put off for branches that are still running. One may never stop."""
@@ -31,6 +31,18 @@ class Branches:
         """Whether any that is not `waiting` is running, or awaits a timer, a thread or I/O."""
         family = self._find(known)
         return any(not each.needs_other_task for task, each in family.items() if task not in waiting)
+
+    def only_wait_for(self, waiting: Collection[asyncio.Task[Any]]) -> bool:
+        """Whether, at the last look, the task's function and all branches depended on these waits alone."""
+        return any(id(task) == self._handler_id for task in self._family) and all(
+            (task in waiting or awaiting.needs_other_task) and not has_timeout(task)
+            for task, awaiting in self._family.items()
+        )
+
+    def forget(self) -> None:
+        """Call when the run goes on after all."""
+        self._family = {}
+        self._checks = 0
 
     def _find(self, known: Collection[asyncio.Task[Any]]) -> dict[asyncio.Task[Any], Awaiting]:
         family = find_family(known, self._handler_id)

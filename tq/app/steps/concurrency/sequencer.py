@@ -85,6 +85,8 @@ class Sequencer:
     listeners: the open waits for signals, by their operations.
     standing_by: the operations that wait for other branches to replay, with their tasks and outer steps.
     numbers: breaks ties between ranks.
+    last_watcher: the asyncio task that keeps the run warm while every branch waits.
+    has_moved_on: an operation has ended since the last warm wait. Otherwise another would gain nothing.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class Sequencer:
         handler_id: int,
         warn: Callable[[str, str], None],
         on_branch_done: Callable[[asyncio.Task[Any]], None],
+        may_stay_warm: Callable[[], bool] | None = None,
     ) -> None:
         """Begin with no branch but the task's function.
 
@@ -100,6 +103,9 @@ class Sequencer:
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
         self.listeners: dict[object, Listener] = {}
+        self.may_stay_warm = may_stay_warm
+        self.last_watcher: asyncio.Task[Any] | None = None
+        self.has_moved_on = True
         self._warn = warn
         self._report_branch_done = on_branch_done
         self._has_ended = False
@@ -286,9 +292,31 @@ class Sequencer:
             self.postpone()
             self._iterations = QUIET_ITERATIONS - LOOK_ITERATIONS
             return False
+        if self._begin_warm_wait(waiting):
+            return False
         self._has_ended = True
         self._family.warn_of_cut_off(waiting)
         return True
+
+    def _begin_warm_wait(self, waiting: set[asyncio.Task[Any]]) -> bool:
+        """Wake the oldest watcher to keep the run warm, if nothing but an outcome can make the code go on."""
+        if self.may_stay_warm is None or not self.has_moved_on or self.working or self.busy_blocks:
+            return False
+        turns = [turn for turn in self.turns if not turn.has_come]
+        if not turns or any(turn.enclosing or turn.number not in self.watchers for turn in turns):
+            return False
+        if not (self.may_stay_warm() and self._family.only_wait_for(waiting)):
+            return False
+        self._family.forget()
+        self.has_moved_on = False
+        self.last_watcher = turns[0].runner
+        self.wake(turns[0])
+        return True
+
+    def end_warm_wait(self, *, has_outcome: bool) -> None:
+        self.last_watcher = None
+        for turn in list(self.watchers.values()) if has_outcome else ():
+            self.wake(turn)
 
     def is_stalled(self) -> bool:
         """Whether no branch can get any further, unless one that stands by does."""

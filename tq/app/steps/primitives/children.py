@@ -188,7 +188,9 @@ class Children:
             await self._checker.check_new(op)
         if is_saved and (step.is_cancelled or step.state not in (DONE, TIMED_OUT)):
             step = await self._ask(op)
-        if not (is_saved or is_streamed):  # the broker copies a child's values only to a suspended caller
+        if is_streamed and step.state == WAITING:
+            op.forbid_warm_waits()  # the broker copies a child's values only to a suspended caller
+        elif not is_saved:
             step = await self._waits.stay_warm(op, step)
         if step.state != WAITING:
             await self._waits.let_branches_begin(op)

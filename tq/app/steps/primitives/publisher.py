@@ -53,7 +53,7 @@ class Publisher:
 
     @lazy
     def _values(self) -> RunValues:
-        return RunValues(self._context.delivery, self._app.encryption)
+        return RunValues(self._context, self._app.encryption)
 
     def publish(self, name: str, value: object, enclosing: Sequence[Key]) -> None:
         try:

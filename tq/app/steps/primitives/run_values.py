@@ -9,10 +9,11 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
+from tq.app.running import RunningTask
 from tq.app.steps.keys import Key
 from tq.app.values.encryption import Encryption, encrypt
 from tq.errors import PayloadTooLarge
-from tq.messages import Delivery, NewValue, PublishedEntry, PublishValues
+from tq.messages import NewValue, PublishedEntry, PublishValues
 from tq.messages.workflows import STEP
 from tq.model.limits import PUBLISHED_BYTES_MAX, PUBLISHED_DIGEST_BYTES, PUBLISHED_NAMES_MAX
 
@@ -29,10 +30,11 @@ class _Private(NamedTuple):
 class RunValues:
     """Tracks which of a run's published values the broker lacks. Thread-safe."""
 
-    def __init__(self, delivery: Delivery, encryption: Encryption | None) -> None:
+    def __init__(self, context: RunningTask, encryption: Encryption | None) -> None:
+        delivery = context.delivery
         self.has_index = not (delivery.saved_steps or delivery.restarts or delivery.attempt > 1)
         """Whether it knows what earlier runs have stored. `release` and `pass_step` need that."""
-        self._delivery = delivery
+        self._context = context
         self._encryption = encryption
         self._lock = threading.Lock()
         self._sizes: dict[str, int] = {}
@@ -74,7 +76,7 @@ class RunValues:
         with self._lock:
             for name in self._private.keys() & self._index.keys():
                 entry = self._index[name]
-                is_of_round = entry.step and entry.restarts == self._delivery.restarts
+                is_of_round = entry.step and entry.restarts == self._context.delivery.restarts
                 if is_of_round and is_skipped(Key(STEP, entry.step, entry.occurrence)):
                     del self._private[name]
                     self._sizes[name] = 0
@@ -91,7 +93,7 @@ class RunValues:
         entry = PublishedEntry(name, _digest(value.plain, self._encryption))
         if value.steps:
             _, step, occurrence = value.steps[-1]
-            entry = entry._replace(step=step, occurrence=occurrence, restarts=self._delivery.restarts)
+            entry = entry._replace(step=step, occurrence=occurrence, restarts=self._context.delivery.restarts)
         earlier = self._index.get(name)
         is_unchanged = earlier is not None and earlier.digest == entry.digest
         if is_unchanged and (not entry.step or entry == earlier):
@@ -110,7 +112,11 @@ class RunValues:
             self._requests += 1
             values = tuple(self._unsent.values())
             return PublishValues(
-                self._delivery.task_id, self._delivery.token, self._requests, values, precedes_save
+                self._context.delivery.task_id,
+                self._context.delivery.token,
+                self._requests,
+                values,
+                precedes_save,
             )
 
     def acknowledge(self, request: PublishValues, *, is_refused: bool) -> None:

@@ -15,9 +15,10 @@ from tq.app.steps.deploys.checker import ReplayChecker
 from tq.app.steps.deploys.fingerprinting import Fingerprinter
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, ask, once, request, waiting_for
 from tq.app.steps.keys import Key, answer_name, refusal
+from tq.app.steps.lazy import lazy
 from tq.app.steps.primitives.compensations import Compensations
 from tq.app.steps.primitives.publisher import Publisher
-from tq.app.steps.primitives.warm_waits import wait_warm
+from tq.app.steps.primitives.warm_waits import WarmWaits
 from tq.app.steps.run.in_progress import StepsInProgress
 from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
@@ -101,6 +102,10 @@ class Waits:
         self._stream = stream
         self._in_progress = in_progress
 
+    @lazy
+    def warm(self) -> WarmWaits:
+        return WarmWaits(self._context, self._replay, self._in_progress)
+
     async def reach(self, op: Operation) -> Step | None:
         """Return what an earlier run saved of a wait or call."""
         step = self._replay.reach(op.key)
@@ -141,20 +146,29 @@ class Waits:
         op.is_progress = not is_retrying or (op.is_in_function and op.is_alone)
 
     async def stay_warm(self, op: Operation, step: Step) -> Step:
-        """Return the outcome of a wait that this run has just opened, if it comes within `keep_warm`."""
-        warmth = self._context.warmth
-        if warmth is None or step.state != WAITING or self.checker.has_unreplayed_steps:
+        """Return the outcome of a wait that this run has just opened, if it comes while the run is warm."""
+        if self._context.warmth is None or step.state != WAITING or self.checker.has_unreplayed_steps:
             return step
-        return await wait_warm(op, step, warmth, self._replay, self._in_progress)
+        return await self.warm.wait_alone(op, step)
 
     async def watch(self, op: Operation, step: Step) -> Step:
         """Return the outcome of an open wait if it comes while other branches keep the run going."""
         if step.state == WAITING:
             await self.checker.before_wait(op)
         while step.state == WAITING and await op.watch(step):
+            if op.is_last_watcher and not op.end_warm_wait(has_outcome=await self._stay_warm_for_any(op)):
+                continue
             asking = BestEffort(request(AwaitStep(self._replay.ref(op.key), op.key.kind)))
-            step = await op.run(once(asking), must_finish=op.key.kind == CALL) or step
+            reply = await op.run(once(asking), must_finish=op.key.kind == CALL)
+            if reply is None:
+                op.forbid_warm_waits()  # the broker may have closed the wait, and would not report it again
+            step = reply or step
         return step
+
+    async def _stay_warm_for_any(self, op: Operation) -> bool:
+        """A run that has saved nothing may have to store values or compensations, which only its end does."""
+        is_live = self._replay.added and not (self.checker.has_unreplayed_steps or self.checker.mismatch)
+        return bool(is_live) and not self._in_progress.has_handler_ended and await self.warm.wait_for_any(op)
 
     async def let_branches_begin(self, op: Operation) -> None:
         """Call before `receive`. A replayed step does not yield, so the function may only seem to be alone.

@@ -1,42 +1,126 @@
-"""Keeps a run open through a wait, for a task with `keep_warm`.
+"""Keeps a run open through its waits, so that their outcomes need no replay.
 
-The wait has been opened as usual. So whenever it gets no outcome here, the run ends as any other does.
+Each wait has been opened as usual. So whenever it gets no outcome here, the run ends as any other does.
 """
 
-from operator import methodcaller
+import inspect
+import sys
+from functools import lru_cache, partial
 
-from tq.app.running import Warmth
-from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, once, waiting_for
+from tq.app.running import LONG_HISTORY_STEPS, RunningTask, Warmth
+from tq.app.session_writes import has_uncommitted_writes
+from tq.app.steps.exchanges import BestEffort, once, waiting_for
 from tq.app.steps.run.in_progress import StepsInProgress
 from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
 from tq.messages.workflows import SLEEP, WAITING, HoldWait, Step
 
+SLOW_REPLAY_MS = 50
+"""A shorter replay is not worth a warning."""
+WARNED_TYPES_MAX = 1_000
 
-async def wait_warm(
-    op: Operation, opened: Step, warmth: Warmth, replay: Replay, in_progress: StepsInProgress
-) -> Step:
-    """Return the outcome of a wait that this run has opened, or else `opened`."""
+_NEVER_WARM = 'it has kind="process" or keep_warm=0'
+_UNSUITABLE = (
+    "its wait is inside a step, under an asyncio timeout or in another thread, is a call with stream=True, or"
+    " has a branch beside it that awaits something outside a step"
+)
+_UNCOMMITTED = "it waits with uncommitted database writes; commit them before each wait"
+_NO_SLOT = "the worker has no slot to spare; raise its concurrency"
+_NOT_HELD = (
+    "it has a rate or a breaker, other tasks want its place under a concurrency limit, or they need its slot"
+)
 
-    def has_other_branch() -> bool:
-        return len(in_progress.runners) > 1 or not op.is_alone
 
-    if opened.kind == SLEEP and opened.due_ms - opened.created_ms > warmth.duration_ms:
-        return opened
-    hold = HoldWait(replay.ref(op.key), op.key.kind, warmth.duration_ms)
-    if has_other_branch() or not (await op.may_stay_warm() and warmth.begin(hold)):
-        return opened
-    step: Step | None = opened
-    try:
-        if not has_other_branch():  # one that begins from now on interrupts the hold
-            holding = methodcaller("call", hold, call_timeout=hold.wait_ms / 1000 + REQUEST_SECONDS)
-            step = await op.run(once(BestEffort(holding, needs_lease=True)))
-    finally:
-        warmth.end(has_outcome=step is not None and step.state != WAITING)
-    if step is None and has_other_branch():
-        # The lost reply may have had the outcome. The broker would then wake the task only for the branch.
-        raise waiting_for(op.key, delay_ms=1)
-    if step is None or step.state == WAITING:
-        return opened
-    replay.unread_signals = step.unread_signals
-    return step
+class WarmWaits:
+    """The warm waits of one run."""
+
+    def __init__(self, context: RunningTask, replay: Replay, in_progress: StepsInProgress) -> None:
+        self._context = context
+        self._replay = replay
+        self._in_progress = in_progress
+        self._why_cold = _UNSUITABLE
+
+    async def wait_alone(self, op: Operation, opened: Step) -> Step:
+        """Return the outcome of a wait that the task's function has just opened, or else `opened`."""
+
+        def has_other_branch() -> bool:
+            return len(self._in_progress.runners) > 1 or not op.is_alone
+
+        if (warmth := self._context.warmth) is None or has_other_branch():
+            return opened
+        if opened.kind == SLEEP and opened.due_ms - opened.created_ms > warmth.duration_ms:
+            return opened
+        hold = HoldWait(self._replay.ref(op.key), op.key.kind, warmth.duration_ms)
+        if not (await op.may_stay_warm() and await self._begin(warmth, hold)):
+            return opened
+        step: Step | None = opened
+        try:
+            if not has_other_branch():  # one that begins from now on interrupts the hold
+                step = await self._hold(op, warmth, hold)
+        finally:
+            warmth.end(has_outcome=step is not None and step.state != WAITING)
+        if step is None and has_other_branch():
+            # The lost reply may have had the outcome. The task would then wake only for the branch.
+            raise waiting_for(op.key, delay_ms=1)
+        if step is None or step.state == WAITING:
+            return opened
+        self._replay.unread_signals = step.unread_signals
+        return step
+
+    async def wait_for_any(self, op: Operation) -> bool:
+        """Call when every branch waits. Return whether one of the waits has an outcome to ask for."""
+        if (warmth := self._context.warmth) is None:
+            return False
+        hold = HoldWait(self._replay.ref(op.key), op.key.kind, warmth.duration_ms, is_for_any=True)
+        begun = len(self._in_progress.runners)
+        if not await self._begin(warmth, hold):
+            return False
+        step: Step | None = None
+        try:
+            if len(self._in_progress.runners) == begun:
+                step = await self._hold(op, warmth, hold)
+        finally:
+            has_outcome = step is not None and step.state != WAITING
+            warmth.end(has_outcome=has_outcome)
+        return has_outcome
+
+    def warn_if_replays_dominate(self) -> None:
+        """Call when a wait ends the run. Says why it was not warm, once for each task type."""
+        context, replay = self._context, self._replay
+        if replay.took_ms < SLOW_REPLAY_MS or not replay.added or len(replay.saved) < LONG_HISTORY_STEPS:
+            return
+        turn_ms = context.clock.now_ms() - max(step.created_ms for step in replay.saved.values())
+        if 2 * replay.took_ms > turn_ms and (unwarned := _unwarned(context.task_type)):
+            unwarned.clear()
+            replay.warn(
+                "slow_replays",
+                f"replays take most of its time, now {replay.took_ms} ms after each wait. It does not stay"
+                f" warm, because {_NEVER_WARM if context.warmth is None else self._why_cold}. To keep the"
+                " replays short, call ctx.continue_as_new",
+            )
+
+    async def _begin(self, warmth: Warmth, hold: HoldWait) -> bool:
+        context = self._context
+        has_writes = "sqlalchemy.orm" in sys.modules and has_uncommitted_writes(context)
+        if context.before_warm_wait is not None:
+            answer = context.before_warm_wait()
+            has_writes |= await answer if inspect.isawaitable(answer) else answer
+        if has_writes and not warmth.is_declared:
+            self._why_cold = _UNCOMMITTED
+            return False
+        has_begun = warmth.begin(hold, self._replay.count)
+        self._why_cold = _UNSUITABLE if has_begun else _NO_SLOT
+        return has_begun
+
+    async def _hold(self, op: Operation, warmth: Warmth, hold: HoldWait) -> Step | None:
+        """Return the broker's reply, or None if it is lost."""
+        step: Step | None = await op.run(once(BestEffort(partial(warmth.send, hold), needs_lease=True)))
+        if step is None or step.state == WAITING:
+            self._why_cold = _NOT_HELD
+        return step
+
+
+@lru_cache(WARNED_TYPES_MAX)
+def _unwarned(task_type: str) -> set[str]:
+    """Return this process's note for a task type, which the first warning empties."""
+    return {task_type}

@@ -58,13 +58,18 @@ class Shared:
         self.has_called_step = False
         self.after_new_step: set[BranchRunner] = set()
         """The branches whose last step no earlier run had saved."""
+        self.may_stay_warm: Callable[[], bool] | None = None
+        """Set if the run can stay warm. It tells whether the end of the run would have nothing to save."""
         self._sequencers: dict[asyncio.AbstractEventLoop, Sequencer] = {}
 
     def sequencer(self, runner: BranchRunner | None = None) -> Sequencer:
         """Return that of the running loop. runner: the current one, which saves a system call if known."""
         loop = runner.get_loop() if isinstance(runner, asyncio.Task) else asyncio.get_running_loop()
         return self._sequencers.get(loop) or self._sequencers.setdefault(
-            loop, Sequencer(self.context.handler_id, self.replay.warn, self.stuck_watch.on_branch_done)
+            loop,
+            Sequencer(
+                self.context.handler_id, self.replay.warn, self.stuck_watch.on_branch_done, self.may_stay_warm
+            ),
         )
 
 
@@ -235,7 +240,20 @@ class Operation:
 
     async def may_stay_warm(self) -> bool:
         """Whether it is in the task's own function, and nothing there is known to interrupt it."""
-        return self.is_in_function and not self.enclosing
+        is_off_loop = isinstance(self.runner, threading.Thread)  # or it would block other tasks
+        return is_off_loop and self.is_in_function and not self.enclosing
+
+    @property
+    def is_last_watcher(self) -> bool:
+        """Whether `watch` has returned because every branch waits. The run can then stay warm."""
+        return False
+
+    def end_warm_wait(self, *, has_outcome: bool) -> bool:
+        """Let every wait ask for its outcome, or else let the run end. Return `has_outcome`."""
+        return has_outcome
+
+    def forbid_warm_waits(self) -> None:
+        """Let the run end when all its branches wait."""
 
     def listen(self, signals: Sequence[str]) -> None:
         """Call before asking the broker for one of these signals."""
@@ -329,6 +347,8 @@ class AsyncOperation(Operation):
         if self._sequencer.listeners:
             self._sequencer.listeners.pop(self, None)
         if self._sequencer.has_had_branches:
+            self._sequencer.last_watcher = None
+            self._sequencer.has_moved_on = True
             self._sequencer.order.leave(self._claimed)
             if self.runner in self._sequencer.branches:
                 self._sequencer.errors.on_operation_ended(self.runner)
@@ -529,7 +549,18 @@ class AsyncOperation(Operation):
         return not self._was_quiet
 
     async def may_stay_warm(self) -> bool:
-        return await super().may_stay_warm() and not await is_under_timeout()
+        return self.is_in_function and not self.enclosing and not await is_under_timeout()
+
+    @property
+    def is_last_watcher(self) -> bool:
+        return self._sequencer.last_watcher is self.runner
+
+    def end_warm_wait(self, *, has_outcome: bool) -> bool:
+        self._sequencer.end_warm_wait(has_outcome=has_outcome)
+        return has_outcome
+
+    def forbid_warm_waits(self) -> None:
+        self._sequencer.may_stay_warm = None
 
     def listen(self, signals: Sequence[str]) -> None:
         self._sequencer.listeners[self] = Listener(signals)

@@ -28,6 +28,7 @@ class Replay:
     fingerprints: those of the saved steps and of the new ones, under their saved names.
     unconfirmed_patches: this run's true answers of `ctx.patched` after which no step has been saved yet.
     count: about how many steps the task has. added: how many of them this run has saved.
+    took_ms: how long the run took to reach the last saved step, from its first operation; 0 until then.
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
     last_position: that of the outcome that the code got last.
     furthest_position: the highest that the code has got, or at which an operation was held back.
@@ -46,7 +47,7 @@ class Replay:
         self.stored = self.names.stored
         self.fingerprints: dict[Key, StepFingerprint] = {}
         self.unconfirmed_patches: list[int] = []
-        self.count = self.added = self.unread_signals = 0
+        self.count = self.added = self.unread_signals = self.took_ms = self._began_ms = 0
         self.last_position = self.furthest_position = self._highest_position = 0
         self.retried: set[Key] = set()
         """The steps that the last attempt failed in, and that this run has called again and not cancelled."""
@@ -54,7 +55,7 @@ class Replay:
         self._branch_operations: dict[int, list[Key]] = {}
         """The saved operations of branches that this run may not have passed, by their `after_wait`."""
         self._context = context
-        self._task_id, self._token = context.delivery.task_id, context.delivery.token
+        self._task_id = context.delivery.task_id
         self._replayed = 0
         """How many of the saved steps this run has passed."""
         self._not_reached: set[Key] = set()
@@ -85,7 +86,9 @@ class Replay:
 
     def ref(self, key: Key) -> StepRef:
         kind, name, occurrence = self.stored(key)
-        return StepRef(self._task_id, self._token, name, occurrence, takes_exception=kind == CALL)
+        return StepRef(
+            self._task_id, self._context.delivery.token, name, occurrence, takes_exception=kind == CALL
+        )
 
     def fingerprinted_ref(self, key: Key) -> StepRef:
         return self.ref(key)._replace(signature=self.fingerprint(self.stored(key)).pack())
@@ -115,7 +118,7 @@ class Replay:
         packed = b"" if fingerprint is None else fingerprint.pack()
         return StepRef(
             self._task_id,
-            self._token,
+            self._context.delivery.token,
             stored.name,
             stored.occurrence,
             depth,
@@ -152,6 +155,7 @@ class Replay:
 
     def load(self) -> Exchange[None]:
         history = self.history
+        self._began_ms = self._began_ms or self._context.clock.monotonic_ms()
         rows = [] if self.is_loaded else (yield from history.read())
         if self.is_loaded:  # another branch may have been faster
             return
@@ -176,6 +180,8 @@ class Replay:
         step = self.saved.get(key)
         if step is not None:
             self._not_reached.discard(key)
+            if not self._not_reached:
+                self.took_ms = self._context.clock.monotonic_ms() - self._began_ms
             if key not in self.history.patch_answers:
                 self._replayed += 1
         return step

@@ -21,6 +21,10 @@ class StreamEvents(Protocol):
     def is_live(self) -> bool:
         """Whether values are written as they are emitted, rather than compared with an earlier run's."""
 
+    @property
+    def is_used(self) -> bool:
+        """Whether the run has emitted or restored a value."""
+
     def on_emit(self, value: object, enclosing: Sequence[Key]) -> Callable[[], Exchange[None]] | None:
         """Add a value from inside these steps. If that needs I/O, return a function to do it instead."""
 

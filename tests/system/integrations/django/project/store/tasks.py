@@ -3,6 +3,8 @@
 import asyncio
 import logging
 import threading
+from collections import Counter
+from contextlib import nullcontext
 
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
@@ -161,3 +163,38 @@ def succeed_on_retry(context):
 def describe(context):
     own = context.task_result.task
     return [own.run_after.timestamp(), own.priority, own.queue_name, own.backend]
+
+
+_runs = Counter()
+
+
+def _after_wait(ctx):
+    return {"runs": _runs[ctx.task_id], "is_connected": connection.connection is not None}
+
+
+@app.task(max_retries=0)
+def wait_after_query(how):
+    """Wait with a long history, and then once more after a query."""
+    ctx = current()
+    _runs[ctx.task_id] += 1
+    for _ in range(32):
+        ctx.step("fill", int)
+    ctx.sleep("cold", 0.05)
+    with transaction.atomic() if how == "atomic" else nullcontext():
+        rows = Order.objects.iterator(chunk_size=1)
+        next(rows) if how == "iterator" else Order.objects.count()
+        connection.close_at = 0  # as with CONN_MAX_AGE=0
+        ctx.sleep("warm", 0.05)
+        return _after_wait(ctx)
+
+
+@app.task(max_retries=0)
+async def await_after_query():
+    ctx = current()
+    _runs[ctx.task_id] += 1
+    for _ in range(32):
+        await ctx.astep("fill", int)
+    await ctx.asleep("cold", 0.05)
+    await Order.objects.acount()
+    await ctx.asleep("warm", 0.05)
+    return await sync_to_async(_after_wait)(ctx)
