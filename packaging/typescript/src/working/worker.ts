@@ -30,6 +30,7 @@ import type { Settlement } from "./outcomes.js";
 import { Probes } from "./probes.js";
 import type { Program } from "./program.js";
 import { AdaptiveSlots, ProcessResources, REVIEW_MS, SLOTS_MIN } from "./slots.js";
+import { WarmRuns } from "./warm-runs.js";
 
 /** Of handlers that have outlived their grace period. The broker tracks as many for a session. */
 const OVERDUE_MAX = 1_000;
@@ -49,6 +50,7 @@ export class Worker implements AttemptOwner {
   readonly exhaustion: Exhaustion;
   readonly hasRelease: boolean;
   readonly startedMs = Date.now();
+  readonly warmRuns = new WarmRuns(this);
   readonly #probes: Probes | undefined;
   readonly #identity: Omit<Rows["Register"], "capacity">;
   /** Infinite if the slots adapt, because the broker may fill a slot that has just been given up. */
@@ -137,6 +139,14 @@ export class Worker implements AttemptOwner {
 
   get isDraining(): boolean {
     return this.#stopDrainTimer !== undefined;
+  }
+
+  get runningCount(): number {
+    return this.#running.size;
+  }
+
+  get freeSlots(): number {
+    return this.#slotCount() - this.#running.size;
   }
 
   async run(): Promise<void> {
@@ -321,6 +331,7 @@ export class Worker implements AttemptOwner {
   #start(attempt: Attempt): void {
     this.#running.add(attempt);
     this.#slots?.begin(attempt.delivery);
+    this.warmRuns.makeRoom();
     void attempt.run().then(() => {
       this.#running.delete(attempt);
       this.#overdue.delete(attempt);
@@ -345,6 +356,7 @@ export class Worker implements AttemptOwner {
 
   #reviewSlots(): void {
     this.#slots?.review();
+    this.warmRuns.makeRoom();
     if (this.#slots && this.client.isConnected) this.#offerCapacity();
   }
 
@@ -468,6 +480,7 @@ export class Worker implements AttemptOwner {
     this.program.log("info", "draining", `draining ${this.#running.size} running tasks (${why})`, fields);
     this.#stopDrainTimer = startTimer(() => this.#requeueAll(), this.#shutdownMs);
     this.#offerCapacity(true);
+    this.warmRuns.makeRoom();
     if (!this.#leases.size) this.#done.resolve(undefined);
   }
 

@@ -131,6 +131,11 @@ export class Replay {
     return this.#added > 0;
   }
 
+  /** When the latest of the saved steps began. */
+  get lastSavedMs(): number {
+    return this.#saved.values().reduce((latest, { createdMs }) => Math.max(latest, createdMs), 0);
+  }
+
   has(key: Key): boolean {
     return this.#saved.has(keyOf(key));
   }

@@ -4,6 +4,7 @@ import { BadRequest } from "../../errors.js";
 import { Cause, StepKind, StepState } from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
 import { onAbort, pause } from "../../waiting.js";
+import type { Attempt } from "../attempt.js";
 import { markFinal, Stopped } from "../outcomes.js";
 import type { ReplayChecker } from "./checker.js";
 import { EndRun, ForHandler, type Link } from "./link.js";
@@ -55,11 +56,19 @@ class OpenWait {
   openedMs = 0;
   /** Resolves when it must ask for its outcome again without a pause. */
   outdated = Promise.withResolvers<undefined>();
+  isOutdated = false;
 
   constructor(readonly wait: Wait) {}
+
+  askAgain(): void {
+    this.isOutdated = true;
+    this.outdated.resolve(undefined);
+  }
 }
 
 export class Waits {
+  /** The broker holds them, and says when to ask again. */
+  isHeld = false;
   readonly #open = new Set<OpenWait>();
   /** The signals that went to a wait which the code may have left behind. */
   readonly #unheard = new Set<string>();
@@ -95,6 +104,17 @@ export class Waits {
       stopListening?.();
       this.#release(open);
     }
+  }
+
+  /** Return a wait by which the broker can hold them all, unless a step or a timer may depend on the run's end. */
+  toHold(attempt: Attempt): Operation | undefined {
+    const waits = Array.from(this.#open, ({ wait }) => wait);
+    const isUnsuitable = waits.some(({ op, signal }) => op.outer ?? (signal && !attempt.isOwnSignal(signal)));
+    return isUnsuitable ? undefined : waits[0]?.op;
+  }
+
+  askAgain(): void {
+    for (const open of this.#open) open.askAgain();
   }
 
   /** Withdraw the waits for signals inside a step that has ended or, by default, all. Their signals stay unread. */
@@ -179,8 +199,8 @@ export class Waits {
 
   /** A wait has got a signal. The broker serves older waits first, so one may hold a value that must come before it. */
   #wakeOlder({ signal, name, createdMs }: Step): void {
-    for (const { wait, openedMs, outdated } of this.#open)
-      if (openedMs <= createdMs && wait.accepts?.includes(signal || name)) outdated.resolve(undefined);
+    for (const open of this.#open)
+      if (open.openedMs <= createdMs && open.wait.accepts?.includes(signal || name)) open.askAgain();
   }
 
   /** Return the step once it has an outcome. The run usually ends before that. */
@@ -209,13 +229,15 @@ export class Waits {
       const dueInMs = step?.dueMs ? Math.max(step.dueMs - Date.now(), POLL_FIRST_MS) : Infinity;
       open.openedMs = step?.createdMs ?? 0;
       op.isBlocked = true;
-      await pause(
-        Math.min(dueInMs, pollMs * Math.max(1, this.#open.size / POLLERS_MAX)),
-        withdrawal.signal,
-        open.outdated.promise,
-      ).finally(() => {
+      const pauseMs = Math.min(dueInMs, pollMs * Math.max(1, this.#open.size / POLLERS_MAX));
+      try {
+        await pause(pauseMs, withdrawal.signal, open.outdated.promise);
+        while (this.isHeld && !open.isOutdated)
+          await pause(POLL_MS_MAX, withdrawal.signal, open.outdated.promise);
+      } finally {
         op.isBlocked = false;
-      });
+      }
+      open.isOutdated = false;
       open.outdated = Promise.withResolvers<undefined>();
       step = await sequencer.hold(this.#ask(op, {}));
     }
