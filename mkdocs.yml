@@ -28,7 +28,7 @@ nav:
       - Write durable tasks: durable/durable-tasks.md
       - Ask a running task: durable/asking.md
       - Find a task and read its state: durable/published-values.md
-      - Keep a run warm: durable/warm-runs.md
+      - Warm runs: durable/warm-runs.md
       - Deploy changes to durable tasks: durable/deploying-changes.md
       - Parked tasks: durable/parked-tasks.md
       - Flow control: guides/flow-control.md

@@ -33,7 +33,7 @@ class Turn:
     message_id: str
 
 
-@app.task(unique="{conversation}", timeout="30m", keep_warm="2m")
+@app.task(unique="{conversation}", timeout="30m")
 async def chat(conversation: str) -> None:
     ctx = tq.current()
     saved = await ctx.astep("load", fakes.load_history, conversation)
