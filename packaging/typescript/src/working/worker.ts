@@ -146,7 +146,7 @@ export class Worker implements AttemptOwner {
   }
 
   get freeSlots(): number {
-    return this.#slotCount() - this.#running.size;
+    return this.#slotCount - this.#running.size;
   }
 
   async run(): Promise<void> {
