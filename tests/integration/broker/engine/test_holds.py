@@ -296,6 +296,16 @@ async def test_a_hold_gives_its_place_to_a_task_that_wants_it(engine, worker, is
     assert (await worker.delivered(1))[0].task_id == other
 
 
+async def test_only_the_oldest_hold_gives_way_if_its_task_type_has_no_slot_left(engine, worker):
+    await engine.call(m.SetCapacity(9, type_limits=(("echo", 2),)), worker)
+    (first, oldest), (_, newest) = [await hold_under(engine, worker, None) for _ in range(2)]
+
+    await engine.submit(spec())
+    await engine.call(signal(first, "other"))  # another entry, before that run has ended
+
+    assert (oldest.result().state, newest.done()) == (WAITING, False)
+
+
 # A warm wait is a wait
 
 

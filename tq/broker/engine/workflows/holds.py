@@ -25,7 +25,7 @@ from tq.broker.machine.workflows.owners import find_leased
 from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.broker.machine.workflows.waits import deadline_ms
 from tq.errors import BadRequest, TqError
-from tq.messages import HoldWait, Reply, SettleItem, Step
+from tq.messages import HoldWait, Reply, SettleItem, Step, StepRef
 from tq.messages.workflows import CALL, DONE, SIGNAL, SLEEP, WAITING
 from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, PENDING, SCHEDULED, Cause
 
@@ -52,6 +52,8 @@ class _Hold:
     request: HoldWait
     on_reply: ReplyCallback
     began_ms: int
+    slots: tuple[bytes, str]
+    """The session and the task type whose slot it keeps."""
     timer: TimerHandle | None = None
     is_asking: bool = False
     """A `ResumeRun` is in flight, and only its reply may end the hold."""
@@ -74,6 +76,10 @@ class Holds(Component):
         """By task id. The disk thread may look one up."""
         self._limited: dict[_Hold, list[Key]] = {}
         """The holds that keep places under concurrency limits."""
+        self._by_slots: dict[tuple[bytes, str], dict[_Hold, None]] = {}
+        """Oldest first. A session may limit the slots of each task type."""
+        self._leaving: dict[tuple[bytes, str], StepRef] = {}
+        """The run that was last told to free such a slot."""
         self._ending: set[tuple[bytes, int]] = set()
         """The leases whose last hold has ended without an outcome, so that their runs only have to end."""
         self._resumed_ms: dict[tuple[bytes, int], int] = {}
@@ -144,9 +150,29 @@ class Holds(Component):
                 self.completed_waits_ms[record.ended_ms // MINUTE_MS] += ms
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        if self._limited and self._state.totals[PENDING]:
-            for hold in [hold for hold, keys in self._limited.items() if any(map(self._is_wanted, keys))]:
-                self._end(hold)
+        if self._holds:
+            self._make_room()
+
+    def _make_room(self) -> None:
+        """End the holds that keep a pending task from a place under a limit, or from a slot for its type."""
+        if not self._state.totals[PENDING]:
+            return
+        for hold in [hold for hold, keys in self._limited.items() if any(map(self._is_wanted, keys))]:
+            self._end(hold)
+        for slots in list(filter(self._lacks_slot, self._by_slots)):
+            oldest = next(iter(self._by_slots[slots]))
+            self._leaving[slots] = oldest.request.step
+            self._end(oldest)
+
+    def _lacks_slot(self, slots: tuple[bytes, str]) -> bool:
+        state, (session_id, task_type) = self._state, slots
+        session = state.sessions.get(session_id)
+        if session is None or not session.type_limits or not session.is_full_of(task_type, state.live_tasks):
+            return False
+        leaving = self._leaving.get(slots)
+        if leaving is not None and leaving[:2] in self._ending and session.held.get(leaving[0]) == leaving[1]:
+            return False
+        return any(each.counts[PENDING] for each in state.find_queue_types("", task_type))
 
     def sweep(self) -> None:
         self._end_where(lambda hold: not self._may_stay(hold))
@@ -190,7 +216,9 @@ class Holds(Component):
         if not is_for_any and (not is_listed or (wait_ms and is_asking)):  # it is a resend
             self._proposer.add(ResumeRun(ref, kind), on_reply)
         elif is_listed and wait_ms and not is_asking and (is_for_any or len(owner.waits) == 1):
-            self._begin(_Hold(peer, request, on_reply, self._now_ms()), task, owner)
+            assert task.lease is not None, "it was found by its lease"
+            slots = task.lease.session_id, task.policy.queue_type.task_type
+            self._begin(_Hold(peer, request, on_reply, self._now_ms(), slots), task, owner)
         else:
             on_reply(_waiting(request))
 
@@ -203,6 +231,7 @@ class Holds(Component):
             hold.on_reply(_waiting(request))
             return
         self._holds[task.task_id] = hold
+        self._by_slots.setdefault(hold.slots, {})[hold] = None
         self.waits[task.task_id] = WarmWait(SCHEDULED if due_ms else BLOCKED, hold.began_ms, due_ms)
         if limits := [key for key in self._contested_keys(task) if key.size.concurrency]:
             self._limited[hold] = limits
@@ -213,6 +242,7 @@ class Holds(Component):
             hold.timer = self._loop.call_later(request.wait_ms / 1000, self._end, hold)
         if any(map(self._is_decided, waits)) if request.is_for_any else owner.is_woken:
             self._ask(hold)
+        self._make_room()
 
     def _waits_of(self, owner: Durable) -> list[StepRecord]:
         return [self._state.workflows.stored.step(owner.seq, number) for number in owner.waits]
@@ -299,6 +329,10 @@ class Holds(Component):
             lease, now_ms = (ref.task_id, ref.token), self._now_ms()
             del self._holds[ref.task_id], self.waits[ref.task_id]
             self._limited.pop(hold, None)
+            del self._by_slots[hold.slots][hold]
+            if not self._by_slots[hold.slots]:
+                del self._by_slots[hold.slots]
+                self._leaving.pop(hold.slots, None)
             self._waited_ms[lease] += now_ms - hold.began_ms
             self._resumed_ms[lease] = now_ms
             if isinstance(reply, Step) and reply.state == WAITING:
