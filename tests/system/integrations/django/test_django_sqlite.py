@@ -80,5 +80,5 @@ def test_a_given_concurrency_wins_and_tq_worker_warns_of_every_database(servers,
         wait_until(lambda: len(warnings_of(worker)) == 4, what=worker.log_tail)
 
     slots, memory = sorted(set(warnings_of(worker)))
-    assert "DATABASES['default']" in slots and "up to 8 tasks at once" in slots
+    assert "DATABASES['default']" in slots and "several tasks at once" in slots
     assert "DATABASES['old'] is in memory" in memory

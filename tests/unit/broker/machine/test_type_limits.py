@@ -1,11 +1,21 @@
 """A session may limit the leases of each task type, and keep its other slots for other types."""
 
+import random
+
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, open_command, spec
-from tq.broker.machine.commands import ChangeCapacity, RaiseVersion, SetPause, SetQueueWeights, SubmitTasks
+from tq.broker.machine.commands import (
+    CancelTask,
+    ChangeCapacity,
+    RaiseVersion,
+    SetPause,
+    SetQueueWeights,
+    SettleTasks,
+    SubmitTasks,
+)
 from tq.broker.machine.wait_reason import wait_reason
-from tq.messages import QueueOrder
+from tq.messages import QueueOrder, SettleItem
 from tq.model.retry import FIXED, RetryPolicy
 from tq.model.task import Cause, FlowSpec
 
@@ -81,3 +91,41 @@ def test_a_released_task_can_wait_as_long_as_its_retry_would(version, retry_ms, 
 
     assert it.task(1).due_ms - it.machine.state.clock_ms == expected_ms
     assert it.task(1).counters.errors == 0
+
+
+def random_command(rng, it, number):
+    name, state = rng.choice(("w1", "w2")), it.machine.state
+    running = [task for task in state.live_tasks.values() if task.lease is not None]
+    fields = {"task_type": rng.choice(TYPES), "queue": rng.choice(("default", "other"))}
+    flow = rng.choice((None, FlowSpec(fair_key=rng.choice("ab"))))
+    limits = tuple((each, rng.randint(1, 3)) for each in rng.sample((*TYPES, "*"), rng.randrange(3)))
+    commands = [
+        *[SubmitTasks((spec(number, priority=rng.choice((150, 150, 200)), flow=flow, **fields),))] * 5,
+        ChangeCapacity(name.encode(), rng.randrange(7), type_limits=limits),
+        ChangeCapacity(name.encode(), 6, type_limits=limits),
+        opening(name, rng.randrange(3)),
+        SetQueueWeights(name.encode(), rng.choice(((), (("other", 3),)))),
+        SetPause("other", rng.random() < 0.3, ""),
+    ]
+    for task in rng.sample(running, min(2, len(running))):
+        item = SettleItem(task.task_id, task.lease.token)
+        commands += [SettleTasks(task.lease.session_id, (item,)), CancelTask(task.task_id, True)]
+    return rng.choice(commands)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_restarted_node_grants_the_same_leases_within_the_limits(seed):
+    rng, it, restarted = random.Random(seed), Scenario(), Scenario()
+    for each in (it, restarted):
+        each.apply(RaiseVersion(9))
+        each.apply(opening("w1"), opening("w2"))
+    for number in range(1, 150):
+        command = random_command(rng, it, number)
+        restarted.node = restarted.node.restart()
+        started = leased(it.apply(command))
+        assert leased(restarted.apply(command)) == started
+        for task in map(it.task, started):
+            state, task_type = it.machine.state, task.policy.queue_type.task_type
+            session = state.sessions[task.lease.session_id]
+            held = [state.live_tasks[each].policy.queue_type.task_type for each in session.held]
+            assert held.count(task_type) <= session.limit_of(task_type)
