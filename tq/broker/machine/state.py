@@ -471,8 +471,6 @@ class MachineState:
         session = self.sessions[lease.session_id]
         del session.held[task.task_id]
         session.held_types = None
-        if session.type_limits:
-            session.group.wake()  # a slot that was free all along may now take this type
         if session.is_isolating:
             session.end_isolation(lease)
         if self.flow.keys:

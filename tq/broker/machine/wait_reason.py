@@ -208,12 +208,11 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
 
 def _reached_type_limit(state: MachineState, queue_type: ReadyQueue) -> int:
     """Return the limit for this task type of a session that has a free slot and has reached it, or 0."""
-    for group in islice(state.groups.values(), GROUPS_COMPARED_MAX):
-        if group.free and group.serves(queue_type):
-            session = group.next_of(group.free, -1)
-            if session.is_full_of(queue_type.task_type, state.live_tasks):
-                return session.limit_of(queue_type.task_type)
-    return 0
+    groups, name = islice(state.groups.values(), GROUPS_COMPARED_MAX), queue_type.task_type
+    sessions = [group.next_of(group.free, -1) for group in groups if group.free and group.serves(queue_type)]
+    return max(
+        [each.limit_of(name) for each in sessions if each.is_full_of(name, state.live_tasks)], default=0
+    )
 
 
 def _why_no_slots(state: MachineState, queue_type: ReadyQueue) -> str:

@@ -43,7 +43,6 @@ class Resources:
         self._cpu_times = self._read_cpu_times()
         self._own_cores = 0.0
         self._is_saturated = False
-        self._process = psutil.Process()
         self._own_peak_bytes = host.peak_rss_bytes()
         self._memory = self._read_memory()
         self._memory_read_s = self._peak_s = self._cpu_times.wall
@@ -64,7 +63,8 @@ class Resources:
         """Read the memory in use, and remember the tasks' peak."""
         now_s = self._memory_read_s = time.monotonic()
         self._memory = self._read_memory()
-        own_bytes, peak_bytes = self._process.memory_info().rss, host.peak_rss_bytes()
+        own_bytes = psutil.Process().memory_info().rss
+        peak_bytes = host.peak_rss_bytes()
         # The kernel's high-water mark reveals a peak between two measurements, if it is the highest yet.
         missed_bytes = max(0, peak_bytes - own_bytes) if peak_bytes > self._own_peak_bytes else 0
         self._own_peak_bytes = peak_bytes
