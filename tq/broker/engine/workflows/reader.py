@@ -11,6 +11,7 @@ from tq.broker.engine.workflows.listing import listed_steps
 from tq.broker.engine.workflows.results import ResultReader
 from tq.broker.engine.workflows.trees import TreeReader
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.old_data import is_same_code
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.inboxes import names_bytes
@@ -78,7 +79,7 @@ class WorkflowReader(Component):
         if not isinstance(owner, Durable):
             return page
         steps = tuple([_for_replay(step, replays_failures) for step in page.steps])
-        has_code_changed = not (code and code == owner.code)
+        has_code_changed = not (code and is_same_code(code, owner.code))
         return StepPage(
             steps, page.total, owner.highest_depth, owner.failed_steps, has_code_changed, bool(owner.code)
         )
