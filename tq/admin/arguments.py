@@ -26,6 +26,7 @@ SWITCHES = frozenset(
         "--restart",
         "--top-level",
         "--parked",
+        "--uncompensated",
         "--no-compensate",
         "--replay",
         "--earlier",

@@ -68,15 +68,18 @@ def run(
     counted: the filter of the count, if the request implies more than `wanted`.
     """
     check_names(client, wanted.queue, wanted.task_type)
+    is_retry = isinstance(request, RetryMany)
     try:
-        tally = count(client, CountTasks(counted or wanted, with_runs=bool(action.in_runs) and not yes))
+        tally = count(
+            client, CountTasks(counted or wanted, with_runs=bool(action.in_runs) and (is_retry or not yes))
+        )
     except PermissionDenied, Unsupported:
         if not yes:
             raise
         return change(client, with_filter(request, wanted), action, None, per_s)
     tasks = f"{number(tally.total)} {action.noun}{'' if tally.total == 1 else 's'}"
     if yes:
-        print_message(f"tq-admin: found {tasks}")
+        print_message(f"tq-admin: found {tasks}{'.' * bool(tally.runs)}{_describe_runs(tally, action)}")
     elif tally.total:
         report_unreadable(tally.unreadable)
         question = action.question.replace("{}", tasks, 1) + _describe_runs(tally, action)

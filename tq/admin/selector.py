@@ -32,6 +32,7 @@ _TEXTS = {
 _SWITCHES = {
     "parked": "Only parked tasks. They wait for a compatible release, a repair or a retry.",
     "top_level": "Leave out the members and children of other tasks.",
+    "uncompensated": "Only tasks whose state reason names work that may not be compensated.",
 }
 _FLAGS = {"task_type": ("--type", "--task-type"), "fingerprint": ("--group",)}
 _REPEATABLE = ("argument", "metadata", "published")

@@ -27,6 +27,7 @@ class ContentFilters(TypedDict, total=False):
     parked: if true, only parked tasks.
     top_level: if true, leave out the members of chains and groups, and the children of tasks.
     awaited_signal: only tasks that wait for this signal.
+    uncompensated: if true, only tasks whose state reason names work that may not be compensated.
     """
 
     argument: str | Sequence[str]
@@ -40,6 +41,7 @@ class ContentFilters(TypedDict, total=False):
     parked: bool
     top_level: bool
     awaited_signal: str
+    uncompensated: bool
 
 
 class Filters(ContentFilters, total=False):

@@ -256,7 +256,7 @@ DEAD_LETTERS = View[DeadLetters](
     Field("complete", BOOLEAN, lambda found: found.scanned >= found.total),
     Field("propagated", INTEGER, default=0, only_if="propagated"),
     description="The groups cover the newest `scanned` root causes, which is all of them if `complete`.\n\n"
-    "`propagated` counts the chains, groups and callers that only passed on a failure.",
+    "`propagated` counts those that only passed on a failure, or were handled.",
 )
 
 

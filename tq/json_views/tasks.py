@@ -292,6 +292,7 @@ PURGED = View[Purged](
     Field("purged", INTEGER),
     Field("more", BOOLEAN),
     _UNREADABLE,
+    Field("kept", INTEGER, description="Matches that another task still needs.", default=0, only_if="kept"),
     description="Repeat the request while `more` is true.",
 )
 

@@ -288,7 +288,7 @@ class DeadLetterGroup(NamedTuple):
 class DeadLetters(NamedTuple):
     """Up to 200 groups, largest first, built from the newest `scanned` of `total` root causes.
 
-    propagated: the other dead letters, which only passed on a failure from below.
+    propagated: the other dead letters, which only passed on a failure, or which their workflows have handled.
     """
 
     groups: tuple[DeadLetterGroup, ...]

@@ -40,10 +40,11 @@ class TaskFilter(NamedTuple):
     since_ms, until_ms: created at or after the first, and before the second.
     fingerprint: dead letters of this group, or of one of its messages.
     parked, top_level, awaited_signal: see `ListTasks`.
-    root_causes: leave out the dead letters that only passed on a failure.
+    root_causes: leave out the dead letters that only passed on a failure, or that were handled.
     older_than_ms: the task has not changed for this long.
     as_of: that of a count. Leave out the tasks that it may not have counted, because they were sent, revived
     or changed since.
+    uncompensated: the task has ended, and its state reason names work that may not be compensated.
     """
 
     state: Annotated[int, Bounds(0, EXPIRED)] = 0
@@ -63,6 +64,7 @@ class TaskFilter(NamedTuple):
     root_causes: bool = False
     older_than_ms: int = 0
     as_of: AsOf | None = None
+    uncompensated: Annotated[bool, Since(10)] = False
 
     @property
     def given(self) -> dict[str, Any]:

@@ -75,11 +75,14 @@ class Purged(NamedTuple):
     """The number of tasks that one request has purged.
 
     `more` can be true even if nothing was purged, because each request scans a bounded number of tasks.
+
+    kept: the matching tasks that stay, because another task still needs their results.
     """
 
     purged: int
     more: bool
     unreadable: Annotated[int, Since(9)] = 0
+    kept: Annotated[int, Since(10)] = 0
 
 
 class QueueStats(NamedTuple):
@@ -117,7 +120,7 @@ class Stats(NamedTuple):
     """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes.
 
     omitted_queues: how many queues come after those listed; `ListQueues` returns them in pages.
-    propagated_count: the dead letters that only passed on a failure from below. The others are root causes.
+    propagated_count: the dead letters that passed on a failure or were handled. The others are root causes.
     workers_needing_slots: how many workers have `WorkerView.needs_slots`.
     paused_keys, broken_keys: the keys of limits that a task has paused, and whose breaker has tripped.
     closed_limits: the names of the first few such limits.
@@ -335,6 +338,7 @@ class Delivery(NamedTuple):
     restarts: how often it was retried with `Retry.restart`, itself or through its chain or group.
     has_not_begun: whatever `saved_steps` and `restarts` suggest, `Register.parking_types` does not apply yet.
     spans_deploy: `Register.parks_on_deploys` applies to it in this session.
+    may_be_handled: a calling task or a group with `return_exceptions` would receive its failure.
     """
 
     task_id: Uuid
@@ -358,6 +362,7 @@ class Delivery(NamedTuple):
     restarts: Annotated[int, Since(4)] = 0
     has_not_begun: bool = False
     spans_deploy: Annotated[bool, Since(9)] = False
+    may_be_handled: Annotated[bool, Since(10)] = False
 
 
 class Claimed(NamedTuple):

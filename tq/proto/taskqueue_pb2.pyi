@@ -487,7 +487,7 @@ class UpdateTaskResponse(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., status: _Optional[_Union[TaskStatus, str]] = ...) -> None: ...
 
 class ListTasksRequest(_message.Message):
-    __slots__ = ("status", "task_type", "queue", "limit", "offset", "cursor", "consistency", "top_level", "awaited_signal", "parked")
+    __slots__ = ("status", "task_type", "queue", "limit", "offset", "cursor", "consistency", "top_level", "awaited_signal", "parked", "uncompensated")
     STATUS_FIELD_NUMBER: _ClassVar[int]
     TASK_TYPE_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FIELD_NUMBER: _ClassVar[int]
@@ -498,6 +498,7 @@ class ListTasksRequest(_message.Message):
     TOP_LEVEL_FIELD_NUMBER: _ClassVar[int]
     AWAITED_SIGNAL_FIELD_NUMBER: _ClassVar[int]
     PARKED_FIELD_NUMBER: _ClassVar[int]
+    UNCOMPENSATED_FIELD_NUMBER: _ClassVar[int]
     status: TaskStatus
     task_type: str
     queue: str
@@ -508,7 +509,8 @@ class ListTasksRequest(_message.Message):
     top_level: bool
     awaited_signal: str
     parked: bool
-    def __init__(self, status: _Optional[_Union[TaskStatus, str]] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., limit: _Optional[int] = ..., offset: _Optional[int] = ..., cursor: _Optional[str] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., top_level: _Optional[bool] = ..., awaited_signal: _Optional[str] = ..., parked: _Optional[bool] = ...) -> None: ...
+    uncompensated: bool
+    def __init__(self, status: _Optional[_Union[TaskStatus, str]] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., limit: _Optional[int] = ..., offset: _Optional[int] = ..., cursor: _Optional[str] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., top_level: _Optional[bool] = ..., awaited_signal: _Optional[str] = ..., parked: _Optional[bool] = ..., uncompensated: _Optional[bool] = ...) -> None: ...
 
 class ListTasksResponse(_message.Message):
     __slots__ = ("tasks", "total", "limit", "offset", "next_cursor", "total_is_partial")

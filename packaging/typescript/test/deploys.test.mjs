@@ -359,20 +359,24 @@ test("a task that continues as new keeps its signals and its stream, also throug
   assert.deepEqual([items.join(""), await handle.result(), effects.length], ["1a2b|1a2b3c", 2, 3]);
 });
 
-test("without a release, the code is identified by the source files of the program's package", (t) => {
+test("without a release, the code is identified by the source files of the program's package and its libraries' versions", (t) => {
   const directory = mkdtempSync(`${tmpdir()}/tq-`);
   t.after(() => rmSync(directory, { recursive: true }));
   for (const name of ["bin", "lib", "node_modules"]) mkdirSync(`${directory}/${name}`);
   const module = new URL("../dist/working/code-identity.js", import.meta.url);
   writeFileSync(`${directory}/package.json`, "{}");
   writeFileSync(`${directory}/bin/worker.mjs`, `console.log((await import("${module}")).sourceDigest([]))`);
-  const digestWith = (name) => {
-    writeFileSync(`${directory}/${name}`, "changed");
+  const digestWith = (name, text = "changed") => {
+    writeFileSync(`${directory}/${name}`, text);
     return String(execFileSync(process.execPath, [`${directory}/bin/worker.mjs`]));
   };
   const first = digestWith("worker.log");
   assert.equal(digestWith("node_modules/other.js"), first);
-  assert.notEqual(digestWith("lib/prices.js"), first);
+  const edited = digestWith("lib/prices.js");
+  assert.notEqual(edited, first);
+  mkdirSync(`${directory}/node_modules/@shop/cards`, { recursive: true });
+  const upgradedTo = (version) => digestWith("node_modules/@shop/cards/package.json", JSON.stringify({ version }));
+  assert.equal(new Set([edited, upgradedTo("1.0.0"), upgradedTo("2.0.0")]).size, 3);
 });
 
 test("a repeated send that comes to another input is parked", async (t) => {
@@ -503,4 +507,16 @@ test("a bad signal that follows the deploy parks nothing", async (t) => {
   await setTimeout(50);
   await handle.signal("ok", "junk");
   await logged(/signal_not_decoded/);
+});
+
+test("a task is warned once when its steps take half of their bytes", async (t) => {
+  const { upgrade, log } = deployment(t, "strict");
+  const importing = async ({ ctx }) => {
+    for (const page of [1, 2, 3, 4, 5]) {
+      await ctx.step(`page ${page}`, () => "x".repeat(9 << 20));
+      if (page === 2) await ctx.waitForSignal("go");
+    }
+  };
+  await (await upgrade(importing, importing)).result({ timeout: "1m" });
+  assert.equal(log.filter((line) => line.startsWith("many_steps")).length, 1);
 });

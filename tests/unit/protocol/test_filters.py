@@ -7,7 +7,7 @@ import pytest
 from tests.unit.protocol.cases import A
 from tests.unit.protocol.pairs import open_pair
 from tq import messages as m
-from tq.errors import BadRequest
+from tq.errors import BadRequest, Unsupported
 from tq.messages.filters import filter_of, with_filter
 from tq.model.task import CANCELLED, DEAD_LETTER
 from tq.protocol.operations import OPERATIONS
@@ -30,6 +30,7 @@ VALUES = {
     "root_causes": (True,),
     "older_than_ms": (7,),
     "as_of": (m.AsOf(1, 0),),
+    "uncompensated": (True,),
 }
 SELECTING = [request for request in OPERATIONS if "where" in request._fields]
 
@@ -58,3 +59,8 @@ def test_a_filter_arrives_whole(request_type):
 def test_two_values_of_one_filter_are_refused():
     with pytest.raises(BadRequest, match="queue: is given twice"):
         filter_of(m.CancelMany(queue="mail", where=m.TaskFilter(queue="other")))
+
+
+def test_a_broker_that_would_ignore_a_filter_is_not_sent_it():
+    with pytest.raises(Unsupported):
+        open_pair(version=9).peer.send_request(m.Purge(CANCELLED, where=m.TaskFilter(uncompensated=True)))

@@ -406,7 +406,9 @@ def purge(
     pairs: list[tuple[str, Cell]] = [("status", status), ("purged", number(changed.done))]
     if kept:
         advice = "belong to a workflow, and are deleted with it; cancel it if necessary, and purge its status"
-        pairs.append(("kept", f"{number(kept)}: they are newer or {advice}"))
+        pairs.append(("kept", f"{number(kept)}: they are newer, another task needs them, or they {advice}"))
+    elif changed.skipped and is_finished:
+        pairs.append(("kept", f"{number(changed.skipped)}: another task needs them, or they have changed"))
     if delayed:
         advice = f"purge their status too, or cancel them with `tq-admin empty {wanted.queue or 'QUEUE'}`"
         pairs.append(("remaining", f"{number(delayed)} scheduled or retrying; {advice}"))

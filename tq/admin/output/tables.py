@@ -70,6 +70,8 @@ STYLES = {
     "parked": "magenta",
     "running": "yellow",
     "stopping": "yellow",
+    "compensating": "yellow",
+    "handled": "dim",
     "failed": "magenta",
     "completed": "green",
     "dead_letter": "red",
@@ -232,7 +234,7 @@ def of_dead_letters(found: DeadLetters, now_ms: int) -> View:
 
 
 def _propagated(count: int) -> str:
-    return f"; not counting {number(count)} that only passed on a failure" if count else ""
+    return f"; not counting {number(count)} that only passed on a failure or were handled" if count else ""
 
 
 def of_workers(workers: Workers, now_ms: int) -> View:

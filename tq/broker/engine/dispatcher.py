@@ -18,6 +18,7 @@ from tq.broker.machine.effects import ApplyResult, DeliverTasks, NotifyDrain, Re
 from tq.broker.machine.flow.keys import Key
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.records import ISOLATED, PREFETCHED, Lease, LiveTask, TaskExtras
+from tq.broker.machine.workflows.handled_failures import may_be_handled
 from tq.broker.machine.workflows.rows import Durable, WorkflowRows
 from tq.broker.output.budget import output_of
 from tq.broker.sessions.registry import WorkerRegistry
@@ -324,7 +325,7 @@ class TaskDispatcher(Component):
 
     def _conditions(
         self, task: LiveTask, extras: TaskExtras, lease: Lease, owner: Durable | None
-    ) -> tuple[int, int, bool, bool, int, bool, bool]:
+    ) -> tuple[int, int, bool, bool, int, bool, bool, bool]:
         """Return the last fields of a Delivery. Only a first attempt can expire."""
         expires_in_ms = 0
         if extras.expires_at_ms and task.attempts == 1:
@@ -336,7 +337,8 @@ class TaskDispatcher(Component):
             owner is not None and owner.has_compensations and self._spans_deploy(task, lease, owner)
         )
         limits = _limits_of(extras)
-        return limits, expires_in_ms, is_blocking, is_isolated, extras.restarts, has_not_begun, spans_deploy
+        conditions = limits, expires_in_ms, is_blocking, is_isolated, extras.restarts, has_not_begun
+        return *conditions, spans_deploy, may_be_handled(self._workflows, extras.member)
 
 
 def _is_blocked(key: Key) -> bool:

@@ -10,7 +10,7 @@ from tq.broker.machine.old_data import (
 )
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
-from tq.broker.machine.references import release_reference
+from tq.broker.machine.references import count_dependencies, release_reference
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
 from tq.broker.machine.timeline import delete_timeline, note_revival
 from tq.broker.machine.timers import DUE
@@ -44,6 +44,7 @@ def revive(
     *,
     is_held: bool,
     is_restart: bool,
+    keeps_start_time: bool,
 ) -> TaskRef:
     """Make a task that passed `check_revival` live. The caller updates its workflow."""
     queue_type = state.queue_types_by_number[record.queue_type]
@@ -64,11 +65,11 @@ def revive(
         _hold_again(state, extras)
         extras.is_held |= is_held
         extras.cause_id = b""
-        extras.is_unintended = False
-        state.count_dependencies(extras.dependencies, 1)
+        extras.is_unintended = extras.is_handled = False
+        count_dependencies(state, task.seq, extras.dependencies)
         link_dependencies(state, task, extras)
         extras.expires_at_ms = 0
-        if not _keeps_start_time(state, record, extras):
+        if not _keeps_start_time(state, record, extras, is_wanted=keeps_start_time):
             extras.schedule_at_ms = 0
         if extras.missing:
             task.state = BLOCKED
@@ -86,10 +87,12 @@ def revive(
     return TaskRef(task_id, task.state)
 
 
-def _keeps_start_time(state: MachineState, record: EndedRecord, extras: TaskExtras) -> bool:
+def _keeps_start_time(
+    state: MachineState, record: EndedRecord, extras: TaskExtras, *, is_wanted: bool
+) -> bool:
     """A member or a dependent may have ended only because another task did, before its own time came."""
     is_ahead = extras.schedule_at_ms > state.clock_ms and state.version >= KEPT_START_TIME_VERSION
-    return is_ahead and (record.has_parent or bool(extras.dependencies))
+    return is_ahead and (is_wanted or record.has_parent or bool(extras.dependencies))
 
 
 def start_over(state: MachineState, task: LiveTask) -> None:
@@ -139,7 +142,7 @@ def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None
     """Remove a finished task from the archive and its counts."""
     queue_type = state.queue_types_by_number[record.queue_type]
     queue_type.counts[record.state] -= 1
-    queue_type.propagated -= record.state == DEAD_LETTER and bool(record.cause_id)
+    queue_type.propagated -= record.is_secondary
     state.totals[record.state] -= 1
     state.changed_counts[record.queue_type] = queue_type
     # A task that finished in this entry has no rows yet; deleting them is harmless.

@@ -10,6 +10,7 @@ from tq.broker.machine.old_data import (
     DEFERRED_DEPENDENTS_VERSION,
 )
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
+from tq.broker.machine.references import release_dependencies
 from tq.broker.machine.state import (
     DEPENDENTS_MAX,
     METER_MINUTES,
@@ -179,7 +180,7 @@ def on_dependency_completed(state: MachineState, dependent: LiveTask) -> None:
 def _release_extras(state: MachineState, task: LiveTask, extras: TaskExtras, old: int) -> None:
     """Release a finished task's dependency links, expiry timer and unique key."""
     if extras.dependencies:
-        state.count_dependencies(extras.dependencies, -1)
+        release_dependencies(state, task.seq, extras.dependencies)
     if old == BLOCKED:
         for dependency in extras.dependencies:
             siblings = state.dependents.get(dependency)

@@ -47,6 +47,8 @@ def check_invariants(state: MachineState) -> None:
         one for task in state.live_tasks.values() if task.extras for one in task.extras.dependencies
     )
     named.update(state.references.values())
+    named.update(run_id for slots in state.kept.values() for run_id in slots.values())
+    assert state.referenced == Counter(state.references.values()), "every reference is counted"
     assert state.dependency_counts == named, "every reference and dependency of a live task is counted"
     _check_timers(state)
     _check_unique(state)

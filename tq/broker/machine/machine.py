@@ -34,6 +34,7 @@ from tq.broker.machine.wait_reason import wait_reason, warm_reason
 from tq.broker.machine.workflows import answers, compensations, outcomes, published, signals, steps, streams
 from tq.broker.machine.workflows import submit as workflow_submit
 from tq.broker.machine.workflows.passes import run_agenda
+from tq.broker.machine.workflows.refused_steps import with_parking
 from tq.broker.tables import Table
 from tq.model.task import COMPLETED
 
@@ -77,7 +78,10 @@ class Machine:
         self.namespaces = NamespaceTable()
         """Only that of `default` is used."""
         self._handlers = (
-            _HANDLERS | self.kv.handlers() | self.schedules.handlers() | self.namespaces.handlers()
+            with_parking(_HANDLERS)
+            | self.kv.handlers()
+            | self.schedules.handlers()
+            | self.namespaces.handlers()
         )
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:

@@ -49,7 +49,7 @@ class ReadyQueue:
     """The ready tasks and task counts of one queue type.
 
     counts: tasks per state, finished ones included.
-    propagated: the dead letters among them that have an `EndedRecord.cause_id`.
+    propagated: the dead letters among them that need no review; see `EndedRecord.is_secondary`.
     groups: the consumer groups that serve this queue type.
     buckets: priority -> deque, one per set bit of `mask`.
     requeued: priority -> heap of (order, task).

@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from tq.broker.machine.decoding import row_decoder
 from tq.model.retry import DEFAULT_RETRY, RetryPolicy
-from tq.model.task import COMPLETED, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters, FlowSpec
+from tq.model.task import (
+    COMPLETED,
+    DEAD_LETTER,
+    NO_COUNTERS,
+    PRIORITY_HIGH_MIN,
+    PRIORITY_NORMAL_MIN,
+    Counters,
+    FlowSpec,
+)
 
 if TYPE_CHECKING:
     from tq.broker.machine.flow.keys import Key
@@ -112,7 +120,7 @@ class Exhaustion(NamedTuple):
     parked_ms: int
 
 
-_UNIQUE_KEY, _MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS, _DRAIN_KILLS = (
+_UNIQUE_KEY, _MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS, _DRAIN_KILLS, _IS_HANDLED = (
     2,
     8,
     9,
@@ -120,6 +128,7 @@ _UNIQUE_KEY, _MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS, _D
     12,
     14,
     17,
+    20,
 )
 """Positions in an ExtrasRecord."""
 _FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
@@ -152,6 +161,7 @@ class TaskExtras:
     drain_kills: how many of its workers were lost while they drained; see `drain_kills`.
     exhaustion: set while it is parked until a retry.
     is_unintended: it is a member that has ended with a `SettleItem.is_unintended`.
+    is_handled: it is a member that has ended; see `workflows.handled_failures`.
     """
 
     __slots__ = (
@@ -164,6 +174,7 @@ class TaskExtras:
         "flow",
         "has_metadata",
         "has_progress",
+        "is_handled",
         "is_held",
         "is_owner",
         "awaits_turn",
@@ -202,6 +213,7 @@ class TaskExtras:
         drain_kills: int = 0,
         exhaustion: Sequence[Any] | None = None,
         is_unintended: bool = False,
+        is_handled: bool = False,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -223,6 +235,7 @@ class TaskExtras:
         self.drain_kills = drain_kills
         self.exhaustion = None if exhaustion is None else Exhaustion(intern(exhaustion[0]), *exhaustion[1:])
         self.is_unintended = is_unintended
+        self.is_handled = is_handled
         self.keys: tuple[Key, ...] = ()
         self.costs: tuple[int, ...] = ()
         self.missing = 0
@@ -252,13 +265,14 @@ class TaskExtras:
                     self.has_progress,
                     self.restarts,
                 )
-            has_version_6_fields = self.exhaustion is not None or self.is_unintended
+            has_version_6_fields = self.exhaustion is not None or self.is_unintended or self.is_handled
             if self.parking is not None or self.drain_kills or has_version_6_fields:
                 marks = (self.cause_id, self.timeline_records, self.awaits_turn, self.has_progress)
                 workflow = (*workflow, *marks, self.restarts)
                 later = (self.parking, self.drain_kills) if self.drain_kills else (self.parking,)
             if has_version_6_fields:
                 later = (self.parking, self.drain_kills, self.exhaustion, self.is_unintended)
+                later += (True,) * self.is_handled
             return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *later)
         if flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, flow)  # noqa: RUF005  unpacking is slower
@@ -411,6 +425,16 @@ class EndedRecord(NamedTuple):
     def cause_id(self) -> bytes:
         """Return the dead letter whose failure a chain, group or caller has only passed on."""
         return self.extras[_CAUSE_ID] if self.extras is not None and len(self.extras) > _CAUSE_ID else b""
+
+    @property
+    def is_handled(self) -> bool:
+        """Whether the task did not complete, and a task or group above it has gone on regardless."""
+        return self.extras is not None and len(self.extras) > _IS_HANDLED
+
+    @property
+    def is_secondary(self) -> bool:
+        """Whether it is a dead letter that needs no review, because it passed on a failure or was handled."""
+        return self.state == DEAD_LETTER and (bool(self.cause_id) or self.is_handled)
 
     @property
     def timeline_records(self) -> int:

@@ -1,13 +1,26 @@
-"""Keeps a large result from retention for as long as another task has a copy of its reference.
+"""Keeps a task from retention while another needs it. `MachineState.dependency_counts` counts the needs.
 
-A task that has ended needs the result too: the replay of its caller reads it again, and so does a retry.
+- A large result is needed by each task with a copy of its reference, also after that task has ended: the
+  replay of its caller reads it again, and so does a retry. Nobody can delete it meanwhile.
+- A live task needs its dependencies, and the tasks whose ids its steps have returned, as `ctx.send` does.
+- A member is deleted with its run, so whoever needs the member keeps the run.
+
+The last two are in `MachineState.kept`. A step's slot is its number, and a dependency's is negative.
 """
 
+from contextlib import suppress
+
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import KEPT_TASKS_VERSION
 from tq.broker.tables import Table
+from tq.errors import BadRequest
+from tq.model.ids import from_text
 from tq.workflows.results import reference_in
 
 REFERENCE_PREFIX = "reference/"
+KEPT_PREFIX = "kept/"
+_ID_HEAD, _ID_VALUE_BYTES = b"\xd9\x24", 38
+"""The msgpack of a task's id as text."""
 
 
 def note_copy(state: MachineState, holder_seq: int, source_id: bytes, result: bytes) -> None:
@@ -19,6 +32,7 @@ def note_copy(state: MachineState, holder_seq: int, source_id: bytes, result: by
 
 def restore_reference(state: MachineState, holder_seq: int, source_id: bytes) -> None:
     state.references[holder_seq] = source_id
+    state.referenced[source_id] += 1
     state.count_dependencies((source_id,), 1)
 
 
@@ -26,4 +40,63 @@ def release_reference(state: MachineState, holder_seq: int) -> None:
     """Call when a task is deleted."""
     if (source_id := state.references.pop(holder_seq, None)) is not None:
         state.count_dependencies((source_id,), -1)
+        state.referenced[source_id] -= 1
+        if not state.referenced[source_id]:
+            del state.referenced[source_id]
         state.write(Table.META, f"{REFERENCE_PREFIX}{holder_seq}", None)
+
+
+def count_dependencies(
+    state: MachineState, seq: int, dependencies: tuple[bytes, ...], first: int = 0
+) -> None:
+    """Call when a task becomes live, or gains the dependencies from `first` on."""
+    state.count_dependencies(dependencies[first:], 1)
+    for position in range(first, len(dependencies)) if state.version >= KEPT_TASKS_VERSION else ():
+        if (run_id := _find_run(state, dependencies[position])) and run_id != dependencies[position]:
+            _keep(state, seq, ~position, run_id)
+
+
+def release_dependencies(state: MachineState, seq: int, dependencies: tuple[bytes, ...]) -> None:
+    """Call when a task ends."""
+    state.count_dependencies(dependencies, -1)
+    for position in range(len(dependencies)) if seq in state.kept else ():
+        release_kept(state, seq, ~position)
+
+
+def keep_named_task(state: MachineState, seq: int, number: int, value: bytes) -> None:
+    """Call when a live task saves the result of a step."""
+    if len(value) == _ID_VALUE_BYTES and value.startswith(_ID_HEAD) and state.version >= KEPT_TASKS_VERSION:
+        with suppress(BadRequest):
+            if run_id := _find_run(state, from_text(value[len(_ID_HEAD) :].decode(errors="replace"))):
+                _keep(state, seq, number, run_id)
+
+
+def _find_run(state: MachineState, task_id: bytes) -> bytes | None:
+    """Return the id of the top-level task with which this one is deleted, or None if it does not exist."""
+    if (task := state.live_tasks.get(task_id)) is not None:
+        member = None if task.extras is None else task.extras.member
+    elif (record := state.find_ended(task_id)) is not None:
+        member = record.member
+    else:
+        return None
+    run = state.workflows.run_of(member)
+    return task_id if run is None else run.task_id
+
+
+def _keep(state: MachineState, seq: int, slot: int, run_id: bytes) -> None:
+    restore_kept(state, seq, slot, run_id)
+    state.write(Table.META, f"{KEPT_PREFIX}{seq}/{slot}", (seq, slot, run_id))
+
+
+def restore_kept(state: MachineState, seq: int, slot: int, run_id: bytes) -> None:
+    state.kept.setdefault(seq, {})[slot] = run_id
+    state.count_dependencies((run_id,), 1)
+
+
+def release_kept(state: MachineState, seq: int, slot: int) -> None:
+    """Stop keeping the run in this slot of a task, if it has one."""
+    if slot in (slots := state.kept.get(seq, {})):
+        state.count_dependencies((slots.pop(slot),), -1)
+        state.write(Table.META, f"{KEPT_PREFIX}{seq}/{slot}", None)
+        if not slots:
+            del state.kept[seq]

@@ -23,7 +23,7 @@ from tq.broker.machine.records import (
     decode_retry_policy,
     extras_from_record,
 )
-from tq.broker.machine.references import REFERENCE_PREFIX, restore_reference
+from tq.broker.machine.references import KEPT_PREFIX, REFERENCE_PREFIX, restore_kept, restore_reference
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import (
     DEFERRED_PREFIX,
@@ -66,6 +66,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         restore_declaration(state, record)
     elif table is Table.META and key.startswith(REFERENCE_PREFIX):
         restore_reference(state, *record)
+    elif table is Table.META and key.startswith(KEPT_PREFIX):
+        restore_kept(state, *record)
     elif table is Table.META and key.startswith(STAGED_PREFIX):
         state.staged[record[0]] = record[1]
     elif table is Table.META and key.startswith(HISTORY_PREFIX):
@@ -246,6 +248,7 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield from state.workflows.alarms.items()
     yield from sorted(state.staged.items())
     yield from sorted(state.references.items())
+    yield from sorted((seq, sorted(slots.items())) for seq, slots in state.kept.items())
     yield from state.declared.values()
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())

@@ -6,7 +6,7 @@ Rules for this package:
 - Rows are emitted at the end of an entry, so only a task's final state in that entry is written.
 """
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, field
@@ -176,10 +176,14 @@ class MachineState:
         self.pauses: dict[str, Pause] = {}
         # Task id -> the tasks blocked on it, by id, in ascending order of `LiveTask.order`.
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
-        # Task id -> how often `references` or a live task's dependencies name it, ended or not.
+        # Task id -> how often `references`, `kept` or a live task's dependencies name it, ended or not.
         self.dependency_counts: dict[bytes, int] = {}
         # By seq: the outermost chain or group around the large result that this task refers to.
         self.references: dict[int, bytes] = {}
+        # Task id -> the number of those references to it.
+        self.referenced: Counter[bytes] = Counter()
+        # By seq and slot: the runs that a task keeps from retention; see `references`.
+        self.kept: dict[int, dict[int, bytes]] = {}
         # By task type, oldest first.
         self.declared: OrderedDict[str, Declaration] = OrderedDict()
         # Groups that may have become able to lease since the scheduler last ran.

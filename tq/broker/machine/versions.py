@@ -22,6 +22,16 @@ AWAITED_RETRY_VERSION = 9
 """`SettleItem.awaits_retry` was ignored."""
 CLOSED_WAITS_VERSION = 9
 """A sleep or call stayed among a run's open waits after the run had been told its outcome."""
+CALLED_OFF_VERSION = 9
+"""The retry of a task also revived a cancelled run around it, and the tasks that were cancelled beside it."""
+ATTEMPTED_CHILDREN_VERSION = 9
+"""A reason named an unfinished child only if its time to finish had run out, and nothing below that child."""
+HANDLED_FAILURES_VERSION = 9
+"""A dead letter stayed a root cause after its caller had gone on."""
+KEPT_TASKS_VERSION = 9
+"""Retention deleted a task that a step named, or the run of a dependency, and a purge a result in use."""
+REFUSED_STEP_VERSION = 9
+"""A task got an error when its history was full, or when the task that it waited for had been deleted."""
 
 
 def require_supported(version: int) -> None:

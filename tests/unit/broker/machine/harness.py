@@ -163,7 +163,7 @@ def check_rows(node: Node) -> None:
         if expiry_key := record.expiry_key():
             index[keys.index_key(*expiry_key)] = task_id
         counts[record.queue_type][record.state - COMPLETED] += 1
-        counts[record.queue_type][4] += bool(record.cause_id)
+        counts[record.queue_type][4] += record.is_secondary
         seqs.add(record.seq)
     assert tables[Table.LIVE] == live_rows
     assert tables[Table.INDEX] == index

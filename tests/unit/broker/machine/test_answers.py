@@ -16,7 +16,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import AnswerDecided
 from tq.broker.machine.workflows import past_signals, rows, steps
-from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge
+from tq.errors import BadRequest, InvalidStatus, LeaseLost
 from tq.messages import TaskRef
 from tq.messages.answers import NO_REPLY, REJECTED, REPLIED, UNANSWERED, Answer, NewAnswer
 from tq.messages.workflows import DONE, SIGNAL, TIMED_OUT, WAITING
@@ -90,7 +90,7 @@ def test_only_the_lease_holder_answers_and_only_an_asked_signal(session, monkeyp
         BadRequest,
         BadRequest,
         LeaseLost,
-        PayloadTooLarge,
+        LeaseLost,  # it is parked
     ]
     assert (session.answer(8).state, session.owner(1).reached) == (UNANSWERED, 0)
 

@@ -201,7 +201,7 @@ def test_an_unknown_task_and_a_wait_that_could_last_for_ever_are_refused(broker)
     broker.send(call(3), broker.ref(1, "other"))
     broker.submit(spec(4, dependencies=(1,)))
 
-    assert isinstance(await_result(broker, 9), TaskNotFound)
+    assert isinstance(await_result(broker, 9, 3), TaskNotFound)
     for number, waiter in ((1, 1), (1, 3), (4, 3)):
         assert isinstance(await_result(broker, number, waiter), BadRequest)
 

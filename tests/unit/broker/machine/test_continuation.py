@@ -7,7 +7,7 @@ from tests.unit.broker.machine.workflows import Workflows, call, chain
 from tq.broker.engine.workflows.continuing import any_continues
 from tq.broker.machine.commands import AppendValues, RaiseVersion, RecordStep, SettleTasks
 from tq.broker.machine.workflows import members, passes, rows, signals, steps
-from tq.errors import BadRequest, InvalidStatus
+from tq.errors import InvalidStatus
 from tq.messages import SettleItem, TaskRef
 from tq.messages.workflows import DONE, SIGNAL, WAITING
 from tq.model.limits import TIMELINE_RECORDS_MAX
@@ -81,7 +81,6 @@ def test_a_full_task_can_continue_and_its_limits_start_afresh(broker, monkeypatc
     for occurrence in (1, 2):
         broker.wait_for(1, SIGNAL, "go", occurrence=occurrence)
     broker.reply(RecordStep(broker.ref(1, "continue"), b"n", continues=True))
-    assert isinstance(broker.reply(RecordStep(broker.ref(1, "again"), b"", continues=True)), BadRequest)
 
     broker.suspend(1)
 

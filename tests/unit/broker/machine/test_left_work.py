@@ -10,7 +10,7 @@ from tq.broker.machine.workflows import members, passes, submit
 from tq.errors import PayloadTooLarge
 from tq.messages import SettleItem
 from tq.messages.workflows import CALL, SIGNAL
-from tq.model.task import CANCELLED, Cause
+from tq.model.task import DEAD_LETTER, Cause
 from tq.workflows.tree import plan_compensation
 
 
@@ -62,14 +62,16 @@ def test_a_call_is_not_compensated_if_it_fails_or_its_caller_completes(broker, e
     assert not broker.machine.state.live_tasks
 
 
-def test_a_child_that_is_retried_after_its_caller_was_cancelled_is_compensated(broker):
+def test_a_child_that_is_retried_after_its_caller_has_failed_is_compensated(broker):
     broker.call("book", call(2), call(3))
-    broker.stop()
+    broker.fail(1)
+    broker.wait(5_000)
+    broker.free_revoked_slots()
     broker.retry(2)
 
     broker.finish(2, "ticket")
 
-    assert (broker.state(1), broker.arguments(3)) == (CANCELLED, ["ticket"])
+    assert (broker.state(1), broker.arguments(3)) == (DEAD_LETTER, ["ticket"])
 
 
 def test_a_child_that_completes_just_after_its_caller_is_not_compensated(broker):

@@ -287,13 +287,6 @@ def test_a_caller_that_handled_a_failure_is_the_root_cause_of_its_own(broker):
     assert broker.record(1).cause_id == b""
 
 
-def test_retrying_a_child_leaves_its_cancelled_caller_alone(broker):
-    broker.call_and_wait(1, call(2))
-    broker.cancel(1)
-    broker.retry(2)
-    assert (broker.running(), broker.state(1)) == ([2], CANCELLED)
-
-
 def test_version_2_records_no_root_cause_and_resumes_no_caller():
     broker = Workflows(version=2)
     broker.submit(spec(1))

@@ -66,7 +66,9 @@ def test_progress_resets_the_crash_count(broker):
     assert broker.state(1) == IN_PROGRESS
 
 
-def test_steps_and_signals_have_limits(broker, monkeypatch):
+def test_version_8_refuses_steps_and_signals_beyond_their_limits(monkeypatch):
+    broker = Workflows(version=8)
+    broker.submit(spec(1))
     monkeypatch.setattr(steps, "STEPS_MAX", 2)
     monkeypatch.setattr(signals, "SIGNALS_MAX", 1)
     monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 10)
@@ -356,6 +358,7 @@ def test_a_child_can_be_retried_until_its_caller_completes(broker):
 def test_the_search_for_a_caller_that_moved_on_is_bounded(broker, monkeypatch):
     monkeypatch.setattr(resume, "ANCESTORS_MAX", 1)
     broker.send(chain(9, call(2)), broker.ref(1, "ship"))
+    broker.fail(2)
     broker.finish(1)
     assert isinstance(broker.retry(2).replies[0], TaskRef)
 

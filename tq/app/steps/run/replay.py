@@ -14,7 +14,7 @@ from tq.app.steps.saved.names import Names, scopes_of
 from tq.app.steps.saved.values import SavedValues
 from tq.app.values.stored import ValueOwner
 from tq.messages.workflows import CALL, COMPENSATION, NO_PROGRESS, Step, StepRef
-from tq.model.limits import FAILED_STEPS_MAX, STEPS_MAX
+from tq.model.limits import FAILED_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX
 
 CONFIRMED_PATCHES_MAX = 64
 """Answers of `ctx.patched` that one step makes final. The next steps take any others."""
@@ -48,6 +48,7 @@ class Replay:
         self.fingerprints: dict[Key, StepFingerprint] = {}
         self.unconfirmed_patches: list[int] = []
         self.count = self.added = self.unread_signals = self.took_ms = self._began_ms = 0
+        self._value_bytes = 0
         self.last_position = self.furthest_position = self._highest_position = 0
         self.retried: set[Key] = set()
         """The steps that the last attempt failed in, and that this run has called again and not cancelled."""
@@ -127,6 +128,16 @@ class Replay:
             stored.kind == CALL,
         )
 
+    def count_bytes(self, size: int) -> None:
+        """Call when the result of a step has been saved."""
+        self._value_bytes += size
+        if self._value_bytes - size < STEPS_BYTES_MAX // 2 <= self._value_bytes:
+            self.warn(
+                "many_steps",
+                f"the task's steps take {self._value_bytes:,} of the {STEPS_BYTES_MAX:,} bytes at which it is"
+                " parked; call ctx.continue_as_new in a long loop, or give the App a tq.Offload",
+            )
+
     def on_saved(self, ref: StepRef) -> None:
         self._unsaved.pop(ref.name, None)
         if self.unconfirmed_patches and ref.signature:
@@ -168,6 +179,7 @@ class Replay:
                 self._branch_operations.setdefault(fingerprint.after_wait, []).append(key)
         self._not_reached.update(self.saved)
         self.count = len(self.saved)
+        self._value_bytes = sum([max(row.value_bytes, 0) for row in rows if row.kind != CALL])
         self.unread_signals = len(rows) - len(self.saved)
         self._replayed += len(history.patch_answers)  # code without those calls gets as deep
         self._highest_position = max(history.positions, default=0)

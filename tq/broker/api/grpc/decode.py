@@ -23,6 +23,7 @@ from tq.messages import (
     Settle,
     SettleItem,
     Submit,
+    TaskFilter,
 )
 from tq.model import ids
 from tq.model.bounds import OptionKind
@@ -399,6 +400,7 @@ def list_of(request: pb.ListTasksRequest) -> ListTasks:
             top_level=request.top_level,
             awaited_signal=request.awaited_signal,
             parked=request.parked,
+            where=TaskFilter(uncompensated=True) if request.uncompensated else None,
         ),
         lambda path: "status" if path == "state" else path,
     )

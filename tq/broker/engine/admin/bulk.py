@@ -173,7 +173,12 @@ class BulkOperations:
         if refusal := self._limits.refuse(counts):
             on_reply(refusal)
             return
-        commands = {task_id: RetryTask(task_id, request.max_retries, request.restart) for task_id in task_ids}
+        commands = {
+            task_id: RetryTask(
+                task_id, request.max_retries, request.restart, is_by_filter=not request.task_ids
+            )
+            for task_id in task_ids
+        }
         finish = self._limits.reserve_until(counts, self._updating_groups(request, on_reply))
 
         def count(refusals: Refusals) -> None:
@@ -205,12 +210,18 @@ class BulkOperations:
             for task in tasks:
                 is_deletable = task.run_id == task.task_id or (request.root_causes and task.has_failed_run)
                 if is_deletable and task.state and wanted in (0, task.state):
-                    commands[task.run_id] = DeleteTasks((task.run_id,), task.run_state)
+                    commands[task.run_id] = DeleteTasks((task.run_id,), task.run_state, not request.task_ids)
 
             def count(refusals: Refusals) -> None:
                 deleted = commands.keys() - refusals.keys()
                 kept = [task for task in tasks if task.run_id not in deleted and not task.is_being_deleted]
-                finish(_changed(len(tasks), list(map(why_kept, kept)), next_cursor))
+                finish(
+                    _changed(
+                        len(tasks),
+                        [why_kept(task, self._state.dependency_counts) for task in kept],
+                        next_cursor,
+                    )
+                )
 
             self._propose(commands, count, finish)
 
@@ -230,7 +241,11 @@ class BulkOperations:
 
             def explain(tasks: list[Selected] | Exception) -> None:
                 found = [] if isinstance(tasks, Exception) else tasks
-                reasons = (why_kept(task) for task in found if not task.is_being_deleted)
+                reasons = (
+                    why_kept(task, self._state.dependency_counts)
+                    for task in found
+                    if not task.is_being_deleted
+                )
                 on_reply(changed._replace(reason=next(filter(None, reasons), "")))
 
             if changed.skipped:
@@ -262,7 +277,7 @@ class BulkOperations:
                     change(tasks, next_cursor, on_reply)
                 else:
                     causes_only = request.root_causes or bool(request.fingerprint)
-                    matching = [one for one in tasks if one.state and not (causes_only and one.is_propagated)]
+                    matching = [one for one in tasks if one.state and not (causes_only and one.is_secondary)]
                     change(matching, next_cursor, on_reply)
 
             self._reads.call(lambda: read_selected(self._store, task_ids), described, peer)

@@ -73,7 +73,7 @@ class AgeSearch:
     began_ms: the time from which before_ms was counted back.
     buckets: those remaining, searched from the last. queue_types: those not yet examined for a bucket.
     above: the seq reached in the current bucket.
-    found: the matching ids, which may exceed `limit`.
+    found: the matching ids, which may exceed `limit`. kept: the matches that another task needs.
     now_ms, imported_seq: the machine's values when the step was queued. Any update that the step cannot see
     happens at now_ms or later.
     """
@@ -87,6 +87,7 @@ class AgeSearch:
     buckets: list[Bucket] = field(default_factory=list)
     above: int = 0
     read_rows: int = 0
+    kept: int = 0
     now_ms: int = 0
     imported_seq: int = 0
     found: list[bytes] = field(default_factory=list)
@@ -122,7 +123,7 @@ class _Span(NamedTuple):
 
 class OldTaskScanner:
     def __init__(self, store: Store, state: MachineState, *, is_retention: bool) -> None:
-        """is_retention: skip the tasks that have a result TTL, a unique key or a task that needs them."""
+        """is_retention: also skip the tasks that have a result TTL or a unique key."""
         self._store = store
         self._is_retention = is_retention
         self._dependency_counts = state.dependency_counts
@@ -193,16 +194,19 @@ class OldTaskScanner:
         record = unpack_ended(value)
         if record.has_parent or (self._is_retention and record.expiry_key() is not None):
             return record.created_ms, max(search.now_ms, search.before_ms + 1)
+        if task_id in self._dependency_counts and record.ended_ms <= search.before_ms:
+            search.kept += 1
+            return record.created_ms, search.before_ms + 1
         if not self._is_retention:
             return record.created_ms, record.ended_ms
         return record.created_ms, max(record.ended_ms, self._kept_as_of_ms(task_id, record, search))
 
     def _kept_as_of_ms(self, task_id: bytes, record: EndedRecord, search: AgeSearch) -> int:
-        """For a task that is still needed, return an update time at which to look at it again. Else 0."""
+        """If the task holds its unique key, return an update time at which to look at it again. Else 0."""
         held = self._unique.get(record.unique_key)
         if held is not None and held.task_id == task_id and held.until_ms > search.began_ms:
             return search.before_ms + held.until_ms - search.began_ms
-        return search.before_ms + 1 if task_id in self._dependency_counts else 0
+        return 0
 
 
 def _remember(spans: list[_Span], at: int, span: _Span) -> None:
@@ -309,7 +313,8 @@ class Purger(Component):
             if isinstance(reply, Purged):
                 if found.next_cursor and not reply.more:
                     self._cursors[request] = self._now_ms(), found.next_cursor
-                reply = Purged(reply.purged, reply.more or bool(found.next_cursor), found.unreadable)
+                kept = sum(task_id in self._state.dependency_counts for _, task_id in found.rows)
+                reply = Purged(reply.purged, reply.more or bool(found.next_cursor), found.unreadable, kept)
             on_reply(reply)
 
         def on_found(found: Found | TqError) -> None:
@@ -339,7 +344,7 @@ class Purger(Component):
             if isinstance(page, Exception):
                 self._is_enforcing = False
             else:
-                self._delete(COMPLETED, *page, partial(on_deleted, len(page[0])), is_retention=True)
+                self._delete(COMPLETED, *page, partial(on_deleted, len(page[0])))
 
         log_ms = self._state.clock_ms
         self._reads.call(
@@ -383,6 +388,8 @@ class Purger(Component):
 
     def _dead_letter_problems(self) -> tuple[str, ...]:
         count = self._state.totals[DEAD_LETTER]
+        if count >= MANY_DEAD_LETTERS:
+            count -= sum(queue_type.propagated for queue_type in self._state.queue_types.values())
         if count < MANY_DEAD_LETTERS or self._retention_ms.get(DEAD_LETTER):
             return ()
         return (
@@ -476,6 +483,8 @@ class Purger(Component):
         def on_deleted(reply: Reply | TqError) -> None:
             if isinstance(reply, Purged) and search.has_more and len(search.found) <= search.limit:
                 self._interrupted[request] = self._now_ms(), search
+            elif isinstance(reply, Purged) and not reply.more:  # earlier replies would count them again
+                reply = reply._replace(kept=search.kept)
             on_reply(reply)
 
         self._advance(scanner, search, on_deleted, pause_s=pause_s)
@@ -494,8 +503,7 @@ class Purger(Component):
         """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
         search.find_buckets()
         if search.is_done:
-            found, is_retention = search.found[: search.limit], scanner is self._retention_scanner
-            self._delete(search.state, found, search.has_more, on_reply, is_retention=is_retention)
+            self._delete(search.state, search.found[: search.limit], search.has_more, on_reply)
             return
 
         def stepped(result: None | Exception) -> None:
@@ -509,19 +517,8 @@ class Purger(Component):
         search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
         self._reads.call(lambda: scanner.step(search), stepped)
 
-    def _delete(
-        self,
-        state: int,
-        task_ids: list[bytes],
-        more: bool,
-        on_reply: ReplyCallback,
-        *,
-        is_retention: bool = False,
-    ) -> None:
-        """Delete tasks in chunks, cancelling waiting ones first.
-
-        is_retention: spare those that have gained a dependent since they were found.
-        """
+    def _delete(self, state: int, task_ids: list[bytes], more: bool, on_reply: ReplyCallback) -> None:
+        """Delete tasks in chunks, cancelling waiting ones first. A finished one that is needed stays."""
         is_waiting = state < COMPLETED
         if is_waiting:
             task_ids = self._newest_first(task_ids)
@@ -543,7 +540,7 @@ class Purger(Component):
             if is_waiting:
                 for task_id in chunk:
                     self._proposer.add(CancelTask(task_id, False), ignore_reply)
-            command = DeleteTasks(chunk, CANCELLED if is_waiting else state, is_retention)
+            command = DeleteTasks(chunk, CANCELLED if is_waiting else state, not is_waiting)
             self._proposer.add(command, on_deleted, tasks=len(chunk))
 
         delete_from(0, 0)

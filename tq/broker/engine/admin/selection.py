@@ -1,6 +1,6 @@
 """Describes the tasks that a bulk retry or deletion has selected, each with the run that it is part of."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from tq.broker.engine.commit.codec import unpack_ended
@@ -24,7 +24,7 @@ class Selected(NamedTuple):
     state: int
     run_id: bytes
     run_state: int
-    is_propagated: bool = False
+    is_secondary: bool = False
     is_being_deleted: bool = False
 
     @property
@@ -41,7 +41,7 @@ def read_selected(store: Store, task_ids: Sequence[bytes]) -> list[Selected]:
             selected.append(Selected(0, task_id, 0, task_id, 0))
             continue
         record = unpack_ended(value)
-        task = Selected(record.seq, task_id, record.state, task_id, record.state, bool(record.cause_id))
+        task = Selected(record.seq, task_id, record.state, task_id, record.state, record.is_secondary)
         if (run := rows.run_of(record.member)) is not None:
             ended = store.get(Table.ENDED, run.task_id)
             run_state = 0 if ended is None else unpack_ended(ended).state
@@ -51,11 +51,12 @@ def read_selected(store: Store, task_ids: Sequence[bytes]) -> list[Selected]:
     return selected
 
 
-def why_kept(task: Selected) -> str:
-    """Explain why a member or child was not deleted. Any other task was just in the wrong state."""
+def why_kept(task: Selected, needed: Container[bytes]) -> str:
+    """Explain why a task was not deleted, unless it was just in the wrong state."""
     name, run = f"task {to_text(task.task_id)}", f"run {to_text(task.run_id)}"
     if task.run_id == task.task_id:
-        return ""
+        is_needed = task.state and task.task_id in needed
+        return f"{name} is kept, because another task still needs its result" if is_needed else ""
     if not task.run_state:
         return f"{name} is part of {run}, which is unfinished; cancel the run or wait for it to end"
     if task.run_state == COMPLETED:

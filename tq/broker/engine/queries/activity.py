@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from tq.broker.machine import parking
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.sessions import Session
-from tq.broker.machine.workflows.rows import Composite, StepRecord, WorkflowRows
+from tq.broker.machine.workflows.rows import Composite, Durable, StepRecord, WorkflowRows
 from tq.broker.machine.workflows.waits import is_suspended
 from tq.messages.workflows import SLEEP
-from tq.model.task import CANCELLED, Activity
+from tq.model.task import CANCELLED, DEAD_LETTER, Activity
 
 
 def live_activity(stored: WorkflowRows, task: LiveTask, *, is_warm: bool) -> str:
@@ -28,13 +28,21 @@ def live_activity(stored: WorkflowRows, task: LiveTask, *, is_warm: bool) -> str
     return Activity.SLEEPING.value if is_sleeping else Activity.WAITING.value
 
 
-def ended_activity(sessions: Mapping[bytes, Session], task_id: bytes, record: EndedRecord) -> str:
+def ended_activity(
+    stored: WorkflowRows, sessions: Mapping[bytes, Session], task_id: bytes, record: EndedRecord
+) -> str:
     """The disk thread may call this, since it copies the sessions in one step."""
-    if record.state != CANCELLED or not record.token:
-        return ""
-    lease = task_id, record.token
-    still_runs = any(lease in each.revoked or lease in each.abandoned for each in list(sessions.values()))
-    return Activity.STOPPING.value if still_runs else ""
+    is_cancelled, lease = record.state == CANCELLED, (task_id, record.token)
+    holders = list(sessions.values()) if is_cancelled and record.token else []
+    if any(lease in each.revoked or lease in each.abandoned for each in holders):
+        return Activity.STOPPING.value
+    if stored.is_winding_down(record):
+        owner = stored.owner(record.seq)
+        if isinstance(owner, Durable) and owner.is_compensated:
+            return Activity.COMPENSATING.value
+        if is_cancelled:
+            return Activity.STOPPING.value
+    return Activity.HANDLED.value if record.state == DEAD_LETTER and record.is_handled else ""
 
 
 def _is_plain_sleep(step: StepRecord) -> bool:

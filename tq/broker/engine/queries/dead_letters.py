@@ -1,6 +1,7 @@
 """Groups dead letters by error and location, and lists the tasks of a group, by scanning on demand.
 
-- Only root causes count. A chain, group or caller that passed on a failure is in no group.
+- Only root causes count. A chain, group or caller that passed on a failure is in no group, and neither is a
+  failure that its workflow has handled.
 - The first reply covers the newest QUICK_ROWS. If there are more, a throttled full scan starts in the
   background, one at a time, and its result is served until the next one finishes.
 - A reply is cached for CACHE_TTL_FACTOR times its cost, which bounds the load from any number of clients.
@@ -219,7 +220,7 @@ class DeadLetterScanner:
     def row_of(self, task_id: bytes, record: EndedRecord) -> DeadLetterRow:
         """Runs on the disk thread."""
         place = (record.seq, task_id, record.queue_type, record.ended_ms)
-        if record.cause_id:
+        if record.is_secondary:
             return DeadLetterRow(*place, "", "")
         reason = without_ciphertext(without_left_work(record.reason))
         details = self._fingerprint(record.queue_type, reason, without_ciphertext(self._last_error(record)))

@@ -24,6 +24,7 @@ from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import RESTART, RETRY, TimelineRecord, record_key
 from tq.broker.machine.workflows.inboxes import names_of
+from tq.broker.machine.workflows.left_work import names_left_work
 from tq.broker.machine.workflows.rows import Durable, owner_key, pack, published_key, unpack
 from tq.broker.machine.workflows.waits import is_suspended
 from tq.broker.storage import keys
@@ -161,7 +162,10 @@ class Matcher:
             "older_than_ms": lambda found: found.updated_ms <= self.before_ms,
             "key": lambda found: wanted.key in found.keys,
             "top_level": _is_top_level,
-            "root_causes": lambda found: found.extras is None or not found.extras.cause_id,
+            "root_causes": lambda found: (
+                not (isinstance(found.task, EndedRecord) and found.task.is_secondary)
+            ),
+            "uncompensated": _is_uncompensated,
             "parked": _is_parked,
             "as_of": self._was_counted,
             "awaited_signal": self._awaits_signal,
@@ -272,6 +276,10 @@ class Matcher:
 def _is_top_level(found: Candidate) -> bool:
     member = None if found.extras is None else found.extras.member
     return member is None or not member.parent_seq
+
+
+def _is_uncompensated(found: Candidate) -> bool:
+    return isinstance(found.task, EndedRecord) and names_left_work(found.task.reason)
 
 
 def _is_parked(found: Candidate) -> bool:

@@ -24,7 +24,7 @@ from tq.messages.filters import filter_of
 from tq.messages.search import check_grouping
 from tq.model.limits import TEXT_CHARS_MAX
 from tq.model.parsing import fit_key
-from tq.model.task import DEAD_LETTER, LIVE_STATES, STATUS_OF_STATE, TaskView
+from tq.model.task import DEAD_LETTER, ENDED_STATES, LIVE_STATES, STATUS_OF_STATE, TaskView
 
 GROUPS_MAX = 1_000
 """A count replies with a cursor once it has this many groups, or this many runs."""
@@ -113,7 +113,9 @@ class TaskSearcher(Component):
         except BadRequest as error:
             on_reply(error)
             return
-        states = (DEAD_LETTER,) if wanted.fingerprint else LIVE_STATES
+        states = (
+            (DEAD_LETTER,) if wanted.fingerprint else ENDED_STATES if wanted.uncompensated else LIVE_STATES
+        )
         reads_content = request.by not in _INDEXED
         query = Query(wanted, states, request.cursor, task_ids=request.task_ids, reads_content=reads_content)
         self._scanner.start(query._replace(is_count=True), partial(self._count, request), on_reply)

@@ -221,7 +221,7 @@ class ViewReader:
             if with_result and (exception := saved_exception(self._workflows, self._find_ended, record)):
                 self._count(len(exception))
                 view = view._replace(exception=exception)
-        elif activity := ended_activity(self._sessions, task_id, record):
+        if activity := ended_activity(self._workflows, self._sessions, task_id, record):
             view = view._replace(activity=activity)
         return self._with_body(view, record.seq, member, with_payload=with_payload) if whole else view
 

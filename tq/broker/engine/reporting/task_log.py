@@ -1,7 +1,7 @@
 """The leader's log lines about tasks and workers.
 
-Dead letters and lost workers are errors. Retries, slow tasks and disconnects are warnings. Exception text is
-never logged, because it may quote the payload; it is stored with the task.
+Dead letters and lost workers are errors. Retries, failures that a workflow may handle, slow tasks and
+disconnects are warnings. Exception text is never logged, because it may quote the payload.
 """
 
 from collections.abc import Callable
@@ -12,6 +12,8 @@ from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
+from tq.broker.machine.workflows.handled_failures import may_be_handled
+from tq.broker.machine.workflows.rows import WorkflowRows
 from tq.clock import Clock
 from tq.json_views import cause_name
 from tq.messages.workflows import TASK
@@ -31,9 +33,12 @@ _WORKER_LEVELS: dict[str, ThrottledLevel] = {LOST: "error", DISCONNECTED: "warni
 
 
 class TaskLogger:
-    def __init__(self, clock: Clock, log: Logger, waited_ms: Callable[[bytes, int], int]) -> None:
+    def __init__(
+        self, clock: Clock, log: Logger, waited_ms: Callable[[bytes, int], int], rows: WorkflowRows
+    ) -> None:
         """waited_ms: takes a task's id and a lease token, and returns that run's time in warm waits."""
         self._waited_ms = waited_ms
+        self._rows = rows
         self._log = log
         self._clock = clock
         self._limiter = LogThrottle(log, clock.monotonic_ms())
@@ -89,15 +94,16 @@ class TaskLogger:
 
     def _failed(self, task: LiveTask, attempt: Attempt | None) -> None:
         task_type = task.policy.queue_type.task_type
-        if not self._limiter.allows("error", "task_failed", task_type):
+        member = None if task.extras is None else task.extras.member
+        level: ThrottledLevel = "warning" if may_be_handled(self._rows, member) else "error"
+        if not (self._log.is_enabled(level) and self._limiter.allows(level, "task_failed", task_type)):
             return
         if attempt is None:
-            member = None if task.extras is None else task.extras.member
             cause = "a dependency" if member is None or member.role == TASK else "a member"
             text = f"{task_type}: dead-lettered because {cause} did not complete"
         else:
             text = f"{task_type}: dead-lettered ({cause_name(attempt.cause)})"
-        self._log.error("task_failed", text, **_fields(task, attempt))
+        self._log.emit(level, "task_failed", text, _fields(task, attempt))
 
     def _slow(self, task: LiveTask, outcome: ApplyResult) -> None:
         record = outcome.archived.get(task.task_id)

@@ -168,7 +168,7 @@ class _Walk:
         if isinstance(task, EndedRecord):
             queue_type = self._state.queue_types_by_number[task.queue_type]
             reason = task.reason or "completed"
-            activity = ended_activity(self._state.sessions, task_id, task)
+            activity = ended_activity(self._rows, self._state.sessions, task_id, task)
             started_ms, ended_ms = task.started_ms, task.ended_ms
         else:
             queue_type = task.policy.queue_type

@@ -25,6 +25,7 @@ from tq.broker.machine.old_data import (
 )
 from tq.broker.machine.records import LiveTask, extras_from_record
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
+from tq.broker.machine.versions import KEPT_TASKS_VERSION
 from tq.broker.machine.workflows.exhausted_retries import retry_exhausted
 from tq.broker.machine.workflows.owners import begin_stopping, skip_compensations
 from tq.broker.machine.workflows.resume import resume
@@ -194,7 +195,14 @@ def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
         return _not_live(state, task_id, "retried")
     if command.from_step:
         return retry_from_step(state, record, command)
-    return resume(state, task_id, record, command.max_retries, restart=command.restart)
+    return resume(
+        state,
+        task_id,
+        record,
+        command.max_retries,
+        restart=command.restart,
+        is_implied=command.is_by_filter,
+    )
 
 
 def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:
@@ -204,6 +212,8 @@ def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:
         if record is None or command.state not in (0, record.state) or record.has_parent:
             continue
         if command.spares_dependencies and task_id in state.dependency_counts:
+            continue
+        if task_id in state.referenced and state.version >= KEPT_TASKS_VERSION:
             continue
         delete_ended(state, task_id, record)
         purged += 1

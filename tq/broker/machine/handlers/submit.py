@@ -12,6 +12,7 @@ from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
 from tq.broker.machine.handlers.settle import error_summary
 from tq.broker.machine.old_data import KNOWN_QUEUE_TYPES_VERSION, MERGED_EXPIRY_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
+from tq.broker.machine.references import count_dependencies
 from tq.broker.machine.state import (
     QUEUE_TYPE_NUMBER_MAX,
     QUEUE_TYPES_MAX,
@@ -240,7 +241,7 @@ def _place_with_extras(state: MachineState, task: LiveTask, extras: TaskExtras, 
         state.unique[extras.unique_key] = UniqueKeyOwner(task.task_id, until_ms)
         state.write(Table.UNIQUE, extras.unique_key, (task.task_id, until_ms))
     if extras.dependencies:
-        state.count_dependencies(extras.dependencies, 1)
+        count_dependencies(state, task.seq, extras.dependencies)
     failed_dependency = find_failed_dependency(state, task.seq, extras)
     link_dependencies(state, task, extras)
     if extras.missing or failed_dependency:

@@ -7,7 +7,7 @@ cancels and retries of calls apply, and retention keeps the other task meanwhile
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.handlers.submit import find_failed_dependency
 from tq.broker.machine.records import LiveTask
-from tq.broker.machine.references import note_copy
+from tq.broker.machine.references import count_dependencies, note_copy
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.members import membership
 from tq.broker.machine.workflows.rows import Durable
@@ -48,7 +48,7 @@ def add_dependency(state: MachineState, root: LiveTask, task_id: bytes) -> None:
     if task_id in extras.dependencies:
         return
     extras.dependencies += (task_id,)
-    state.count_dependencies((task_id,), 1)
+    count_dependencies(state, root.seq, extras.dependencies, first=len(extras.dependencies) - 1)
     if failure := find_failed_dependency(state, root.seq, extras):
         finish_task(state, root, DEAD_LETTER, reason=failure)
     elif (awaited := state.live_tasks.get(task_id)) is not None and awaited.seq < root.seq:

@@ -5,6 +5,7 @@ from tq.broker.machine.old_data import FAILED_CALLS_VERSION, TIMEOUT_GRACE_VERSI
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.finishing import FINISH_MS, has_lease
+from tq.broker.machine.workflows.handled_failures import set_handled
 from tq.broker.machine.workflows.left_work import on_stopped_call_interrupted
 from tq.broker.machine.workflows.members import cancel_member
 from tq.broker.machine.workflows.resume import revive_member
@@ -36,7 +37,9 @@ def call_outcome(state: MachineState, owner: Durable, number: int, ref: StepRef)
         step = step._replace(state=DONE, ended_ms=record.ended_ms, value_bytes=len(result), error="")
         return step_view(table.write_step(owner, number, step), result)
     is_retried = _is_retried(state, owner, step, record)
-    revival = revive_member(state, step.child_id, record) if record is not None and is_retried else None
+    revival = None
+    if record is not None and is_retried:
+        revival = revive_member(state, step.child_id, record, is_implied=owner.keeps_cancels)
     if is_retried and step.due_ms:
         step = step.with_new_deadline(state.clock_ms)
     step = step._replace(retries=owner.retries)
@@ -75,6 +78,7 @@ def mark_uncaught(state: MachineState, owner: Durable, number: int) -> None:
     step = state.workflows.step(owner.seq, number)
     if step.state in (FAILED, TIMED_OUT):
         state.workflows.write_step(owner, number, step._replace(failed_at=owner.reached))
+        set_handled(state, step.child_id, is_handled=False)
         _remember_failure(owner, number)
 
 

@@ -8,6 +8,7 @@ from tq.broker.machine.old_data import (
 )
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import HANDLED_FAILURES_VERSION
 from tq.broker.machine.workflows.failure_counts import count_failure
 from tq.broker.machine.workflows.left_work import (
     name_left_work,
@@ -15,7 +16,16 @@ from tq.broker.machine.workflows.left_work import (
     on_compensations_lapsed,
     without_left_work,
 )
-from tq.broker.machine.workflows.rows import CANCELLING, FINISHING, IDLE, RUNNING, Composite, Durable
+from tq.broker.machine.workflows.rows import (
+    CANCELLING,
+    FINISHING,
+    IDLE,
+    MARKING,
+    RUNNING,
+    Composite,
+    Durable,
+    Owner,
+)
 from tq.broker.machine.workflows.waits import wake
 from tq.messages.workflows import COMPENSATION, FAILED, TASK
 from tq.model.ids import to_text
@@ -26,6 +36,7 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
     """Call once the task is archived."""
     if extras.is_owner:
         owner = state.workflows.owner(task.seq)
+        owner.left_work, owner.left_count = (), 0
         if isinstance(owner, Durable):
             owner.waits = ()
             if state.version >= FINISHING_CHILDREN_VERSION:
@@ -37,13 +48,21 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
             may_have_work = any(
                 (owner.members, owner.has_compensations, owner.stopping_token, owner.held_key, owner.rewind)
             )
+            may_have_work |= task.seq in state.kept
             if not may_have_work:
                 name_left_work(state, owner)
         else:
             may_have_work = task.state != COMPLETED
-        state.begin_phase(owner, CANCELLING if may_have_work else IDLE)
+            owner.attempted = 0
+        state.begin_phase(owner, CANCELLING if may_have_work else _phase_at_rest(state, owner))
     if extras.member is not None and extras.member.parent_seq:
         _notify_parent(state, task, extras.member)
+
+
+def _phase_at_rest(state: MachineState, owner: Owner) -> int:
+    """A group that has completed despite failures has handled them."""
+    has_failures = isinstance(owner, Composite) and owner.tolerates_failures and owner.done < owner.total
+    return MARKING if has_failures and state.version >= HANDLED_FAILURES_VERSION else IDLE
 
 
 def _drop_compensations(state: MachineState, owner: Durable, member: Member | None) -> None:

@@ -52,6 +52,7 @@ def unpark(state: MachineState, task: LiveTask, max_retries: int, *, is_restart:
         task.policy = state.intern_policy(
             old.queue_type, old.priority, old.timeout_ms, max_retries, old.retry
         )
+    owner.keeps_cancels = False
     owner.retries += 1
     owner.parked_retries += 1
     owner.failed_calls = tuple([each for each in owner.failed_calls if _is_resumable(state, owner, each)])

@@ -5,6 +5,7 @@ Only the child of a call with a compensation gets it. One that is cancelled anyw
 
 from tq.broker.machine import isolation
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import ATTEMPTED_CHILDREN_VERSION
 from tq.broker.machine.workflows.left_work import on_call_interrupted
 from tq.broker.machine.workflows.members import cancel_child, continue_later, next_slice
 from tq.broker.machine.workflows.rows import DRAINING, FINISHING, Child, Durable, Owner
@@ -61,7 +62,8 @@ def await_children(state: MachineState, owner: Durable) -> int:
         if child.task_id in state.live_tasks:
             if owner.seq in table.alarms:
                 return visit
-            on_call_interrupted(owner, table.step(owner.seq, child.step).name)
+            if state.version < ATTEMPTED_CHILDREN_VERSION:
+                on_call_interrupted(owner, table.step(owner.seq, child.step).name)
             cancel_child(state, owner, child)
         owner.cursor += 1
     if not continue_later(state, owner):

@@ -7,8 +7,12 @@ A task registers a compensation after its call has returned, so it can end in be
 - `uncompensated_calls` were cancelled by the task's code, or had compensations that lapsed as they completed.
   Those that are stopped or timed out had running children, and are named even if the task completes,
   and after it has continued as new.
+
+A child that did not complete may have had its effect too. The pass that drains an owner notes those with an
+attempt, and those whose own reason names work, in `left_work`. So the top-level task names all of it.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 
 from tq.broker.machine.old_data import LEFT_WORK_VERSION
@@ -20,17 +24,25 @@ from tq.broker.machine.workflows.rows import (
     COMPENSATING,
     FINISHING,
     IDLE,
+    MARKING,
+    Child,
     Composite,
     Durable,
+    Owner,
     StepRecord,
 )
-from tq.messages.workflows import CALL, COMPENSATION, DONE, STEP
+from tq.messages.workflows import CALL, COMPENSATION, DONE, FAILED, STEP
+from tq.model.ids import to_text
 from tq.model.limits import WAITS_MAX
-from tq.model.task import COMPLETED, DEAD_LETTER
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER
 
 NAMED_MAX = 5
 """Calls that a reason names; the rest are counted."""
-_CALLS_TEXT = "; finished work of the call"
+DETAIL_CHARS_MAX = 200
+"""What a reason quotes of the work that a member has named."""
+_WORK_TEXT = "; finished work of "
+_CALLS_TEXT = f"{_WORK_TEXT}the call"
+_NAMED_TEXT = " may not be compensated"
 
 
 def on_child_completed(state: MachineState, caller: Durable, number: int) -> None:
@@ -47,7 +59,7 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
     elif call.has_compensation:
         _register(state, caller, number, call)
         _on_compensated(caller, number)
-        is_retried_alone = record is not None and caller.phase in (IDLE, COMPENSATING)
+        is_retried_alone = record is not None and caller.phase in (IDLE, MARKING, COMPENSATING)
         if is_retried_alone and caller.is_compensated:
             state.begin_phase(caller, COMPENSATING)
     elif call.is_cancelled:
@@ -145,34 +157,111 @@ def on_run_resumed(owner: Durable, number: int) -> None:
     owner.completed_index = 0  # as if its lease began now
 
 
-def name_left_work(state: MachineState, owner: Durable) -> None:
+def note_member(state: MachineState, owner: Owner, record: EndedRecord, child: Child) -> None:
+    """Call once for each member that has wound down. record: that of the owner, which has ended."""
+    table = state.workflows
+    call = table.step(owner.seq, child.step) if isinstance(owner, Durable) else None
+    if record.state == COMPLETED and call is not None and call.state == DONE:
+        return
+    if child.task_id in state.live_tasks:  # it has been retried alone
+        return
+    ended = state.find_ended(child.task_id)
+    assert ended is not None, "a member is kept as long as its parent"
+    own = table.owner(child.seq) if ended.is_owner else None
+    details = [f"in it, {quoted}"] if (quoted := _named_work(ended.reason)) else []
+    if isinstance(owner, Composite):
+        owner.attempted += 0 if ended.state == COMPLETED else _count_attempted(ended, own)
+        if details:
+            _note(owner, to_text(child.task_id), details)
+        return
+    assert call is not None, "a task's member has a step"
+    is_open = call.kind == CALL and ended.state != COMPLETED and _is_left_open(record, call, ended, own)
+    if is_open and isinstance(own, Composite):
+        if own.done or own.attempted:
+            started = f", and {own.attempted:,} more had started" * bool(own.attempted)
+            details.insert(0, f"{own.done:,} of {own.total:,} tasks completed{started}")
+    elif (
+        is_open
+        and not details
+        and _count_attempted(ended, own)
+        and child.step not in owner.uncompensated_calls
+    ):
+        if call.has_compensation and ended.state == CANCELLED and ended.token:
+            on_call_interrupted(owner, call.name)
+        else:
+            details.append("it had started")
+    if details:
+        _note(owner, repr(call.name), details)
+
+
+def _is_left_open(caller: EndedRecord, call: StepRecord, child: EndedRecord, own: Owner | None) -> bool:
+    """Whether nothing accounts for the work of a child that did not complete.
+
+    The child's own error does once the caller has received it, but not for the other tasks of a workflow.
+    """
+    if call.has_compensation:
+        is_received = call.state == FAILED and not call.is_stopped and child.state == DEAD_LETTER
+        return isinstance(own, Composite) or not is_received
+    is_undone = isinstance(own, Durable) and own.is_compensated
+    return caller.state != COMPLETED and not (call.has_failed or is_undone)
+
+
+def _count_attempted(record: EndedRecord, own: Owner | None) -> int:
+    """A run that ends in a wait does not count as an attempt, but it has left a step."""
+    if isinstance(own, Composite):
+        return own.attempted
+    return int(record.attempts > 0 or (own is not None and own.has_reached_steps))
+
+
+def _note(owner: Owner, name: str, details: list[str]) -> None:
+    owner.left_work = (*owner.left_work, f"{name} ({'; '.join(details)})")[:NAMED_MAX]
+    owner.left_count += 1
+
+
+def names_left_work(reason: str) -> bool:
+    return _NAMED_TEXT in reason
+
+
+def _named_work(reason: str) -> str:
+    """Return the last work that a reason names, such as `the call 'charge'`, or else an empty string."""
+    head = reason.rpartition(_NAMED_TEXT)[0]
+    work = re.split(f"{_WORK_TEXT}|; its worker was lost after ", head)[-1].removesuffix(", which")
+    return work if len(work) <= DETAIL_CHARS_MAX else f"{work[: DETAIL_CHARS_MAX - 1]}…"
+
+
+def name_left_work(state: MachineState, owner: Owner) -> None:
     """Add to the reason of a task that has ended. Call once its attempt and its children have stopped."""
-    if state.version < LEFT_WORK_VERSION or owner.is_deleted or owner.is_restarting:
+    is_discarded = owner.is_deleted or (isinstance(owner, Durable) and owner.is_restarting)
+    if state.version < LEFT_WORK_VERSION or is_discarded:
         return
     record = state.find_ended(owner.task_id)
     assert record is not None, "only a task that has ended winds down"
-    if record.state == DEAD_LETTER:
-        on_run_ended(owner, record.token)
-    steps = {each: state.workflows.step(owner.seq, each) for each in owner.uncompensated_calls}
-    stopped = {number: step.name for number, step in steps.items() if _was_interrupted(step)}
-    names = [*owner.earlier_interrupted_calls, *stopped.values()]
-    count = owner.earlier_interruptions + len(stopped)
-    text = _describe_interrupted(names, count)
-    if record.state != COMPLETED:
-        text = (
-            _describe_calls(state, owner, stopped)
-            + _describe_interrupted([*owner.interrupted_calls, *names], owner.interruptions + count)
-            + _describe_step(state, owner, record)
-        )
+    text = _describe_own(state, owner, record) if isinstance(owner, Durable) else ""
+    if owner.left_count:
+        noun = "call" if isinstance(owner, Durable) else "member"
+        text += _describe_work(noun, owner.left_work, owner.left_count)
     if text:
         state.ended_records[owner.task_id] = record._replace(
             reason=(record.reason or "completed" * (record.state == COMPLETED)) + text
         )
 
 
+def _describe_own(state: MachineState, owner: Durable, record: EndedRecord) -> str:
+    if record.state == DEAD_LETTER:
+        on_run_ended(owner, record.token)
+    steps = {each: state.workflows.step(owner.seq, each) for each in owner.uncompensated_calls}
+    stopped = {number: step.name for number, step in steps.items() if _was_interrupted(step)}
+    names = [*owner.earlier_interrupted_calls, *stopped.values()]
+    count = owner.earlier_interruptions + len(stopped)
+    interrupted = _describe_interrupted([*owner.interrupted_calls, *names], owner.interruptions + count)
+    if record.state == COMPLETED:
+        return interrupted
+    return _describe_calls(state, owner, stopped) + interrupted + _describe_step(state, owner, record)
+
+
 def without_left_work(reason: str) -> str:
     """Return a dead letter's reason as it was before `name_left_work`."""
-    return reason.partition(_CALLS_TEXT)[0]
+    return reason.partition(_CALLS_TEXT)[0].partition(f"{_WORK_TEXT}the member")[0]
 
 
 def _describe_calls(state: MachineState, owner: Durable, stopped: Iterable[int]) -> str:
@@ -187,8 +276,12 @@ def _describe_interrupted(names: Sequence[str], count: int) -> str:
 
 
 def _describe_names(names: Sequence[str], count: int) -> str:
+    return _describe_work("call", list(map(repr, names)), count)
+
+
+def _describe_work(noun: str, names: Sequence[str], count: int) -> str:
     more = f" and {count - len(names)} more" if count > len(names) else ""
-    return f"{_CALLS_TEXT}{'s' * (count > 1)} {', '.join(map(repr, names))}{more} may not be compensated"
+    return f"{_WORK_TEXT}the {noun}{'s' * (count > 1)} {', '.join(names)}{more}{_NAMED_TEXT}"
 
 
 def _describe_step(state: MachineState, owner: Durable, record: EndedRecord) -> str:

@@ -8,7 +8,7 @@ from tq.broker.machine.old_data import LARGE_RESULTS_VERSION, RESTART_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.owners import skip_compensations
-from tq.broker.machine.workflows.rows import IDLE, Child, Durable, Owner
+from tq.broker.machine.workflows.rows import IDLE, Child, Composite, Durable, Owner
 from tq.messages.workflows import TASK
 from tq.model.ids import to_text
 from tq.model.task import CANCELLED, TaskSpec
@@ -53,8 +53,16 @@ def cancel_member(state: MachineState, task_id: bytes, reason: str, *, compensat
 
 
 def cancel_child(state: MachineState, owner: Owner, child: Child) -> None:
-    reason = f"its parent {to_text(owner.task_id)} ended without it"
-    cancel_member(state, child.task_id, reason, compensate=not owner.skips_compensations)
+    cancel_member(state, child.task_id, _reason_of_parent(owner), compensate=not owner.skips_compensations)
+
+
+def _reason_of_parent(owner: Owner) -> str:
+    return f"its parent {to_text(owner.task_id)} ended without it"
+
+
+def was_cancelled_singly(owner: Composite, member: EndedRecord) -> bool:
+    """Call for a chain or group that has failed, and so has cancelled only members that had not started."""
+    return member.state == CANCELLED and not member.reason.startswith(_reason_of_parent(owner))
 
 
 def drop_member(state: MachineState, owner: Owner, child: Child, record: EndedRecord) -> bool:

@@ -22,6 +22,7 @@ from tq.broker.machine.workflows.members import (
     next_child,
     next_slice,
     start,
+    was_cancelled_singly,
 )
 from tq.broker.machine.workflows.results import MemberResults
 from tq.broker.machine.workflows.resume import revive_member
@@ -55,9 +56,13 @@ def _revive(state: MachineState, owner: Composite) -> int:
     for _ in visits:
         child = next_child(state, owner)
         record = None if child.task_id in state.live_tasks else ended_member(state, child.task_id)
-        if record is not None and record.state != COMPLETED:
+        if record is None or record.state == COMPLETED:
+            continue
+        if not (owner.keeps_cancels and was_cancelled_singly(owner, record)):
             # If it is refused, the run fails again.
-            revive_member(state, child.task_id, record, restart=owner.is_restarting)
+            revive_member(
+                state, child.task_id, record, restart=owner.is_restarting, is_implied=owner.keeps_cancels
+            )
     if not continue_later(state, owner):
         if membership(state.live_tasks[owner.task_id])[1].is_started:
             state.begin_run(owner)
@@ -177,6 +182,7 @@ _PASSES: dict[int, Callable[[MachineState, Any], int]] = {
     rows.FINISHING: finishing.await_children,
     rows.DRAINING: cleanup.drain,
     rows.COMPENSATING: compensate,
+    rows.MARKING: cleanup.mark_members,
     rows.RESETTING: cleanup.reset,
     rows.DELETING: cleanup.delete,
 }

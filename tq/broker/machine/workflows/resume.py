@@ -8,6 +8,7 @@ from tq.broker.machine.old_data import INBOX_VERSION, RESUMED_CALLERS_VERSION, W
 from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timeline import note_discarded_step
+from tq.broker.machine.versions import CALLED_OFF_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.failure_counts import count_failure
 from tq.broker.machine.workflows.inboxes import reopen_wait
@@ -18,6 +19,7 @@ from tq.broker.machine.workflows.rows import (
     COLLECTING,
     COMPENSATING,
     IDLE,
+    MARKING,
     RESETTING,
     REVIVING,
     RUNNING,
@@ -32,7 +34,7 @@ from tq.errors import InvalidStatus, TqError
 from tq.messages import TaskRef
 from tq.messages.workflows import COMPENSATION, DONE, FAILED, SIGNAL, TIMED_OUT, WAITING
 from tq.model.ids import to_text
-from tq.model.task import COMPLETED, DEAD_LETTER
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER
 
 
 class _Ancestor(NamedTuple):
@@ -47,14 +49,21 @@ class _Ancestor(NamedTuple):
 
 
 def resume(
-    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int, *, restart: bool
+    state: MachineState,
+    task_id: bytes,
+    record: EndedRecord,
+    max_retries: int,
+    *,
+    restart: bool,
+    is_implied: bool = False,
 ) -> TaskRef | TqError:
     """Revive a task and the tasks above it that failed with it, which revive their other members.
 
     If the task can run again only through a task above it, that one is retried instead, and is in the reply.
+    is_implied: see `revive_member`.
     """
     above = list(_ancestors(state, record))
-    if refusal := _check_workflow(state, task_id, record, above):
+    if refusal := _check_workflow(state, task_id, record, above) or _check_called_off(state, task_id, record):
         return refusal
     failed_with = list(_failed_with(state, above))
     if state.version >= RESUMED_CALLERS_VERSION:
@@ -63,11 +72,11 @@ def resume(
         refusals = (check_revival(state, one_id, one) for one_id, one in failed_with)
         if refusal := _check_failure_path(state, record, restart) or next(filter(None, refusals), None):
             return refusal
-    reply = revive_member(state, task_id, record, max_retries, restart=restart)
+    reply = revive_member(state, task_id, record, max_retries, restart=restart, is_implied=is_implied)
     if isinstance(reply, TqError):
         return reply
     for ancestor_id, ancestor in failed_with:
-        revive_member(state, ancestor_id, ancestor)
+        revive_member(state, ancestor_id, ancestor, is_implied=True)
     parent = above[len(failed_with)].owner if len(above) > len(failed_with) else None
     if isinstance(parent, Composite) and parent.phase in (RUNNING, COLLECTING):
         state.begin_run(parent)
@@ -108,11 +117,47 @@ def _check_workflow(
             f"the workflow of task {to_text(task_id)} is incomplete or deleted; send it again"
         )
     if caller := next(filter(_has_moved_on, above), None):
-        return InvalidStatus(
-            f"task {to_text(task_id)} cannot be retried: its caller {to_text(caller.owner.task_id)} has"
-            " continued without it and may have compensated for it; submit the work again instead"
-        )
+        return _moved_on_error(task_id, caller.owner)
     return None
+
+
+def _check_called_off(state: MachineState, task_id: bytes, record: EndedRecord) -> InvalidStatus | None:
+    """Refuse a task below a cancelled one, unless it compensates that one. Name the outermost.
+
+    A child whose call timed out is cancelled too, but that is a failure of its caller.
+    """
+    table, member = state.workflows, record.member
+    cancelled_id = below_id = b""
+    for _ in range(ANCESTORS_MAX) if state.version >= CALLED_OFF_VERSION else ():
+        if member is None or not member.parent_seq:
+            break
+        parent = table.owner(member.parent_seq)
+        if is_being_deleted(parent) or (isinstance(parent, Durable) and parent.discards(member.position)):
+            return _moved_on_error(task_id, parent)
+        step = table.step(parent.seq, member.position) if isinstance(parent, Durable) else None
+        if step is not None and step.kind == COMPENSATION:
+            break
+        if below_id and not (step is not None and step.state == TIMED_OUT):
+            cancelled_id = below_id
+        found = state.live_tasks.get(parent.task_id) or state.find_ended(parent.task_id)
+        assert found is not None, "a parent is kept as long as its members"
+        below_id = parent.task_id if found.state == CANCELLED else b""
+        holder = found if isinstance(found, EndedRecord) else found.extras
+        member = None if holder is None else holder.member
+    if not (run_id := below_id or cancelled_id):
+        return None
+    run = to_text(run_id)
+    return InvalidStatus(
+        f"task {to_text(task_id)} cannot be retried: it is part of {run}, which was cancelled; to resume all"
+        f" of that work, run `tq-admin retry {run}`"
+    )
+
+
+def _moved_on_error(task_id: bytes, caller: Owner) -> InvalidStatus:
+    return InvalidStatus(
+        f"task {to_text(task_id)} cannot be retried: its caller {to_text(caller.task_id)} has"
+        " continued without it and may have compensated for it; submit the work again instead"
+    )
 
 
 def _has_moved_on(ancestor: _Ancestor) -> bool:
@@ -153,7 +198,7 @@ def _resume_through(
             f"task {to_text(task_id)} runs under the ordered key of its caller {to_text(caller.task_id)};"
             " restart that one instead"
         )
-    return resume(state, caller.task_id, record, -1, restart=restart)
+    return resume(state, caller.task_id, record, -1, restart=restart, is_implied=True)
 
 
 def _check_failure_path(state: MachineState, record: EndedRecord, restart: bool) -> InvalidStatus | None:
@@ -183,21 +228,39 @@ def _check_compensated(owner: Owner, restart: bool) -> InvalidStatus | None:
 
 
 def revive_member(
-    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int = -1, *, restart: bool = False
+    state: MachineState,
+    task_id: bytes,
+    record: EndedRecord,
+    max_retries: int = -1,
+    *,
+    restart: bool = False,
+    is_implied: bool = False,
 ) -> TaskRef | TqError:
-    """Revive one task. A member of a chain or group is held until its parent starts it."""
+    """Revive one task. A member of a chain or group is held until its parent starts it.
+
+    is_implied: a filter or the retry of another task has reached it, and nobody has named it.
+    """
     owner = state.workflows.owner(record.seq) if record.is_owner else None
     if refusal := (owner and _check_compensated(owner, restart)) or check_revival(state, task_id, record):
         return refusal
     is_reset = isinstance(owner, Durable) and (restart or owner.is_restarting)
     is_held = is_reset or (isinstance(owner, Durable) and owner.is_discarding)
-    reply = revive(state, task_id, record, max_retries, is_held=is_held, is_restart=restart or is_reset)
+    reply = revive(
+        state,
+        task_id,
+        record,
+        max_retries,
+        is_held=is_held,
+        is_restart=restart or is_reset,
+        keeps_start_time=is_implied,
+    )
     count_failure(state.workflows, record.member, -1)
     if state.version >= WIND_DOWN_VERSION:
         _resume_compensation(state, record)
     if owner is None:
         return reply
     owner.skips_compensations = False
+    owner.keeps_cancels = is_implied and record.state == DEAD_LETTER and state.version >= CALLED_OFF_VERSION
     if state.version >= WIND_DOWN_VERSION:
         continue_waiting_parent(state, owner)
     if isinstance(owner, Composite):
@@ -225,7 +288,7 @@ def _resume_compensation(state: MachineState, record: EndedRecord) -> None:
         return
     if table.step(parent.seq, member.position).kind == COMPENSATION:
         parent.compensating += 1
-        if parent.phase == IDLE:
+        if parent.phase in (IDLE, MARKING):
             state.begin_phase(parent, COMPENSATING)
 
 
@@ -233,9 +296,15 @@ def reopen_failed_calls(state: MachineState, owner: Durable) -> None:
     """Otherwise a step that a deploy has added before the call would make its failure final."""
     for number in owner.failed_calls:
         step = state.workflows.step(owner.seq, number)
+        if owner.keeps_cancels and step.state == FAILED and _is_cancelled(state, step.child_id):
+            step = step._replace(retries=owner.retries)  # so that asking for it again does not revive it
         if step.state != DONE:
             state.workflows.write_step(owner, number, step._replace(state=WAITING, ended_ms=0, position=0))
     owner.failed_calls = ()
+
+
+def _is_cancelled(state: MachineState, task_id: bytes) -> bool:
+    return (record := state.find_ended(task_id)) is not None and record.state == CANCELLED
 
 
 def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:

@@ -120,6 +120,7 @@ async function saveStep(
     durationMs,
     position,
   });
+  run.replay.countBytes(value?.length ?? 0);
   return { ...saved, value: await link.restore(saved) };
 }
 

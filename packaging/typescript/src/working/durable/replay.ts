@@ -1,6 +1,6 @@
 /** What earlier runs of a task saved, and how far this run has followed it. */
 
-import { NO_PROGRESS, StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
+import { NO_PROGRESS, StepKind, STEPS_BYTES_MAX, STEPS_MAX, StepState } from "../../generated/constants.js";
 import type { PublishedEntry, Step, StepRef } from "../../generated/messages.js";
 import { pack } from "../../values/pack.js";
 import type { Attempt } from "../attempt.js";
@@ -57,6 +57,7 @@ export class Replay {
   #highestPosition = 0;
   #highestDepth = 0;
   #added = 0;
+  #valueBytes = 0;
   #hadUnreadSignals = false;
   /** Whether this run has come to one of `failedSteps`. */
   #isRetrying = false;
@@ -71,6 +72,7 @@ export class Replay {
       [offset, total] = [offset + page.steps.length, page.steps.length && page.total];
       for (const step of page.steps) if (step.isAwaited) steps.push(step);
       this.#hadUnreadSignals ||= page.steps.some((step) => !step.isAwaited);
+      for (const { kind, valueBytes } of page.steps) if (kind !== StepKind.CALL) this.#valueBytes += Math.max(valueBytes, 0);
       this.hasCodeChanged = page.hasCodeChanged;
       this.hasBegun = page.hasBegun;
       this.published ??= page.published;
@@ -79,6 +81,16 @@ export class Replay {
     }
     const allFailed = new Set(steps.filter(isFailure).map(checksumOf));
     for (const step of steps) this.#add(step, allFailed);
+  }
+
+  /** Call when the result of a step has been saved. */
+  countBytes(size: number): void {
+    const wasBelowHalf = this.#valueBytes < STEPS_BYTES_MAX / 2;
+    this.#valueBytes += size;
+    if (wasBelowHalf && this.#valueBytes >= STEPS_BYTES_MAX / 2) {
+      const text = `the task's steps take half of the ${STEPS_BYTES_MAX} bytes at which it is parked`;
+      this.attempt.warn("many_steps", `${text}; call ctx.continueAsNew in a long loop, or offload large values`);
+    }
   }
 
   /** About how many steps the task has. */

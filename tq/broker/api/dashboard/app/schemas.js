@@ -121,7 +121,7 @@
 
 /**
  * The groups cover the newest `scanned` root causes, which is all of them if `complete`. `propagated` counts
- * the chains, groups and callers that only passed on a failure.
+ * those that only passed on a failure, or were handled.
  * @typedef {object} DeadLetterGroups
  * @property {Array<DeadLetterGroupShown>} groups
  * @property {number} total
@@ -384,6 +384,7 @@
  * @property {number} purged
  * @property {boolean} more
  * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
+ * @property {number} [kept] Matches that another task still needs. Default: `0`.
  */
 
 /**
@@ -707,8 +708,8 @@
  * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
  * status
  * @property {string} state_reason
- * @property {'sleeping'|'waiting'|'parked'|'running'|'stopping'} [activity] What it is doing, in a word for
- * people. Absent if `status` says that.
+ * @property {'sleeping'|'waiting'|'parked'|'running'|'stopping'|'compensating'|'handled'} [activity] What it
+ * is doing, in a word for people. Absent if `status` says that.
  * @property {number} priority
  * @property {string|null} created_at
  * @property {string|null} updated_at
@@ -876,8 +877,8 @@
  * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
  * status
  * @property {string} state_reason
- * @property {'sleeping'|'waiting'|'parked'|'running'|'stopping'} [activity] What it is doing, in a word for
- * people. Absent if `status` says that.
+ * @property {'sleeping'|'waiting'|'parked'|'running'|'stopping'|'compensating'|'handled'} [activity] What it
+ * is doing, in a word for people. Absent if `status` says that.
  * @property {number} members
  * @property {number} done
  * @property {number} total

@@ -25,7 +25,7 @@
 /**
  * @typedef {{status?: string, task_type?: string, queue?: string, key?: string, argument?: string, metadata?: string,
  *   published?: string, release?: string, since?: string, until?: string, fingerprint?: string,
- *   awaited_signal?: string, top_level?: boolean, parked?: boolean}} TaskFilter
+ *   awaited_signal?: string, top_level?: boolean, parked?: boolean, uncompensated?: boolean}} TaskFilter
  */
 /** @typedef {'cancel'|'retry'|'delete'} BulkAction */
 /** @typedef {'off'|'connecting'|'live'|'polling'|'stale'} LiveState */

@@ -23,6 +23,8 @@ const ACTIVITY_KINDS = {
   parked: 'failed',
   running: 'in_progress',
   stopping: 'in_progress',
+  compensating: 'in_progress',
+  handled: 'cancelled',
 };
 
 /** @param {string} status a task's, a worker's or a node's */

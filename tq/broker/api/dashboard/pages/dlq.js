@@ -142,7 +142,7 @@ function propagatedNote({ route: { query } }, total) {
   return h(
     'p',
     { class: 'faint', key: 'propagated', 'data-test': 'propagated' },
-    `Root causes only: ${count(total)} more passed on a failure from a member or child. `,
+    `Root causes only: ${count(total)} more passed on a failure from a member or child, or were handled. `,
     h('a', { href: address('/tasks', filter), 'data-link': true }, 'List all'),
   );
 }

@@ -27,7 +27,7 @@ const ORDERS = /** @type {[string, string][]} */ ([
 ]);
 const NAMES = /** @type {const} */ (['status', 'task_type', 'queue']);
 export const SEARCH_FILTERS = [...NAMES, 'text', 'argument', 'metadata', 'key', 'since', 'until'];
-const FLAGS = ['top_level', 'parked'];
+const FLAGS = ['top_level', 'parked', 'uncompensated'];
 /** The task list shows these on request. */
 const MORE_FILTERS = ['metadata', 'published', 'release', 'awaited_signal', 'since', 'until', ...FLAGS];
 const LIST_FILTERS = [...NAMES, 'key', 'argument', ...MORE_FILTERS];
@@ -35,6 +35,10 @@ const FILTERS = [...LIST_FILTERS, 'text'];
 const PARKED = /** @type {[string, string][]} */ ([
   ['', 'any'],
   ['true', 'parked only'],
+]);
+const UNCOMPENSATED = /** @type {[string, string][]} */ ([
+  ['', 'any'],
+  ['true', 'may not be compensated'],
 ]);
 const LEVELS = /** @type {[string, string][]} */ ([
   ['', 'all tasks'],
@@ -85,6 +89,7 @@ export function filterBar(view) {
         timeField(view, 'until', 'Created before'),
         choice(view, 'top_level', 'Show', LEVELS),
         choice(view, 'parked', 'Parked', PARKED),
+        choice(view, 'uncompensated', 'Finished work', UNCOMPENSATED),
         choice(view, 'sort', 'Order', orders(taskOrder(query))),
       ),
     ),

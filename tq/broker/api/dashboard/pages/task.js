@@ -310,8 +310,10 @@ function reason({ found, tree, steps }, progress) {
     h('strong', null, title),
     h('p', { 'data-test': 'why' }, withLinks(found.state_reason)),
     isStopping
-      ? h('p', { 'data-test': 'stopping' }, 'Its code has been told to stop, and still runs.')
+      ? h('p', { 'data-test': 'stopping' }, 'Its code has been told to stop, and still runs, or a task below it does.')
       : null,
+    found.activity === 'compensating' ? h('p', null, 'Its compensations have not ended yet.') : null,
+    found.activity === 'handled' ? h('p', null, 'Its workflow has gone on, so it needs no review.') : null,
     found.cause_id
       ? h('p', { class: 'faint', 'data-test': 'cause' }, 'Root cause: ', taskLink(found.cause_id))
       : null,

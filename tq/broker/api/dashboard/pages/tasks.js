@@ -38,6 +38,7 @@ const PARAMETERS = {
   until: validTime,
   parked: oneOf(['true']),
   top_level: oneOf(['true']),
+  uncompensated: oneOf(['true']),
   awaited_signal: validName,
   by: oneOf(GROUPINGS),
   by_name: validName,

@@ -30,7 +30,7 @@ _Moment: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[1-9][0-9]{0,12
 
 
 class Filters(BaseModel):
-    """A task must match every filter. A subclass adds `parked` and `top_level`."""
+    """A task must match every filter. A subclass adds the flags."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -71,3 +71,6 @@ class TaskFilter(Filters):
 
     parked: Annotated[bool, Field(description="Only parked tasks.")] = False
     top_level: Annotated[bool, Field(description="Leave out members and children.")] = False
+    uncompensated: Annotated[bool, Field(description="Only tasks with work that may not be compensated.")] = (
+        False
+    )

@@ -116,6 +116,9 @@ class PublishedQuery(ReadQuery):
 class FilterQuery(Filters, NoQuery):
     parked: Annotated[Flag, Field(description="Only parked tasks.")] = False
     top_level: Annotated[Flag, Field(description="Leave out members and children.")] = False
+    uncompensated: Annotated[Flag, Field(description="Only tasks with work that may not be compensated.")] = (
+        False
+    )
 
 
 class TaskListQuery(FilterQuery, ReadQuery):
