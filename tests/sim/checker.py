@@ -18,6 +18,7 @@
 - I42, I43: see `publishing`.
 - I44-I46: see `old_disks`.
 - I47: see `idle`.
+- I48-I51: see `called_off`.
 """
 
 from tests.sim.cluster import Cluster

@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from random import Random
 
+from tests.sim.called_off import CallingOffClients
 from tests.sim.clients import Clients
 from tests.sim.history import History
 from tests.sim.invariants import Invariants
 from tests.sim.kv import KvClients
 from tests.sim.namespaces import NamespaceClients
 from tests.sim.node import SimNode
-from tests.sim.publishing import PublishingClients
 from tests.sim.readers import Readers
 from tests.sim.schedule import Options
 from tests.sim.workers import Worker
@@ -31,7 +31,7 @@ class Workload:
             KvClients(world, nodes, self.history, invariants, options.kv_rate) if options.kv_rate else None
         )
         self.workflows = (
-            PublishingClients(world, nodes, self.history, invariants, options.workflow_rate)
+            CallingOffClients(world, nodes, self.history, invariants, options.workflow_rate)
             if options.workflow_rate
             else None
         )

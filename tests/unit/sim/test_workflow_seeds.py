@@ -2,15 +2,18 @@
 
 from collections import Counter
 
+import pytest
+
+from tests.sim import called_off
 from tests.sim.hardened import HARDENED
 from tests.sim.run import run
 from tests.sim.schedule import Options, Schedule, from_seed
 from tests.sim.seed_checks import KINDS, check
 from tq.broker.engine import dispatcher
 from tq.broker.engine.workflows.reader import WorkflowReader
-from tq.broker.machine import exhaustion
+from tq.broker.machine import exhaustion, references
 from tq.broker.machine.handlers import settle
-from tq.broker.machine.workflows import published
+from tq.broker.machine.workflows import cleanup, handled_failures, published, resume
 from tq.broker.machine.workflows.rows import PublishedIndex
 from tq.messages import StepPage
 
@@ -72,3 +75,35 @@ def test_checker_notices_a_late_publish_that_is_applied(monkeypatch):
 
     expected = {"I42 a published value went back", "I43 a published value was lost"}
     assert expected <= set(run(DEPLOYS, HARDENED, until=expected).kinds)
+
+
+@pytest.fixture
+def many_runs(monkeypatch):
+    """A test takes schedules until it has seen all that it looks for, and fails if they run out."""
+    monkeypatch.setattr(called_off, "RUN_SHARE", 0.8)
+    return (Schedule(seed, Options(seconds=16.0, workflow_rate=1.0), ()) for seed in range(1, 21))
+
+
+def test_cancels_retries_and_purges_violate_no_invariant(many_runs):
+    unseen = {"runs called off", "named children", "handled failures"}
+    while unseen:
+        report = run(next(many_runs), HARDENED)
+        check(report)
+        unseen -= set(+report.counts)
+
+
+def test_checker_notices_the_old_rules_for_called_off_work(monkeypatch, many_runs):
+    monkeypatch.setattr(resume, "CALLED_OFF_VERSION", 99)
+    monkeypatch.setattr(cleanup, "ATTEMPTED_CHILDREN_VERSION", 99)
+    monkeypatch.setattr(handled_failures, "HANDLED_FAILURES_VERSION", 99)
+    monkeypatch.setattr(references, "KEPT_TASKS_VERSION", 99)
+
+    expected = {
+        "I48 a cancelled run was revived",
+        "I48 live below a cancelled task",
+        "I49 a child was not named",
+        "I50 a handled failure awaits review",
+        "I51 a sent task was deleted",
+    }
+    while expected:
+        expected -= set(run(next(many_runs), HARDENED, until=expected).kinds)
