@@ -206,7 +206,8 @@ def test_a_cancelled_task_is_stopping_until_its_handler_ends(version, activity):
     lease = task_id(1), it.token(1)
 
     def shown():
-        return ended_activity(it.machine.state.sessions, task_id(1), it.record(1))
+        state = it.machine.state
+        return ended_activity(state.workflows.stored, state.sessions, task_id(1), it.record(1))
 
     it.apply(CancelTask(task_id(1), True))
     assert shown() == "stopping"

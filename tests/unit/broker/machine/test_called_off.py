@@ -10,11 +10,12 @@ from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.old_data import is_same_code
 from tq.broker.machine.workflows import members, passes, steps
 from tq.broker.machine.workflows.handled_failures import may_be_handled
+from tq.broker.machine.workflows.left_work import names_left_work
 from tq.errors import BadRequest, InvalidStatus, LeaseLost
 from tq.messages import TaskRef
 from tq.messages.workflows import CALL, FAILED, SLEEP
 from tq.model.ids import to_text
-from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, SCHEDULED, Cause
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, SCHEDULED, Cause, FlowSpec
 from tq.workflows.tree import plan_compensation
 
 REFUND = 99
@@ -226,6 +227,7 @@ def test_a_half_done_group_is_named_with_its_count_up_to_the_root(broker):
 
     named = broker.stop(7)
 
+    assert names_left_work(named)
     work = "the call 'charge' (1 of 3 tasks completed, and 1 more had started)"
     assert broker.record(6).reason.endswith(f"; finished work of {work} may not be compensated")
     assert named == (
@@ -255,7 +257,7 @@ def test_a_child_that_has_compensated_itself_is_not_named(broker):
     broker.stop(1)
     broker.finish(REFUND)
 
-    assert "compensated" not in broker.record(1).reason
+    assert not names_left_work(broker.record(1).reason)
 
 
 def test_a_retried_run_names_only_what_is_left_the_second_time(broker):
@@ -423,6 +425,18 @@ def test_a_full_history_parks_the_task_until_it_is_retried_and_continues(broker,
     broker.retry(1)
     broker.continue_as_new(1)
     assert broker.save(1, "next").name == "next"
+
+
+def test_a_task_with_a_full_history_keeps_its_ordered_key(broker, monkeypatch):
+    monkeypatch.setattr(steps, "STEPS_MAX", 1)
+    flow = FlowSpec(concurrency=1, concurrency_key="acme", is_ordered=True)
+    broker.submit(spec(2, flow=flow), spec(3, flow=flow))
+    broker.save(2, "first")
+
+    broker.save(2, "second")
+    broker.free_revoked_slots()
+
+    assert broker.running() == [1]
 
 
 def test_a_full_compensation_or_cancelled_task_gets_the_error(broker, monkeypatch):

@@ -14,8 +14,8 @@ from tq.model.task import BLOCKED, IN_PROGRESS, SCHEDULED, Cause
 class Broker(Workflows):
     """Task 1 is running."""
 
-    def __init__(self):
-        super().__init__()
+    def __init__(self, **options):
+        super().__init__(**options)
         self.submit(spec(1, max_retries=5))
 
     def ask(self, *signals, name="next", kind=SIGNAL, timeout_ms=-1):
@@ -89,7 +89,8 @@ def test_a_wait_takes_a_timeout_only_if_it_has_no_deadline(broker):
     assert (broker.state(1), broker.task(1).due_ms) == (SCHEDULED, due_ms)
 
 
-def test_what_does_not_fit_is_refused_and_changes_nothing(broker, monkeypatch):
+def test_what_does_not_fit_is_refused_and_changes_nothing(monkeypatch):
+    broker = Broker(version=8)  # later versions park the task
     broker.ask("a")
     broker.compensate(1, "book", call(3))
     monkeypatch.setattr(steps, "STEPS_BYTES_MAX", broker.owner(1).value_bytes)
