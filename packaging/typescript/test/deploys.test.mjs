@@ -375,7 +375,8 @@ test("without a release, the code is identified by the source files of the progr
   const edited = digestWith("lib/prices.js");
   assert.notEqual(edited, first);
   mkdirSync(`${directory}/node_modules/@shop/cards`, { recursive: true });
-  const upgradedTo = (version) => digestWith("node_modules/@shop/cards/package.json", JSON.stringify({ version }));
+  const upgradedTo = (version) =>
+    digestWith("node_modules/@shop/cards/package.json", JSON.stringify({ version }));
   assert.equal(new Set([edited, upgradedTo("1.0.0"), upgradedTo("2.0.0")]).size, 3);
 });
 

@@ -3,11 +3,6 @@
 A rule's constant is the first version in which it holds. The line below it is the old rule.
 """
 
-import re
-
-_DIGEST = r"[0-9a-f]{12}\+[0-9a-f]{12}"
-"""The `Register.code` of a worker without a release."""
-
 # ---------------------------------------------------------------- version 2 (tq 0.2.0)
 
 META_ROW_VERSION = 2
@@ -170,13 +165,3 @@ MERGED_OVERRIDE_VERSION = 8
 """`SetOverride` replaced the whole override, also the values that it did not name."""
 KEPT_TOKENS_VERSION = 8
 """A key whose burst fell had to repay all the starts that its old burst had allowed."""
-
-
-def is_same_code(one: str, other: str) -> bool:
-    """Whether a replay must take two values of `Register.code` for the same code.
-
-    The digest of 0.10.0 is the part before the plus sign, and says nothing about libraries. The replay of a
-    task that it began is therefore checked as before. `Durable.spans_deploy` still parks that task's failure.
-    """
-    shorter, longer = sorted((one, other), key=len)
-    return one == other or (re.fullmatch(_DIGEST, longer) is not None and longer.startswith(f"{shorter}+"))

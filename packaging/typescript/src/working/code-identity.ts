@@ -39,7 +39,9 @@ function installedVersions(directory: string): string[] {
   const versions = [...entriesOf(modules), ...entriesOf(join(modules, ".pnpm", "node_modules"))]
     .flatMap((path) => (basename(path).startsWith("@") ? entriesOf(path) : [path]))
     .flatMap(versionOf);
-  return dirname(directory) === directory ? versions : [...versions, ...installedVersions(dirname(directory))];
+  return dirname(directory) === directory
+    ? versions
+    : [...versions, ...installedVersions(dirname(directory))];
 }
 
 function versionOf(library: string): string[] {

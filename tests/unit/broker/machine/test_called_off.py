@@ -5,9 +5,9 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
+from tq.broker.engine.old_data import is_same_code
 from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, WaitForStep
 from tq.broker.machine.exhaustion import exhaustion_of
-from tq.broker.machine.old_data import is_same_code
 from tq.broker.machine.workflows import members, passes, steps
 from tq.broker.machine.workflows.handled_failures import may_be_handled
 from tq.broker.machine.workflows.left_work import names_left_work

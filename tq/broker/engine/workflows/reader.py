@@ -5,13 +5,13 @@ from itertools import islice
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
+from tq.broker.engine.old_data import is_same_code
 from tq.broker.engine.workflows.answers import read_answer
 from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.engine.workflows.listing import listed_steps
 from tq.broker.engine.workflows.results import ResultReader
 from tq.broker.engine.workflows.trees import TreeReader
 from tq.broker.machine.machine import Machine
-from tq.broker.machine.old_data import is_same_code
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.inboxes import names_bytes

@@ -72,7 +72,8 @@ export class Replay {
       [offset, total] = [offset + page.steps.length, page.steps.length && page.total];
       for (const step of page.steps) if (step.isAwaited) steps.push(step);
       this.#hadUnreadSignals ||= page.steps.some((step) => !step.isAwaited);
-      for (const { kind, valueBytes } of page.steps) if (kind !== StepKind.CALL) this.#valueBytes += Math.max(valueBytes, 0);
+      for (const { kind, valueBytes } of page.steps)
+        if (kind !== StepKind.CALL) this.#valueBytes += Math.max(valueBytes, 0);
       this.hasCodeChanged = page.hasCodeChanged;
       this.hasBegun = page.hasBegun;
       this.published ??= page.published;
@@ -89,7 +90,10 @@ export class Replay {
     this.#valueBytes += size;
     if (wasBelowHalf && this.#valueBytes >= STEPS_BYTES_MAX / 2) {
       const text = `the task's steps take half of the ${STEPS_BYTES_MAX} bytes at which it is parked`;
-      this.attempt.warn("many_steps", `${text}; call ctx.continueAsNew in a long loop, or offload large values`);
+      this.attempt.warn(
+        "many_steps",
+        `${text}; call ctx.continueAsNew in a long loop, or offload large values`,
+      );
     }
   }
 
