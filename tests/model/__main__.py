@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
 from tests.model.bugs import EXCLUSIONS, FORMS
 from tests.model.combinations import combine
@@ -77,7 +78,7 @@ def main():
     started, executions, violations = time.monotonic(), 0, 0
     excused, planted = Counter(), Counter()
     gc.freeze()
-    with ProcessPoolExecutor(options.processes, initializer=gc.disable) as pool:
+    with ProcessPoolExecutor(options.processes, get_context("fork"), gc.disable) as pool:
         chunks = (seeds[at : at + CHUNK_PROGRAMS] for at in range(0, len(seeds), CHUNK_PROGRAMS))
         for count, uses, bugs, findings in pool.map(partial(check, options), chunks):
             executions, violations = executions + count, violations + len(findings)

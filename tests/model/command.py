@@ -3,6 +3,7 @@
 import argparse
 import time
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 
 CHUNK = 50
 
@@ -15,7 +16,7 @@ def main(check, package, description):
     options = parser.parse_args()
     seeds = range(options.first, options.first + options.programs)
     started, violations = time.monotonic(), 0
-    with ProcessPoolExecutor(options.processes) as pool:
+    with ProcessPoolExecutor(options.processes, get_context("fork")) as pool:
         for finding in filter(None, pool.map(check, seeds, chunksize=CHUNK)):
             violations += 1
             print(finding, flush=True)

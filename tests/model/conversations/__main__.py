@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
 from tests.model.conversations.search import check
 
@@ -21,7 +22,7 @@ def main():
     options = parser.parse_args()
     seeds, started = range(options.first, options.first + options.programs), time.monotonic()
     seen, violations = Counter(), 0
-    with ProcessPoolExecutor(options.processes) as pool:
+    with ProcessPoolExecutor(options.processes, get_context("fork")) as pool:
         for counts, findings in pool.map(
             partial(check, is_warm=options.warm),
             (seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK)),
