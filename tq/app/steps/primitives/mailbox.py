@@ -6,8 +6,8 @@ broker stores the answer's value apart from the step, so a replay neither loads 
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import nullcontext
 from functools import partial
+from operator import is_
 from typing import Any, NamedTuple, Protocol
 
 from tq.app.control import mark_final
@@ -74,8 +74,21 @@ class Mailbox:
         self, op: Operation, signals: object, timeout: Deadline, closes: bool
     ) -> Message | None:
         self._check_not_in_step("ctx.receive")
-        accepted = Accepted(_hints_of(op.key, signals), is_select=True, is_receive=True, closes=bool(closes))
-        if (received := await self._steps.waits.next_signal(op, accepted, timeout)) is None:
+        waits = self._steps.waits
+        last = waits.last_received
+        if (
+            last is not None
+            and type(signals) is dict
+            and last.closes is closes
+            and _are_same(last.hints, signals)
+        ):
+            accepted = last
+        else:
+            accepted = Accepted(
+                _hints_of(op.key, signals), is_select=True, is_receive=True, closes=bool(closes)
+            )
+            waits.last_received = accepted
+        if (received := await waits.next_signal(op, accepted, timeout)) is None:
             return None
         signal_id = received.step.signal_id or bytes(ids.ID_BYTES)  # a history file may lack it
         return Message(ids.to_text(signal_id), received.name, received.value, _Answerer(self, received))
@@ -108,7 +121,10 @@ class Mailbox:
             function = reply if is_rejection else reject  # the saved answer stands
         # If a `select` of earlier code has gone on from the message, its answer is late, and no mismatch.
         was_selected = not self._replay.fingerprint(new_key(received.step[:3])).flags & RECEIVES
-        with optional_steps() if was_selected and steps.checker.has_unreplayed_steps else nullcontext():
+        if was_selected and steps.checker.has_unreplayed_steps:
+            with optional_steps():
+                await steps.step(op, function, (), {})
+        else:
             await steps.step(op, function, (), {})
         if op.saved_error:
             self._replay.warn(
@@ -146,6 +162,11 @@ class _Answerer(NamedTuple):
 
     async def aanswer(self, value: object, *, is_rejection: bool) -> None:
         await self.mailbox.aanswer(self.received, value, is_rejection)
+
+
+def _are_same(hints: Mapping[str, object], others: Mapping[str, object]) -> bool:
+    """Equal types can differ: `int | str` equals `str | int`, but converts values in another order."""
+    return [*hints] == [*others] and all(map(is_, hints.values(), others.values()))
 
 
 def _hints_of(key: Key, signals: object) -> dict[str, object]:

@@ -95,6 +95,8 @@ class Waits:
         self.checker = checker
         self.compensations = compensations
         self.publisher = publisher
+        self.last_received: Accepted | None = None
+        """What the last `ctx.receive` accepted. A loop's next turn need not check the same again."""
         self._fingerprinter = fingerprinter
         self._context = context
         self._app = app
@@ -211,7 +213,9 @@ class Waits:
     async def next_signal(self, op: Operation, accepted: Accepted, deadline: Deadline) -> Received | None:
         """Return the next that can be decoded, or None at the deadline. Each other uses up an occurrence."""
         replay, names = self._replay, accepted.hints
-        unpackers = {name: unpacker_for(hint) for name, hint in names.items()}
+        if not accepted.is_receive:  # or they are checked already
+            for hint in names.values():
+                unpacker_for(hint)
         present = replay.names.present_names(names)
         all_names = tuple({**names, **present})[:SELECT_SIGNALS_MAX]
         flags = RECEIVES if accepted.is_receive else 0
@@ -228,7 +232,7 @@ class Waits:
                     step = await op.download(step)
                 name = self._present_name(key, step, present)
                 try:
-                    value = self._decode(key, step, unpackers.get(name, unpack_result), accepted)
+                    value = self._decode(key, step, unpacker_for(names.get(name, Any)), accepted)
                 except MissingKey as error:  # the signal is valid, so it must not be skipped
                     raise unreadable(key, error) from None
                 except BadRequest as error:
@@ -299,7 +303,8 @@ class Waits:
             if key.kind == SIGNAL:
                 return saved
         if saved is not None and saved.state != WAITING and not saved.is_cancelled:
-            await self.let_branches_begin(op)
+            if self._replay.expects_branch():
+                await self.let_branches_begin(op)
             await self.receive(op, saved, is_new=False)
             return saved
         is_updated = saved is not None and key.kind == SIGNAL

@@ -75,44 +75,60 @@ class WorkflowReader(Component):
         self, task: LiveTask | EndedRecord, offset: int, code: str = "", *, replays_failures: bool
     ) -> StepPage:
         """code: that of the worker that will replay the steps."""
-        page, owner = self._page(task, offset, STEP_BYTES_MAX, for_replay=True), self._owner(task)
-        if not isinstance(owner, Durable):
-            return page
-        steps = tuple([_for_replay(step, replays_failures) for step in page.steps])
-        has_code_changed = not (code and is_same_code(code, owner.code))
-        return StepPage(
-            steps, page.total, owner.highest_depth, owner.failed_steps, has_code_changed, bool(owner.code)
-        )
-
-    def _page(
-        self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int, *, for_replay: bool = False
-    ) -> StepPage:
         owner = self._owner(task)
         if not isinstance(owner, Durable):
             return StepPage((), 0)
         steps: list[Step] = []
         budget = PAGE_BYTES_MAX
         for number, record in islice(listed_steps(self._rows, owner, offset), PAGE_STEPS_MAX):
-            step = self._step(owner.seq, number, record, value_bytes_max, for_replay)
-            if record.is_asked and not for_replay:  # a replay needs no answers
+            if record.value_bytes > STEP_BYTES_MAX:
+                step = step_view(record, for_replay=True)
+            else:
+                step = self._with_value(owner.seq, number, record, True)
+            budget -= (
+                len(step.value or b"") + len(step.emitted) + len(step.emitted_before) + len(step.signature)
+            )
+            if step.value_bytes > STEP_BYTES_MAX:
+                step = step._replace(value=None)
+            is_plain = step.state == DONE and step.is_awaited and not step.is_cancelled
+            steps.append(step if is_plain else _for_replay(step, replays_failures))
+            if budget <= 0:
+                break
+        has_code_changed = not (code and is_same_code(code, owner.code))
+        return StepPage(
+            tuple(steps),
+            owner.listed_steps,
+            owner.highest_depth,
+            owner.failed_steps,
+            has_code_changed,
+            bool(owner.code),
+        )
+
+    def _page(self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int) -> StepPage:
+        owner = self._owner(task)
+        if not isinstance(owner, Durable):
+            return StepPage((), 0)
+        steps: list[Step] = []
+        budget = PAGE_BYTES_MAX
+        for number, record in islice(listed_steps(self._rows, owner, offset), PAGE_STEPS_MAX):
+            step = self._step(owner.seq, number, record, value_bytes_max)
+            if record.is_asked:
                 answer = read_answer(self._rows, owner.task_id, task, record.signal_id)
                 budget -= answer_bytes(answer)
                 is_shown = len(answer.value) <= value_bytes_max
                 step = step._replace(answer=answer if is_shown else answer._replace(value=b""))
-            budget -= len(step.value or b"") + len(step.emitted) + len(step.emitted_before)
-            budget -= names_bytes(step.signals) + len(step.signature)
+            budget -= len(step.value or b"") + names_bytes(step.signals)
             steps.append(step if step.value_bytes <= value_bytes_max else step._replace(value=None))
             if budget <= 0:
                 break
         return StepPage(tuple(steps), owner.listed_steps)
 
-    def _step(self, seq: int, number: int, step: StepRecord, value_bytes_max: int, for_replay: bool) -> Step:
-        if step.value_bytes > value_bytes_max:
-            view = step_view(step, for_replay=for_replay)
-        else:
-            view = self._with_value(seq, number, step, for_replay)
-        if for_replay:
-            return view
+    def _step(self, seq: int, number: int, step: StepRecord, value_bytes_max: int) -> Step:
+        view = (
+            step_view(step)
+            if step.value_bytes > value_bytes_max
+            else self._with_value(seq, number, step, False)
+        )
         if step.signals and step.state == WAITING:
             view = view._replace(signals=step.signals)
         return view._replace(function=step.function) if step.function else view
