@@ -378,3 +378,14 @@ async def test_losing_the_worker_is_a_crash_unless_the_run_only_waits(
 
     view = await engine.call(m.GetTask(task.task_id))
     assert (view.state == BLOCKED, sum(view.counters)) == (is_waiting, not is_waiting)
+
+
+async def test_a_sleep_whose_outcome_is_lost_still_wakes_its_task(engine, worker, task):
+    await engine.call(m.AwaitStep(ref(task, "go"), SIGNAL))
+    await engine.call(m.AwaitStep(ref(task, "nap"), SLEEP, 5))
+    engine.clock.advance(5)
+    await engine.call(m.AwaitStep(ref(task, "nap"), SLEEP))
+
+    await settle(engine, worker, task, cause=Cause.SNOOZED, delay_ms=0)
+
+    assert (await worker.delivered(1))[0].task_id == task.task_id
