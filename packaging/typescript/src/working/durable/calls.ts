@@ -60,7 +60,7 @@ export async function performStep(
   const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs, facts));
   run.replay.unsaved.delete(op.name);
   run.replay.failedSteps = [];
-  if (!run.attempt.stopped) run.attempt.clock.restart();
+  if (!run.attempt.isStopped) run.attempt.clock.restart();
   run.mustYield = saved.mustYield;
   run.onOutcome();
   return stepValue(op, saved.value);
