@@ -406,7 +406,7 @@ def purge(
     pairs: list[tuple[str, Cell]] = [("status", status), ("purged", number(changed.done))]
     if kept:
         advice = "belong to a workflow, and are deleted with it; cancel it if necessary, and purge its status"
-        pairs.append(("kept", f"{number(kept)}: they are newer, another task needs them, or they {advice}"))
+        pairs.append(("kept", f"{number(kept)}: another task needs them, or they are newer or {advice}"))
     elif changed.skipped and is_finished:
         pairs.append(("kept", f"{number(changed.skipped)}: another task needs them, or they have changed"))
     if delayed:

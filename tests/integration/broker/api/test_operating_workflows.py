@@ -116,7 +116,7 @@ def test_one_retry_resumes_whole_runs_and_counts_each_root_cause(http, admin, se
     )
     assert (done.out.split(), done.errors) == (
         ["retried", "4", "skipped", "0"],
-        "tq-admin: found 4 dead letters\n",
+        "tq-admin: found 4 dead letters. This reaches 2 workflows: up to 12 of their 14 tasks run.\n",
     )
     assert [finished(http, run)["result_decoded"]["value"] for run in runs] == [4, 2]
     assert http.get("/stats").json()["propagated_count"] == 0
@@ -223,6 +223,7 @@ def test_every_api_lists_top_level_tasks_and_those_that_await_a_signal(http, stu
         ("top_level", True, [delayed, waiting, failed]),
         ("awaited_signal", "approved", [waiting]),
         ("awaited_signal", "label", []),
+        ("uncompensated", True, []),
     ):
         page = conforming(TASK_PAGE, http.get("/tasks", params={name: value}).json())
         assert ([each["task_id"] for each in page["tasks"]], page["total"]) == (expected, len(expected))
@@ -230,7 +231,7 @@ def test_every_api_lists_top_level_tasks_and_those_that_await_a_signal(http, stu
             each.task_id for each in stub.ListTasks(pb.ListTasksRequest(**{name: value})).tasks
         ] == expected
         assert [each.task_id for each in client.list_tasks(**{name: value}).tasks] == expected
-        flags = ["--top-level"] if value is True else ["--awaited-signal", value]
+        flags = [f"--{name.replace('_', '-')}"] if value is True else ["--awaited-signal", value]
         assert [each["task_id"] for each in admin.document("list", *flags)["tasks"]] == expected
 
     client.signal(waiting, "approved", b"\xc3")

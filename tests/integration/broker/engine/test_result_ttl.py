@@ -81,11 +81,14 @@ async def test_a_result_is_kept_until_its_dependent_has_ended(monkeypatch, resul
         await until_kept(engine, set())
 
 
-async def test_a_purge_deletes_a_result_that_is_still_needed(engine):
-    needed = await complete(engine, spec(unique_key="a", unique_ttl_ms=DAY_MS))
+async def test_a_purge_frees_a_unique_key_but_keeps_a_result_that_is_still_needed(engine):
+    await complete(engine, spec(unique_key="a", unique_ttl_ms=DAY_MS))
+    needed = await complete(engine, spec())
     await engine.submit(spec("later", dependencies=tuple(needed)))
 
-    assert (await engine.call(Purge(COMPLETED))).purged == 1
+    reply = await engine.call(Purge(COMPLETED))
+
+    assert (reply.purged, reply.kept) == (1, 1)
 
 
 async def test_task_is_kept_as_long_as_its_unique_key(engine):

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq.broker.engine.old_data import is_same_code
-from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, WaitForStep
+from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, UpdatePrefetch, WaitForStep
 from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.workflows import members, passes, steps
 from tq.broker.machine.workflows.handled_failures import may_be_handled
@@ -218,6 +218,19 @@ def test_a_child_that_awaits_its_retry_is_named_and_one_that_never_ran_is_not(br
     assert not broker.machine.state.live_tasks
 
 
+def test_a_prefetched_child_whose_worker_was_lost_is_named():
+    broker = Billing(capacity=1)
+    broker.apply(UpdatePrefetch(b"w1", 1))
+    broker.submit(spec(1))
+    broker.call(1, call(2))
+    broker.close()
+    assert broker.task(2).attempts == 0
+
+    broker.cancel(1)
+
+    assert "'charge' (it had started)" in broker.record(1).reason
+
+
 def test_a_half_done_group_is_named_with_its_count_up_to_the_root(broker):
     broker.send(group(7, call(5)))
     broker.call(5, call(6), name="order")
@@ -305,6 +318,18 @@ def test_a_failure_needs_no_review_once_its_caller_has_gone_on(broker, monkeypat
     broker.stop(1)
     broker.forget(1)
     assert broker.is_empty()
+
+
+def test_a_failed_compensation_below_a_handled_failure_is_reviewed(broker):
+    broker.call(1, call(2))
+    broker.compensate(2, "refund", call(REFUND))
+    broker.fail(2)
+    broker.fail(REFUND)
+    broker.wait_for(1, CALL, "charge")
+
+    broker.save(1, "fallback")
+
+    assert broker.to_review() == [REFUND]
 
 
 def test_a_failure_that_turns_out_to_be_uncaught_is_reviewed_again(broker):

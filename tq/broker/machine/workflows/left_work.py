@@ -16,7 +16,7 @@ import re
 from collections.abc import Iterable, Sequence
 
 from tq.broker.machine.old_data import LEFT_WORK_VERSION
-from tq.broker.machine.records import EndedRecord, Member
+from tq.broker.machine.records import EndedRecord, Member, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import (
@@ -207,10 +207,12 @@ def _is_left_open(caller: EndedRecord, call: StepRecord, child: EndedRecord, own
 
 
 def _count_attempted(record: EndedRecord, own: Owner | None) -> int:
-    """A run that ends in a wait does not count as an attempt, but it has left a step."""
+    """Two runs are no attempts: one that ends in a wait, and a prefetched one whose worker was lost."""
     if isinstance(own, Composite):
         return own.attempted
-    return int(record.attempts > 0 or (own is not None and own.has_reached_steps))
+    extras = extras_from_record(record.extras)
+    assert extras is not None, "a member has extras"
+    return int(record.attempts > 0 or extras.is_suspect or (own is not None and own.has_reached_steps))
 
 
 def _note(owner: Owner, name: str, details: list[str]) -> None:
