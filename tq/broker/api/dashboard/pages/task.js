@@ -310,7 +310,11 @@ function reason({ found, tree, steps }, progress) {
     h('strong', null, title),
     h('p', { 'data-test': 'why' }, withLinks(found.state_reason)),
     isStopping
-      ? h('p', { 'data-test': 'stopping' }, 'Its code has been told to stop, and still runs, or a task below it does.')
+      ? h(
+          'p',
+          { 'data-test': 'stopping' },
+          'Its code has been told to stop, and still runs, or a task below it does.',
+        )
       : null,
     found.activity === 'compensating' ? h('p', null, 'Its compensations have not ended yet.') : null,
     found.activity === 'handled' ? h('p', null, 'Its workflow has gone on, so it needs no review.') : null,
