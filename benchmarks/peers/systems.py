@@ -59,7 +59,8 @@ class System(NamedTuple):
         return self.tuned[workload] if settings == "tuned" else self.automatic.get(settings, Workers())
 
 
-AUTO = Workers("--concurrency auto --processes auto")
+ASYNC = Workers(is_async=True)
+AUTO = Workers("--processes auto")
 ASYNC_AUTO = AUTO._replace(is_async=True)
 
 TQ = System(
@@ -68,7 +69,7 @@ TQ = System(
     package="tq",
     server="tq",
     command="tq-worker benchmarks.peers.tq_peer:app",
-    defaults="1 process, 4 threads, adaptive prefetch",
+    defaults="1 process, adaptive slots and prefetch",
     guarantee="Acknowledges after the task. Stores each task's state, attempts and result.",
     tuned={
         "noop": Workers("--concurrency 1000", is_async=True),
@@ -77,7 +78,7 @@ TQ = System(
     },
     fill_s=3.0,
     spare_tasks=3_000,
-    automatic={"auto": AUTO, "auto, `async def`": ASYNC_AUTO},
+    automatic={"default, `async def`": ASYNC, "auto": AUTO, "auto, `async def`": ASYNC_AUTO},
 )
 
 CELERY_QUIET = "--without-gossip --without-mingle --without-heartbeat"
@@ -140,6 +141,19 @@ REPID = System(
     tuned=dict.fromkeys(WORKLOADS, _REPID_TUNED),
 )
 
+BLITZQ = System(
+    "blitzq",
+    "BlitzQ",
+    package="blitzq",
+    server="redis",
+    command="blitzq worker benchmarks.peers.blitzq_peer:queue",
+    defaults="1 process of 100 coroutines",
+    guarantee="Acknowledges after the task. Stores results by default, and none when tuned.",
+    tuned=dict.fromkeys(WORKLOADS, Workers("--concurrency 500", "RESULTS=0", CORES)),
+    fill_s=3.0,
+    spare_tasks=3_000,
+)
+
 RABBITMQ = System(
     "rabbitmq",
     "RabbitMQ, bare client",
@@ -157,4 +171,4 @@ RABBITMQ = System(
     spare_tasks=3_000,
 )
 
-SYSTEMS = {system.name: system for system in (TQ, CELERY, DRAMATIQ, TASKIQ, REPID, RABBITMQ)}
+SYSTEMS = {system.name: system for system in (TQ, CELERY, DRAMATIQ, TASKIQ, REPID, BLITZQ, RABBITMQ)}

@@ -7,8 +7,10 @@ from benchmarks.harness import median
 from benchmarks.pages import rounded
 from benchmarks.peers.options import parse_arguments
 from benchmarks.peers.systems import (
+    ASYNC,
     ASYNC_AUTO,
     AUTO,
+    BLITZQ,
     CELERY_QUIET,
     CORES,
     DRAMATIQ_PREFETCH,
@@ -18,8 +20,7 @@ from benchmarks.peers.systems import (
     Workers,
 )
 from benchmarks.peers.trial import Trial, run_rounds
-from benchmarks.peers.workloads import IO_S
-from tq.config.models import WorkerSection
+from benchmarks.peers.workloads import IO_S, WORKLOADS
 
 LESS_IS_BETTER = {"memory": " MB", "burst": " s"}
 """These measures, and their units."""
@@ -43,23 +44,25 @@ DELAYED = DEFAULT._replace(sync_delay_ms=5, round_trip_ms=2)
 DRAMATIQ = Trial("dramatiq", "drain", workers=Workers("--processes 1 --threads 4", DRAMATIQ_PREFETCH))
 DRAMATIQ_TITLE = "Dramatiq: 1 process, 4 threads, prefetch 500"
 PREFORK = Workers(f"--concurrency {CORES} --prefetch-multiplier 64 {CELERY_QUIET}", "ACKS_LATE=1")
-SLOTS = int(WorkerSection().concurrency)
+SLOTS = 4
+ASYNC_IO = Trial("tq", "drain", "io", ASYNC)
 
 RATIOS = {
     "io": Ratio(
-        "`def`, 20 ms of I/O, auto",
-        Trial("tq", "drain", "io", AUTO),
-        "Dramatiq",
-        Trial("dramatiq", "drain", "io"),
-        3,
+        "`def`, 20 ms of I/O", Trial("tq", "drain", "io"), "Dramatiq", Trial("dramatiq", "drain", "io"), 2
     ),
-    "async-io": Ratio(
-        "`async def`, 20 ms of I/O, auto",
-        Trial("tq", "drain", "io", ASYNC_AUTO),
-        "taskiq",
-        Trial("taskiq", "drain", "io"),
-        4,
-    ),
+    "async-io": Ratio("`async def`, 20 ms of I/O", ASYNC_IO, "taskiq", Trial("taskiq", "drain", "io"), 2),
+    "async-io-repid": Ratio("`async def`, 20 ms of I/O", ASYNC_IO, "Repid", Trial("repid", "drain", "io"), 2),
+    **{
+        f"{workload}-blitzq": Ratio(
+            f"`async def`, {WORKLOADS[workload]}, auto",
+            Trial("tq", "drain", workload, ASYNC_AUTO),
+            "BlitzQ, tuned",
+            Trial("blitzq", "drain", workload, BLITZQ.tuned[workload]),
+            2,
+        )
+        for workload in ("noop", "io")
+    },
     "cpu": Ratio(
         "2 ms of CPU, auto",
         Trial("tq", "drain", "cpu", AUTO),
@@ -75,8 +78,8 @@ RATIOS = {
         1,
     ),
     "burst": Ratio(
-        "200 `async def` tasks that wait 2 s, auto",
-        Trial("tq", "burst", "wait", ASYNC_AUTO),
+        "200 `async def` tasks that wait 2 s",
+        Trial("tq", "burst", "wait", ASYNC),
         "`--concurrency 200`",
         Trial("tq", "burst", "wait", Workers("--concurrency 200", is_async=True)),
         2,
@@ -88,7 +91,7 @@ RATIOS = {
     ),
     "delays-io": Ratio(
         "20 ms tasks with those delays",
-        DELAYED._replace(workload="io"),
+        DELAYED._replace(workload="io", workers=Workers(f"--concurrency {SLOTS}")),
         f"{SLOTS} slots / 20 ms",
         SLOTS / IO_S,
         0.9,

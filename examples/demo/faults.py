@@ -102,7 +102,9 @@ class Workers:
 
     def _start(self) -> str:
         name = f"worker-{len(self._processes) + 1}"
-        worker = start_worker(self._directory, self._address, "examples.demo.tasks:app", name=name, python_path=ROOT)
+        worker = start_worker(
+            self._directory, self._address, "examples.demo.tasks:app", name=name, python_path=ROOT
+        )
         self._started.callback(worker.kill)  # a drain would wait for the held task
         self._processes[name] = worker
         return name

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 from dbos import DBOS
 
-from benchmarks.peers.durable.workloads import STEPS, Ask, Caller
+from benchmarks.peers.durable.workloads import SLEEP_S, STEPS, Ask, Caller
 
 THREADS = 16
 """Further callers wait for a thread. DBOS was slower with a thread for each, and with `async def`."""
@@ -24,6 +24,28 @@ def increment(number: int) -> int:
 def steps(number: int) -> int:
     for _ in STEPS:
         number = increment(number)
+    return number
+
+
+@DBOS.workflow()
+def child(number: int) -> int:
+    return number + 1
+
+
+@DBOS.workflow()
+def calls(turns: int) -> int:
+    number = 0
+    for _ in range(turns):
+        number = child(number)
+    return number
+
+
+@DBOS.workflow()
+def sleeps(turns: int) -> int:
+    number = 0
+    for _ in range(turns):
+        number = increment(number)
+        DBOS.sleep(SLEEP_S)
     return number
 
 
@@ -60,6 +82,11 @@ async def connect() -> AsyncIterator[Caller]:
     )
     DBOS.launch()
     try:
-        yield Caller(lambda number: asyncio.to_thread(steps, number), _start_counter)
+        yield Caller(
+            run_steps=lambda number: asyncio.to_thread(steps, number),
+            start_counter=_start_counter,
+            run_calls=lambda turns: asyncio.to_thread(calls, turns),
+            run_sleeps=lambda turns: asyncio.to_thread(sleeps, turns),
+        )
     finally:
         DBOS.destroy()

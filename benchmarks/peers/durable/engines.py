@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import ROOT
-from benchmarks.peers.durable.workloads import IN_FLIGHT
 from lab import restate, temporal
 from lab.ports import LOOPBACK, ReservedPort
 from lab.processes import (
@@ -44,8 +43,8 @@ class Engine(NamedTuple):
 def serve_tq(directory: Path, package: str = PROGRAMS) -> Iterator[str]:
     with start_broker(directory) as broker:
         address = broker_address(broker)
-        arguments = (f"{package}.tq_peer:app", "--concurrency", str(IN_FLIGHT))
-        with start_worker(directory, address, *arguments, python_path=ROOT, env={"PEERS_ADDRESS": address}):
+        app = f"{package}.tq_peer:app"
+        with start_worker(directory, address, app, python_path=ROOT, env={"PEERS_ADDRESS": address}):
             yield address
 
 

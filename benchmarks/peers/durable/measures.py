@@ -6,15 +6,15 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from benchmarks.harness import median
-from benchmarks.peers.durable.workloads import IN_FLIGHT, STEPS, Caller, StartCounter
+from benchmarks.peers.durable.workloads import IN_FLIGHT, STEPS, TURNS, Caller, StartCounter
 
 WARM_UP_S = 1.0
 WINDOW_S = 3.0
 SINGLE_FUNCTIONS = 100
 PAUSE_S = 0.020
 """Lets the counter begin to wait, as it would between the messages of a real conversation."""
+WARM_UP_TURNS = 3
 WARM_UP_MESSAGES = range(1, 6)
-# Each range has whole cycles of the counter that continues as new, so that no point of the cycle is favoured.
 EARLY_MESSAGES = range(1, 51)
 LATE_MESSAGES = range(376, 426)
 
@@ -35,9 +35,11 @@ async def measure(caller: Caller) -> AsyncIterator[tuple[str, float]]:
         early_ms, late_ms = await time_messages_ms(caller.start_cold_counter, EARLY_MESSAGES, LATE_MESSAGES)
         yield "cold_message_ms", early_ms
         yield "late_cold_message_ms", late_ms
-    if caller.start_continuing_counter:
-        [continued_ms] = await time_messages_ms(caller.start_continuing_counter, LATE_MESSAGES)
-        yield "continued_message_ms", continued_ms
+
+    for name, run_loop in (("calls_s", caller.run_calls), ("sleeps_s", caller.run_sleeps)):
+        if run_loop:
+            await time_loop_s(run_loop, WARM_UP_TURNS)
+            yield name, await time_loop_s(run_loop, TURNS)
 
     yield (
         "function_ms",
@@ -52,6 +54,12 @@ async def time_function_ms(caller: Caller, number: int) -> float:
     began_s = time.perf_counter()
     _check(await caller.run_steps(number), number + len(STEPS))
     return (time.perf_counter() - began_s) * 1000
+
+
+async def time_loop_s(run_loop: Callable[[int], Awaitable[int]], turns: int) -> float:
+    began_s = time.perf_counter()
+    _check(await run_loop(turns), turns)
+    return time.perf_counter() - began_s
 
 
 async def count_functions_per_s(caller: Caller, window_s: float) -> float:

@@ -9,7 +9,7 @@ from benchmarks.harness import ROOT, median
 from benchmarks.pages import hardware, table
 from benchmarks.peers.durable.engines import RESTATE, TQ, Engine
 from benchmarks.peers.durable.trial import Results
-from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, IN_FLIGHT
+from benchmarks.peers.durable.workloads import IN_FLIGHT, TURNS
 from benchmarks.peers.figures import describe_rounds, format_figure
 
 PAGE = ROOT / "docs/project/benchmarks.md"
@@ -18,22 +18,22 @@ RATE = "functions_per_s"
 TITLES = {
     RATE: f"Three-step functions a second, {IN_FLIGHT} in flight",
     "function_ms": "One such function, start to result, ms",
-    "message_ms": "A message and its answer, with `keep_warm` in tq, ms",
+    "calls_s": f"A function that calls {TURNS:,} children in turn, s",
+    "sleeps_s": f"{TURNS:,} turns of a step and a sleep of 1 ms, s",
+    "message_ms": "A message and its answer, ms",
     "late_message_ms": "The 400th such message to one task, ms",
     "cold_message_ms": "A cold message, which replays the task, ms",
     "late_cold_message_ms": "The 400th cold message, ms",
-    "continued_message_ms": f"A cold message with `continue_as_new` every {CONTINUE_AFTER_MESSAGES}, ms",
 }
 GOALS = {
-    "message_ms": 0.7,
+    "calls_s": 0.5,
+    "sleeps_s": 0.67,
+    "message_ms": 1.0,
     "late_message_ms": 0.7,
-    "continued_message_ms": 1.0,
     "function_ms": 0.55,
     RATE: 2.2,
 }
 """tq's figure divided by Restate's: at least this for the rate, and at most this for a time."""
-COUNTERPARTS = {"continued_message_ms": "late_message_ms"}
-"""For a measure that only tq has, Restate's measure of the same messages."""
 
 
 def conditions(engines: Sequence[Engine], rounds: int) -> str:
@@ -61,12 +61,12 @@ def targets_table(results: Results) -> str:
 
 def _target_row(name: str, goal: float, results: Results) -> tuple[str, ...]:
     is_rate = name == RATE
-    ours, theirs = results[TQ][name], results[RESTATE][COUNTERPARTS.get(name, name)]
+    ours, theirs = results[TQ][name], results[RESTATE][name]
     ratio = median(ours) / median(theirs)
     by_round = [one / other for one, other in zip(ours, theirs, strict=True)]
     is_met = ratio >= goal if is_rate else ratio <= goal
     return (
-        TITLES[name].removesuffix(", ms"),
+        TITLES[name].removesuffix(", ms").removesuffix(", s"),
         f"{ratio:.2f} ({min(by_round):.2f} to {max(by_round):.2f})",
         f"at least {goal:g} times the rate" if is_rate else f"at most {goal:g} of the time",
         "met" if is_met else "missed",

@@ -3,13 +3,14 @@
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from functools import partial
 from uuid import uuid4
 
 import aiohttp
 import restate
 
-from benchmarks.peers.durable.workloads import STEPS, Ask, Caller, increment
+from benchmarks.peers.durable.workloads import SLEEP_S, STEPS, Ask, Caller, increment
 
 functions = restate.Service("functions")
 counter = restate.VirtualObject("counter")
@@ -19,6 +20,28 @@ counter = restate.VirtualObject("counter")
 async def steps(ctx: restate.Context, number: int) -> int:
     for name in STEPS:
         number = await ctx.run_typed(name, increment, number=number)
+    return number
+
+
+@functions.handler()
+async def child(ctx: restate.Context, number: int) -> int:
+    return number + 1
+
+
+@functions.handler()
+async def calls(ctx: restate.Context, turns: int) -> int:
+    number = 0
+    for _ in range(turns):
+        number = await ctx.service_call(child, number)
+    return number
+
+
+@functions.handler()
+async def sleeps(ctx: restate.Context, turns: int) -> int:
+    number = 0
+    for _ in range(turns):
+        number = await ctx.run_typed("increment", increment, number=number)
+        await ctx.sleep(timedelta(seconds=SLEEP_S))
     return number
 
 
@@ -44,4 +67,9 @@ async def connect() -> AsyncIterator[Caller]:
         async def start_counter(messages: int) -> Ask:
             return partial(call, f"/counter/{uuid4()}/add")
 
-        yield Caller(partial(call, "/functions/steps"), start_counter)
+        yield Caller(
+            run_steps=partial(call, "/functions/steps"),
+            start_counter=start_counter,
+            run_calls=partial(call, "/functions/calls"),
+            run_sleeps=partial(call, "/functions/sleeps"),
+        )

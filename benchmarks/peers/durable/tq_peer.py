@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from benchmarks.peers.durable.workloads import CONTINUE_AFTER_MESSAGES, STEPS, Ask, Caller, increment
+from benchmarks.peers.durable.workloads import SLEEP_S, STEPS, Ask, Caller, increment
 from tq import App, current
 from tq.app.tasks.function import TaskFunction
 
@@ -21,44 +21,58 @@ async def steps(number: int) -> int:
     return number
 
 
-@app.task(keep_warm="30s")
-async def warm_counter(messages: int) -> None:
-    await _answer(messages, 0)
+@app.task
+async def child(number: int) -> int:
+    return number + 1
 
 
 @app.task
-async def cold_counter(messages: int) -> None:
-    await _answer(messages, 0)
+async def calls(turns: int) -> int:
+    number = 0
+    for _ in range(turns):
+        number = await current().acall("child", child.s(number))
+    return number
 
 
 @app.task
-async def continuing_counter(messages: int, total: int = 0) -> None:
-    total = await _answer(min(messages, CONTINUE_AFTER_MESSAGES), total)
-    if messages > CONTINUE_AFTER_MESSAGES:
-        await current().acontinue_as_new(messages - CONTINUE_AFTER_MESSAGES, total)
-
-
-async def _answer(messages: int, total: int) -> int:
+async def sleeps(turns: int) -> int:
     ctx = current()
+    number = 0
+    for _ in range(turns):
+        number = await ctx.astep("increment", increment, number)
+        await ctx.asleep("pause", SLEEP_S)
+    return number
+
+
+async def answer(messages: int) -> None:
+    total = 0
     for _ in range(messages):
-        if message := await ctx.areceive("next", {"add": int}):
+        if message := await current().areceive("next", {"add": int}):
             total += message.value
             await message.areply(total)
-    return total
 
 
-async def _run_steps(number: int) -> int:
-    handle = await steps.asend(number)
+counter = app.task(name="counter")(answer)
+cold_counter = app.task(name="cold_counter", keep_warm=0)(answer)
+
+
+async def _run(task: TaskFunction[[int], int, Any], number: int) -> int:
+    handle = await task.asend(number)
     return await handle.aresult()
 
 
-async def _start_counter(counter: TaskFunction[..., Any, Any], messages: int) -> Ask:
-    handle = await counter.asend(messages)
+async def _start_counter(task: TaskFunction[..., Any, Any], messages: int) -> Ask:
+    handle = await task.asend(messages)
     return lambda number: handle.aask("add", number)
 
 
 @asynccontextmanager
 async def connect() -> AsyncIterator[Caller]:
-    counters = (warm_counter, cold_counter, continuing_counter)
-    yield Caller(_run_steps, *(partial(_start_counter, counter) for counter in counters))
+    yield Caller(
+        run_steps=partial(_run, steps),
+        start_counter=partial(_start_counter, counter),
+        run_calls=partial(_run, calls),
+        run_sleeps=partial(_run, sleeps),
+        start_cold_counter=partial(_start_counter, cold_counter),
+    )
     await app.aclose()

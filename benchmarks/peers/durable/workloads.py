@@ -1,11 +1,12 @@
-"""The two programs that every engine runs: a function of three steps, and a counter that answers messages."""
+"""The programs that the engines run: a function of three steps, two loops, and a counter of messages."""
 
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 STEPS = ("first", "second", "third")
 IN_FLIGHT = 64
-CONTINUE_AFTER_MESSAGES = 10
+TURNS = 1_000
+SLEEP_S = 0.001
 
 Ask = Callable[[int], Awaitable[int]]
 """Sends a number to one counter, and returns the counter's new total."""
@@ -17,14 +18,16 @@ class Caller(NamedTuple):
     """How a client runs the programs on one engine.
 
     run_steps: start a function that increments its argument in each step, and wait for the result.
-    start_cold_counter: tq only; this counter has no `keep_warm`, so each message replays it.
-    start_continuing_counter: tq only; a cold one that continues as new after every CONTINUE_AFTER_MESSAGES.
+    run_calls: start a function that calls this many children in turn, and wait for their count.
+    run_sleeps: the same for a function that takes this many turns of a step and a sleep of SLEEP_S.
+    start_cold_counter: tq only; this counter has `keep_warm=0`, so each message replays it.
     """
 
     run_steps: Callable[[int], Awaitable[int]]
     start_counter: StartCounter
+    run_calls: Callable[[int], Awaitable[int]] | None = None
+    run_sleeps: Callable[[int], Awaitable[int]] | None = None
     start_cold_counter: StartCounter | None = None
-    start_continuing_counter: StartCounter | None = None
 
 
 async def increment(number: int) -> int:

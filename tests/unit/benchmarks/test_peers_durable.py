@@ -16,9 +16,18 @@ RESULTS = {
         "function_ms": [4],
         "message_ms": [9],
         "late_message_ms": [7],
-        "continued_message_ms": [7],
+        "late_cold_message_ms": [7],
+        "calls_s": [3],
+        "sleeps_s": [3],
     },
-    RESTATE: {"functions_per_s": [400], "function_ms": [12], "message_ms": [10], "late_message_ms": [14]},
+    RESTATE: {
+        "functions_per_s": [400],
+        "function_ms": [12],
+        "message_ms": [10],
+        "late_message_ms": [14],
+        "calls_s": [6],
+        "sleeps_s": [4],
+    },
     DBOS: {"functions_per_s": [200], "function_ms": [10], "message_ms": [30]},
     TEMPORAL: {"functions_per_s": [9000], "function_ms": [1], "message_ms": [1]},
 }
@@ -45,8 +54,9 @@ def test_each_target_is_judged_against_restate():
     rows = [line.strip("| ").split(" | ") for line in report.targets_table(RESULTS).splitlines()[2:]]
 
     assert [(ratio.split()[0], verdict) for _, ratio, _, verdict in rows] == [
-        ("0.90", "missed"),
         ("0.50", "met"),
+        ("0.75", "missed"),
+        ("0.90", "met"),
         ("0.50", "met"),
         ("0.33", "met"),
         ("4.00", "met"),

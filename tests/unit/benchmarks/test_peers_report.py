@@ -23,6 +23,7 @@ def test_the_table_gives_medians_and_their_spread():
 def test_exactly_the_figures_better_than_tqs_are_losses():
     assert report.losses(ALL, NAMES, RESULTS).splitlines()[2:] == [
         "| 20 ms of I/O, default | Repid (25.00 times) |",
+        "| 20 ms of I/O, default, `async def` | Repid (25.00 times) |",
         "| 20 ms of I/O, auto | Repid (25.00 times) |",
         "| 20 ms of I/O, auto, `async def` | Repid (25.00 times) |",
         "| send to start, ms | Celery (2.00 times) |",
