@@ -222,7 +222,7 @@ def test_an_upgrade_to_debian_13_leaves_the_downloaded_python_in_use(desk, host)
     install_packages(host, "trixie", "python3", "python3-venv", "python3-pip-whl", "python3-setuptools-whl")
     desk.stop_sender()
 
-    host.run(f"sudo systemctl restart tq-broker {WORKER}")
+    host.run(f"sudo systemctl restart {WORKER}; sudo systemctl restart tq-broker")
     await_broker(desk)
 
     assert desk.result_of("describe")["humanize"]
@@ -233,12 +233,12 @@ def test_an_upgrade_to_debian_13_leaves_the_downloaded_python_in_use(desk, host)
 def test_debian_13_downloads_its_python_and_changes_nothing_if_it_cannot(desk, host):
     before = pythons_in_use(host)
     desk.run("sed -i '/^uv==/d' ~/tq-prod/packages/constraints.txt")  # as if the release pinned another
-    host.run("sudo sed -i 's/downloads.json/missing.json/' /etc/uv/uv.toml")
+    host.run("sudo sed -i 's|/downloads.json|/missing.json|' /etc/uv/uv.toml")
 
     assert "Install it as /usr/local/bin/python3.14" in desk.refusal(DEPLOY_BROKER)
     assert pythons_in_use(host) == before
 
-    host.run("sudo sed -i 's/missing.json/downloads.json/' /etc/uv/uv.toml")
+    host.run("sudo sed -i 's|/missing.json|/downloads.json|' /etc/uv/uv.toml")
     desk.run(f"{DEPLOY_BROKER}; {DEPLOY_WORKER}")
 
     assert desk.result_of("describe")["humanize"]

@@ -56,13 +56,13 @@ choose_python() {
   test ! -e "$home/complete" || return 0
   echo "downloading Python $PYTHON_VERSION into $home"
   rm -rf "$home"
-  create_environment python3 "$bundle/uv"
-  "$bundle/uv/bin/pip" install --quiet --find-links "$bundle/packages" "$uv" &&
-    UV_PYTHON_BIN_DIR=$home/bin PATH=$home/bin:$PATH "$bundle/uv/bin/uv" python install --quiet --no-cache \
+  create_environment python3 "$home/uv"
+  "$home/uv/bin/pip" install --quiet --find-links "$bundle/packages" "$uv" &&
+    UV_PYTHON_BIN_DIR=$home/bin PATH=$home/bin:$PATH "$home/uv/bin/uv" python install --quiet --no-cache \
       --system-certs --compile-bytecode --install-dir "$home" $PYTHON_VERSION ||
     fail "cannot download Python $PYTHON_VERSION, for the reason above; nothing that runs was changed.
 Install it as /usr/local/bin/python$PYTHON_VERSION, or set python-install-mirror in /etc/uv/uv.toml"
-  rm -rf "$bundle/uv"
+  rm -rf "$home/uv"
   mark_complete "$home"
 }
 
@@ -71,6 +71,7 @@ Install it as /usr/local/bin/python$PYTHON_VERSION, or set python-install-mirror
 build_release() {
   test -f "$2" || set -- --constraint /dev/null
   choose_python
+  python=$(readlink -f "$python") # an environment looks for the standard library beside this path
   named=$(name_release /opt/tq/releases "$bundle/packages" "$1" "$2")
   release=${named% hashed}
   test ! -e "$release/complete" || return 0
