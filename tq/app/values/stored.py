@@ -65,7 +65,7 @@ def to_stored(
 
 def from_stored(data: bytes, owner: ValueOwner, deadline: Deadline = None) -> bytes:
     """Return what the broker would deliver without either. Raises OffloadFailed or DecryptionFailed."""
-    if _ANY_PREFIX not in data and owner.encryption is None:
+    if data.find(_ANY_PREFIX) < 0 and owner.encryption is None:
         return data
     if (results := owner._results) is not None:
         data = results.restore(data, deadline)
