@@ -204,7 +204,7 @@ def test_refusal_changes_nothing(copy: Path) -> None:
     # All tables, because any single one may be left over from an interrupted flush.
     for table in copy.glob("*.sst"):
         content = bytearray(table.read_bytes())
-        content[len(content) // 2] ^= 1
+        content[8] ^= 1  # in the first block of rows; the middle of a small table is its properties
         table.write_bytes(content)
     before = {f.name: f.read_bytes() for f in copy.iterdir() if not f.name.startswith("LOG")}
 
