@@ -111,7 +111,7 @@ def test_the_workflow_examples_print_what_their_comments_say(reader, tmp_path):
     (tmp_path / "flows.py").write_text(tasks + durable_task)
 
     with Newcomer(tmp_path, reader.address) as newcomer:
-        newcomer.start("tq-worker flows:app --concurrency auto")
+        newcomer.start("tq-worker flows:app")
         for example in (chains, signals):
             assert newcomer.python(example).splitlines() == promised_by(example)
 
