@@ -1,5 +1,6 @@
 """Hypothesis strategies for valid messages and arbitrary values."""
 
+from annotationlib import Format, get_annotations
 from typing import Any
 
 from hypothesis import strategies as st
@@ -484,7 +485,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
 def replies(kind: type[Reply]) -> st.SearchStrategy[Any]:
     if kind is TaskView:
         return views
-    fields = {name: FIELDS[str(kind.__annotations__[name].__forward_arg__)] for name in kind._fields}
+    fields = {name: FIELDS[text] for name, text in get_annotations(kind, format=Format.STRING).items()}
     return st.builds(kind, **fields)
 
 

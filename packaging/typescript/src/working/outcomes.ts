@@ -51,7 +51,7 @@ export class Snooze extends Error {
 
   constructor(delay: Duration, options: PauseOptions = {}) {
     checkOptions(options, ["pause", "cause"], "Snooze");
-    super(`snoozed for ${delay}`, options);
+    super(`snoozed for ${String(delay)}`, options);
     this.delayMs = delayMsOf(delay, "the delay of Snooze");
     this.pause = pauseOf(options);
   }
