@@ -56,7 +56,7 @@ counter = app.task(name="counter")(answer)
 cold_counter = app.task(name="cold_counter", keep_warm=0)(answer)
 
 
-async def _run(task: TaskFunction[[int], int, Any], number: int) -> int:
+async def _run(task: TaskFunction[[int], Any, int], number: int) -> int:
     handle = await task.asend(number)
     return await handle.aresult()
 
