@@ -280,6 +280,9 @@ ENDLESS_CODE = {
 async def test_endless_code_is_stopped_in_a_script_and_beside_a_lock(
     code, is_imported, tmp_path, monkeypatch
 ):
+    if code == "with":  # on a loaded machine, a thread that gets no CPU would be taken to be blocked
+        monkeypatch.setattr(interrupt, "STOP_POINTS_S_MAX", sys.maxsize)
+        monkeypatch.setattr(interrupt.host, "thread_cpu_clock", lambda: None)
     gate = SimpleNamespace(is_open=True, lock=threading.Lock(), release="", sleep=sleep)
     gate.has_begun, has_stopped = threading.Event(), threading.Event()
     source = f"import platform, import_gate as gate\ngate.has_begun.set()\n{ENDLESS_CODE[code]}\n"

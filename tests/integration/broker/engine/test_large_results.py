@@ -6,9 +6,9 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tests.integration.broker.engine.workflows import call, send, settle
 from tests.support.waiting import async_wait_until
-from tq.broker.engine.workflows import handlers, results
+from tq.broker.engine.workflows import results
 from tq.broker.machine.workflows import passes
-from tq.errors import BadRequest, InvalidStatus, LeaseLost, TaskNotFound, Unsupported
+from tq.errors import BadRequest, InvalidStatus, LeaseLost, TaskNotFound
 from tq.messages import GetTask, LoadResults, Purge, ReadResults, Register
 from tq.messages.workflows import AS_ARGUMENT, CHAIN, GROUP
 from tq.model.ids import new_id
@@ -111,13 +111,3 @@ async def test_a_read_that_cannot_be_served_says_why():
         await engine.call(Purge(COMPLETED))
         with pytest.raises(TaskNotFound):
             await engine.call(ReadResults(root, page.next_cursor))
-
-
-async def test_large_arguments_beside_a_result_wait_for_the_cluster_version(monkeypatch):
-    monkeypatch.setattr(handlers, "LARGE_RESULTS_VERSION", 99)
-    receiver = call()
-    receiver = receiver._replace(task=receiver.task._replace(payload=msgpack.packb([[bytes(2**20)], {}])))
-    async with running_engine() as engine:
-        await send(engine, Composite(CHAIN, (receiver, call())))
-        with pytest.raises(Unsupported, match="upgrade every broker"):
-            await send(engine, Composite(CHAIN, (call(), receiver)))

@@ -129,3 +129,9 @@ def test_a_restarted_node_grants_the_same_leases_within_the_limits(seed):
             session = state.sessions[task.lease.session_id]
             held = [state.live_tasks[each].policy.queue_type.task_type for each in session.held]
             assert held.count(task_type) <= session.limit_of(task_type)
+
+
+def test_a_task_behind_the_limit_of_its_type_says_so():
+    it, _ = limited()
+
+    assert "a worker runs at most 2 of this type at once" in it.wait_reason(3)

@@ -107,7 +107,10 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         Tick(),
         Tick(),
     ]
-    command = rng.choice(others)
+    return _with_later_fields(rng, state, rng.choice(others))
+
+
+def _with_later_fields(rng: random.Random, state, command: Command) -> Command:
     if state.version > 7 and isinstance(command, OpenSession):
         command = command._replace(parks_on_deploys=rng.random() < 0.5, queue_order=rng.randrange(3))
     if state.version > 8 and isinstance(command, ChangeCapacity):
