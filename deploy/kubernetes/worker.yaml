@@ -61,8 +61,8 @@ spec:
             failureThreshold: 10
           resources:
             requests: {cpu: 500m, memory: 256Mi}
-            # The CPU limit caps the process pool, which would otherwise grow to the node's cores. It has one
-            # child per core of the limit, and at least four. Raise the two limits together.
+            # The process pool starts with one child per core of the CPU limit, and at least four, whatever
+            # memory they need. Raise the two limits together.
             limits: {cpu: "4", memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -11,7 +11,7 @@ from tq.config import WorkerConfig, WorkerSection
 from tq.config.models import PROCESSES_MAX
 from tq.model.parsing import parse_location, parse_queue_weights
 from tq.worker.cgroups import usable_cores
-from tq.worker.concurrency.tuner import CEILINGS
+from tq.worker.concurrency.tuner import ceiling_of
 from tq.worker.executors.recycling import ChildLimits
 from tq.worker.framework import FrameworkApp, WorkerFlags
 from tq.worker.link.connection import ConnectOptions
@@ -76,9 +76,9 @@ def configure_framework(app: FrameworkApp, options: WorkerOptions, log_level: st
 
 def _concurrency_max(options: WorkerOptions) -> int:
     """Return the most tasks that run at once if all use one executor, by default child processes."""
-    if options.concurrency == "auto" and options.kind in CEILINGS:
-        return min(CEILINGS[options.kind], options.slots_max)
-    return options.children
+    if options.concurrency != "auto":
+        return options.slots_max
+    return min(ceiling_of("process" if options.kind == "auto" else options.kind, options), options.slots_max)
 
 
 def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:

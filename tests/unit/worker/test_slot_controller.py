@@ -26,6 +26,7 @@ class World:
         self.pool = self.connections = self.backlog = 10**9
         self.has_room, self.lacks_memory, self.is_stalled = True, False, False
         self.timeout_s = 300
+        self.is_starting = False
         vars(self).update(conditions)
         self.now_s = self.reduced_s = self.slowest_s = 0.0
         self.busy_s = 0.0
@@ -74,7 +75,7 @@ class World:
     def _update(self):
         before = self.slots
         usage = Usage(self.now_s, self.busy_s, self.ended, self.counted_failures)
-        self.controller.update(usage, self.running)
+        self.controller.update(usage, self.running, is_starting=self.is_starting)
         if self.slots < before:
             self.reduced_s = self.now_s
 
@@ -113,6 +114,18 @@ def test_short_waiting_tasks_reach_the_ceiling_quickly_and_stay(ceiling, seconds
     world.run(seconds)
     world.run(3)
     assert set(world.history) == {ceiling}
+
+
+@pytest.mark.parametrize(("lacks_memory", "slots"), [(False, 8), (True, SLOTS_MIN)])
+def test_slots_that_are_still_starting_are_not_judged_but_memory_is(lacks_memory, slots):
+    world = World(0.02, pool=SLOTS_MIN)
+    while world.slots == SLOTS_MIN:
+        world.run(POLL_S)
+
+    world.is_starting, world.lacks_memory = True, lacks_memory
+    world.run(5)
+
+    assert set(world.history) == {slots}
 
 
 @pytest.mark.parametrize(("seed", "failure_share"), [(0, 0.0), (1, 0.03), (2, 0.3)])

@@ -58,7 +58,7 @@ def test_only_tasks_that_wait_get_more_slots(
     machine = Machine()
     monkeypatch.setattr(resources, "time", machine)
     monkeypatch.setattr(resources, "psutil", machine)
-    monkeypatch.setattr(resources, "has_busy_children", lambda: has_busy_children)
+    monkeypatch.setattr(resources, "has_busy_children", lambda _: has_busy_children)
     monkeypatch.setattr(Resources, "_read_memory", lambda _: [Memory(100, 100)])
     measured = Resources(ControlGroup(tmp_path))
 
@@ -75,5 +75,6 @@ def test_the_lease_keeper_is_no_busy_child(monkeypatch, name, is_busy):
             child.stdout.readline()
             monkeypatch.setattr(psutil.Process, "children", lambda *_, **__: [psutil.Process(child.pid)])
             wait_until(lambda: resources.has_busy_children() == is_busy)
+            assert not resources.has_busy_children(2)
         finally:
             child.kill()

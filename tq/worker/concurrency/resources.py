@@ -50,14 +50,14 @@ class Resources:
         """The memory that all tasks together may use."""
         self._peak_bytes = 0
         """The most that they have recently used."""
-        self._children_busy_until_s = 0.0
+        self._children_busy_until_s: dict[int, float] = {}
 
     def sample(self, *, is_idle: bool) -> None:
         """Keep the measurements recent. Memory that is used while no task runs is not charged to tasks."""
         if time.monotonic() - self._cpu_times.wall >= CPU_WINDOW_S_MAX:
             self._measure_cpu()
             if is_idle:
-                self.idle_spare_bytes = _spare_bytes(self._current_memory())
+                self.idle_spare_bytes = self.spare_bytes
 
     def measure_memory(self) -> MemoryUse:
         """Read the memory in use, and remember the tasks' peak."""
@@ -82,8 +82,21 @@ class Resources:
         """Whether there is CPU time and memory for twice the tasks, at the peak that they have reached."""
         if not self._has_spare_cpu():
             return False
-        used_bytes = self.idle_spare_bytes - _spare_bytes(self._current_memory())
+        used_bytes = self.idle_spare_bytes - self.spare_bytes
         return 2 * max(used_bytes, self._peak_bytes) <= self.idle_spare_bytes
+
+    @property
+    def spare_bytes(self) -> int:
+        """The memory that is free now, less a reserve."""
+        return _spare_bytes(self._current_memory())
+
+    def are_children_busy(self, count: int) -> bool:
+        """Whether this many descendants want a core, or did a moment ago."""
+        if time.monotonic() < self._children_busy_until_s.get(count, 0.0):
+            return True
+        if is_busy := has_busy_children(count):
+            self._children_busy_until_s[count] = time.monotonic() + BUSY_CHILDREN_S
+        return is_busy
 
     def is_memory_short(self) -> bool:
         return any(2 * each.available_bytes < _reserve_bytes(each) for each in self._current_memory())
@@ -95,12 +108,7 @@ class Resources:
             return False
         if not self._is_saturated:
             return True
-        if self._own_cores >= OWN_CORES_NEGLIGIBLE or time.monotonic() < self._children_busy_until_s:
-            return False
-        if has_busy_children():
-            self._children_busy_until_s = time.monotonic() + BUSY_CHILDREN_S
-            return False
-        return True
+        return self._own_cores < OWN_CORES_NEGLIGIBLE and not self.are_children_busy(1)
 
     def _measure_cpu(self) -> None:
         before, self._cpu_times = self._cpu_times, self._read_cpu_times()
@@ -125,15 +133,17 @@ class Resources:
         return [Memory(machine.total, machine.available), *self._group.memory()]
 
 
-def has_busy_children() -> bool:
-    """Whether any descendant of this process is on a core or waiting for one.
+def has_busy_children(count: int = 1) -> bool:
+    """Whether at least `count` descendants of this process are on a core or waiting for one.
 
     The lease keeper does not count: it runs no task, and wakes at every tick.
     """
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
             if child.status() == psutil.STATUS_RUNNING and KEEPER_MODULE not in child.cmdline():
-                return True
+                count -= 1
+                if not count:
+                    return True
     return False
 
 

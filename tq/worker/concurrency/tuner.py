@@ -13,6 +13,8 @@ from tq import host
 from tq.clock import Clock
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RunningAttempt
+from tq.worker.cgroups import usable_cores
+from tq.worker.concurrency.children import ChildSlots
 from tq.worker.concurrency.connections import ConnectionWatch
 from tq.worker.concurrency.resources import Resources
 from tq.worker.concurrency.type_limits import ExecutorSlots, Run, TypeLimits
@@ -20,13 +22,13 @@ from tq.worker.executors.base import Executor
 from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.slots.consumer import Consumer
-from tq.worker.slots.controller import LONG_RUN_S, SlotController
+from tq.worker.slots.controller import LONG_RUN_S, MEMORY_SHORT, MORE_FAILURES, SlotController
 from tq.worker.worker_options import SLOTS_MIN, WorkerOptions
 
 log = get_logger("worker")
 
-CEILINGS = {"thread": 48, "async": 500}
-"""Nothing reveals a connection limit before it is hit, and each thread may hold a connection."""
+CEILINGS = {"thread": 48, "async": 500, "process": 32}
+"""Nothing reveals a connection limit before it is hit, and each thread or child may hold a connection."""
 POLL_S, IDLE_POLL_S = 0.02, 0.1
 WAKE_S = 0.005
 """Measuring begins this long after an idle worker gets a task, so that it does not delay a short one."""
@@ -38,16 +40,33 @@ OVERFLOW_MS = 250
 """A shorter wait for a slot does not lower the capacity."""
 KNOWN_TYPE_ATTEMPTS_MIN = 16
 KEPT_BUFFER_BYTES_MAX = 1024**2
-_NOUNS = {"thread": "threads", "async": "coroutines"}
+_NOUNS = {"thread": "threads", "async": "coroutines", "process": "child processes"}
 _UNPOOLED = "tasks open database connections without a pool; to allow more, set --max-concurrency"
+_CONNECTED = "each may hold database connections of its own; to allow more, set --max-concurrency"
+
+
+def ceiling_of(executor: str, options: WorkerOptions) -> int:
+    """Return the most slots that an executor gets by default."""
+    return max(CEILINGS[executor], _floor_of(executor, options))
+
+
+def _floor_of(executor: str, options: WorkerOptions) -> int:
+    return options.children if executor == "process" else SLOTS_MIN
 
 
 class _ExecutorEnvironment:
     """Implements `controller.Environment` for one executor."""
 
     def __init__(
-        self, executor: str, consumer: Consumer, clock: Clock, resources: Resources, types: TypeLimits
+        self,
+        executor: str,
+        consumer: Consumer,
+        clock: Clock,
+        resources: Resources,
+        types: TypeLimits,
+        children: ChildSlots | None,
     ) -> None:
+        self._children = children if executor == "process" else None
         self._executor = executor
         self._clock = clock
         self._consumer = consumer
@@ -58,10 +77,14 @@ class _ExecutorEnvironment:
     def has_room_to_grow(self) -> bool:
         """Growth also waits for the first end of each type that the broker does not limit."""
         limits_types = self._consumer.session.connection.limits_types
-        return self._resources.has_room_to_grow() and all(
-            self._types.has_ended(each.delivery.task_type)
-            for each in self._running()
-            if not limits_types or each.definition.batch is not None
+        return (
+            self._resources.has_room_to_grow()
+            and all(
+                self._types.has_ended(each.delivery.task_type)
+                for each in self._running()
+                if not limits_types or each.definition.batch is not None
+            )
+            and (self._children is None or self._children.has_room_to_double())
         )
 
     def expects_long_runs(self) -> bool:
@@ -109,7 +132,10 @@ class SlotTuner:
         self._consumer = consumer
         self._threads = executors.get("thread")
         self._clock = clock
-        self._children = executors.get("process")
+        self._children = None
+        if isinstance(pool := executors.get("process"), ProcessExecutor):
+            cores = max(1, usable_cores() // options.processes)
+            self._children = ChildSlots(pool, resources, cores=cores, workers=options.processes)
         self._options = options
         self._connection = consumer.session.connection
         self._database = None if options.max_concurrency else ConnectionWatch()
@@ -122,12 +148,12 @@ class SlotTuner:
         now_ms = clock.monotonic_ms()
         self._controllers = {
             executor: SlotController(
-                min(ceiling, slots_max),
-                _ExecutorEnvironment(executor, consumer, clock, resources, self._types),
+                min(ceiling_of(executor, options), slots_max),
+                _ExecutorEnvironment(executor, consumer, clock, resources, self._types, self._children),
                 pools[executor].usage(now_ms),
+                _floor_of(executor, options),
             )
-            for executor, ceiling in CEILINGS.items()
-            if executor in pools
+            for executor in pools
         }
         for executor in pools:
             consumer.scheduler.resize(executor, self._slots_of(executor).slots)
@@ -159,9 +185,9 @@ class SlotTuner:
 
     def is_growth_suspect(self, attempt: RunningAttempt) -> bool:
         """Call for a failed attempt that still has its slot."""
-        controller = self._controllers.get(executor := attempt.definition.lane)
+        controller = self._controllers[executor := attempt.definition.lane]
         running = self._pools[executor].running
-        return controller is not None and controller.is_growth_suspect(attempt.started_ms / 1000, running)
+        return controller.is_growth_suspect(attempt.started_ms / 1000, running)
 
     def on_failure(self) -> None:
         """Decide at once: slots above a connection limit fail a task every few milliseconds."""
@@ -185,11 +211,14 @@ class SlotTuner:
         is_reviewed = self._review_types(now_ms)
         for executor, controller in self._controllers.items():
             pool, before = self._pools[executor], controller.slots
-            if self._database is not None and (cap := self._database.caps.get(executor)):
-                self._apply_cap(executor, controller, cap)
-            controller.update(pool.usage(now_ms), pool.running)
+            if cap := self._cap_of(executor):
+                self._apply_cap(executor, controller, cap, _CONNECTED if executor == "process" else _UNPOOLED)
+            is_starting = controller.slots > self._slots_of(executor).slots
+            controller.update(pool.usage(now_ms), pool.running, is_starting=is_starting)
             if controller.slots != before:
                 self._report(executor, controller)
+        if self._children is not None:
+            self._adjust_children(self._children, now_ms)
         if is_reviewed and self._connection.limits_types:
             self._return_surplus()
         is_resized = [self._resize(executor) for executor in self._pools]
@@ -222,17 +251,36 @@ class SlotTuner:
             self._offer(self.capacity)  # first the limits, or the same tasks would come back
             self._consumer.on_recall(surplus)
 
-    def _apply_cap(self, executor: str, controller: SlotController, cap: int) -> None:
+    def _adjust_children(self, children: ChildSlots, now_ms: int) -> None:
+        controller, limit = self._controllers["process"], self._pools["process"].limit
+        children.start_children(controller.slots)
+        if children.has_failed_start:
+            self._apply_cap("process", controller, children.ready, "another one could not start")
+        do_harm = controller.cause in (MORE_FAILURES, MEMORY_SHORT) or children.size > controller.ceiling
+        children.keep(max(controller.slots, limit), now_ms, is_urgent=do_harm)
+
+    def _cap_of(self, executor: str) -> int | None:
+        """Return the most slots that the tasks' database connections allow."""
+        if self._database is None:
+            return None
+        if executor == "process" and self._children is not None:
+            return self._children.database_cap
+        return self._database.caps.get(executor)
+
+    def _apply_cap(self, executor: str, controller: SlotController, cap: int, cause: str) -> None:
         if cap < controller.ceiling:
             controller.lower_ceiling(cap)
-            text = f"running up to {cap} {_NOUNS[executor]}: {_UNPOOLED}"
+            text = f"running up to {cap} {_NOUNS[executor]}: {cause}"
             log.info("slots_limited", text, executor=executor, slots=cap)
 
     def _slots_of(self, executor: str) -> ExecutorSlots:
-        """The slot beside long tasks may exceed a default ceiling, but no cap."""
-        controller, children = self._controllers.get(executor), self._options.children
-        slots, ceiling = (controller.slots, controller.ceiling) if controller else (children, children)
-        is_capped = self._database is not None and executor in self._database.caps
+        """The slot beside long tasks may exceed a default ceiling, and a child per core, but no cap."""
+        controller = self._controllers[executor]
+        slots, ceiling = controller.slots, controller.ceiling
+        is_capped = self._cap_of(executor) is not None
+        if executor == "process" and self._children is not None:
+            slots = min(slots, self._children.ready)
+            is_capped = (is_capped and ceiling > self._options.children) or self._children.has_failed_start
         return ExecutorSlots(slots, min(ceiling + (not is_capped), self._slots_max))
 
     def _resize(self, executor: str) -> bool:
@@ -242,8 +290,8 @@ class SlotTuner:
             slots += not self._resources.is_memory_short()
         if slots == self._pools[executor].limit:
             return False
-        if executor == "process" and isinstance(self._children, ProcessExecutor):
-            self._children.grow_to(slots)
+        if executor == "process" and self._children is not None:
+            self._children.allow(slots)
         self._consumer.scheduler.resize(executor, slots)
         return True
 

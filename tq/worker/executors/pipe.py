@@ -13,10 +13,10 @@ import msgpack
 from tq.errors import PayloadTooLarge
 from tq.model.limits import FRAME_BYTES_MAX
 
-READY, ENDED, PROGRESS, EXTEND, STEP, PART, SAVED = range(7)
+READY, ENDED, PROGRESS, EXTEND, STEP, PART, SAVED, FOOTPRINT = range(8)
 """The child's messages: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms],
-[STEP, is_in_step, has_progressed, failed_steps], [SAVED] after each new step, and [PART, bytes], which holds
-leading bytes of the next result."""
+[STEP, is_in_step, has_progressed, failed_steps], [SAVED] after each new step, [FOOTPRINT, *Footprint], and
+[PART, bytes], which holds leading bytes of the next result."""
 PART_BYTES = FRAME_BYTES_MAX - 1024**2
 """Only the results of a batch can be larger."""
 NOTICE, APP_MESSAGE, RESUME = 0, -1, -2

@@ -24,6 +24,7 @@ from tq.worker.attempt import RunningAttempt
 from tq.worker.calls.stop_casualties import requeued
 from tq.worker.diagnostics.exits import OomWatch
 from tq.worker.executors.base import REQUEUE_DELAY_MS, FinishedCallback
+from tq.worker.executors.child_footprint import Footprint
 from tq.worker.executors.child_process import UNWIND_S, ChildCommand, ChildProcess
 from tq.worker.executors.code_watch import CodeWatch
 from tq.worker.executors.prefetch_buffer import PrefetchBuffer
@@ -51,7 +52,10 @@ KILL_WAIT_MS = 200
 
 
 class ProcessExecutor:
-    """A pool of `size` children, and as many replacements. Attempts wait only while a child is starting."""
+    """A pool of `size` children, and as many replacements. Attempts wait only while a child is starting.
+
+    footprint: the largest that any child has reported.
+    """
 
     abandon_after_ms = int(UNWIND_S * 1000) + KILL_WAIT_MS
 
@@ -65,7 +69,8 @@ class ProcessExecutor:
     ) -> None:
         self._command = command
         self._directory = os.getcwd()  # a thread handler may call chdir later
-        self._size = size
+        self.size = self._first_size = size
+        self.footprint = Footprint()
         self._loop = loop
         self._finished = finished
         self._buffer = buffer
@@ -106,7 +111,22 @@ class ProcessExecutor:
 
     def grow_to(self, size: int) -> None:
         """Allow this many children. They start when tasks need them."""
-        self._size = max(self._size, size)
+        self.size = max(self.size, size)
+
+    def fill_to(self, size: int) -> list[ChildProcess]:
+        """Start a child for each free index below `size`, and return them."""
+        self.grow_to(size)
+        taken = {child.index for child in self._children | self._retired}
+        started = [self._add_child(index) for index in range(size) if index not in taken]
+        self._add_children()
+        return started
+
+    def shrink_to(self, size: int) -> None:
+        """Let the children above this number finish their tasks and exit."""
+        self.size = size
+        for child in list(self._children):
+            if child.index >= size and (child.attempts or child in self._idle):
+                self._replace(child)
 
     def start(self, attempt: RunningAttempt) -> None:
         if self._idle:
@@ -213,6 +233,9 @@ class ProcessExecutor:
             self._give_work(replacement)
         self._add_children()
 
+    def on_footprint(self, footprint: Footprint) -> None:
+        self.footprint = Footprint._make(map(max, self.footprint, footprint))
+
     # Pipelining
 
     def _refill(self, child: ChildProcess, finished: RunningAttempt) -> None:
@@ -224,7 +247,7 @@ class ProcessExecutor:
                 return
             self._dispatch(child, successor)
         if len(child.attempts) <= PIPELINE_TASKS_MAX // 2:
-            share = -(-self._buffer.available // self._size)
+            share = -(-self._buffer.available // self.size)
             allowed = min(PIPELINE_TASKS_MAX, child.recycling.tasks_allowed(child.tasks_run))
             count = min(share, allowed - len(child.attempts))
             if attempts := self._buffer.lend("process", count, PIPELINE_PAYLOAD_BYTES_MAX):
@@ -281,7 +304,9 @@ class ProcessExecutor:
     def _give_work(self, child: ChildProcess) -> None:
         if child.is_killed:
             return  # killed just as its task finished; `on_exited` replaces it
-        if self._waiting:
+        if child.index >= self.size:
+            self._replace(child)
+        elif self._waiting:
             self._dispatch(child, self._waiting.popleft())
         else:
             self._idle.append(child)
@@ -300,7 +325,7 @@ class ProcessExecutor:
 
     def _replace(self, child: ChildProcess) -> None:
         """Give the child no more tasks, and let it exit once it is idle."""
-        child.recycling.is_spent = True
+        child.recycling.is_due = child.recycling.is_spent = True
         self._recall(child)
         if not child.attempts:
             child.retire()
@@ -315,22 +340,25 @@ class ProcessExecutor:
         """Start a replacement for each worn child, and a child for each waiting attempt or one spare."""
         if self._is_closing:
             return
-        fresh = {child.index: child for child in self._children if not child.recycling.is_due}
-        working = {child.index for child in self._children if child.recycling.is_due}
-        leaving = {child.index for child in self._retired}
+        kept = [child for child in self._children if child.index < self.size]
+        fresh = {child.index: child for child in kept if not child.recycling.is_due}
+        working = {child.index for child in kept if child.recycling.is_due}
+        leaving = {child.index for child in self._retired if child.index < self.size}
         for index in (working | leaving) - fresh.keys():
             fresh[index] = self._add_child(index)
         spare = 0 if self._idle or self._start_failures else 1
-        if len(fresh) < self._size and (wanted := max(len(self._waiting), spare)):
+        if len(fresh) < self.size and (wanted := max(len(self._waiting), spare)):
             coming = sum(
                 index in leaving or not (child.is_ready or index in working) for index, child in fresh.items()
             )
-            free = (index for index in range(self._size) if index not in fresh)
+            free = (index for index in range(self.size) if index not in fresh)
             for index in islice(free, max(0, wanted - coming)):
                 self._add_child(index)
 
     def _add_child(self, index: int) -> ChildProcess:
         child = ChildProcess(self, self._loop, self._command, self._directory, self._oom, index)
+        # Otherwise a pool that has grown would replace all its children at once, and spend its CPU on that.
+        child.recycling.age_s_min *= 1 + index // self._first_size
         self._children.add(child)
         return child
 

@@ -34,6 +34,7 @@ RAMP_SLOTS_MAX = 128
 RAMP_SLOTS_PER_TIMEOUT_S = 4 / 3
 """If only four such tasks can end per second, the last one of a ramp waits for a third of its timeout."""
 RAMP_USEFUL_SHARE_MIN = 0.25
+MORE_FAILURES, MEMORY_SHORT = "more tasks failed", "memory is short"
 FAILURE_RISE_MIN = 0.05
 FAILURE_HISTORY_TASKS = 200
 IDLE_S = 10.0
@@ -142,8 +143,8 @@ class _Ramp:
 class SlotController:
     """Call `update` every few tens of milliseconds, and after a failure."""
 
-    def __init__(self, ceiling: int, environment: Environment, usage: Usage) -> None:
-        self.slots = self._floor = min(SLOTS_MIN, ceiling)
+    def __init__(self, ceiling: int, environment: Environment, usage: Usage, floor: int = SLOTS_MIN) -> None:
+        self.slots = self._floor = min(floor, ceiling)
         self.cause = ""
         """Why the slots were last reduced, or empty if they were merely unused."""
         self.ceiling = ceiling
@@ -187,19 +188,29 @@ class SlotController:
         if self.slots > self.ceiling:
             self._change(self.ceiling)
 
-    def update(self, usage: Usage, running: int) -> None:
+    def update(self, usage: Usage, running: int, *, is_starting: bool = False) -> None:
+        """is_starting: the executor does not have all its slots yet, so its speed says nothing about them."""
         is_idle = not running and usage.ended == self._usage.ended
         self._usage, window = usage, usage.since(self._window_start)
         self._track_steady(running)
         if self.slots > self._floor and self._failures.is_exceeded(window):
             self._retreat_from_failures(window)
-        elif self._must_free_memory():
-            self._change(self.slots // 2, "memory is short")
+        elif self._must_free_memory(is_starting=is_starting):
+            self._change(self.slots // 2, MEMORY_SHORT)
+        elif is_starting:
+            self._postpone_trial()
         elif is_idle:
             self._start_window()
         elif not (self._undo_ramp(running) or self._extend_ramp(running)):
             self._measure(window, running)
         self._give_up_unused(running)
+
+    def _postpone_trial(self) -> None:
+        """Count the last change as made now. The window stays, so that failures still end the trial."""
+        self._is_settling = True
+        self._changed_s, self._ended_at_change = self._usage.seconds, self._usage.ended
+        if self._ramp is not None:
+            self._ramp_start = self._ramp.began = self._usage
 
     def _track_steady(self, running: int) -> None:
         if running > self._steady:
@@ -362,11 +373,11 @@ class SlotController:
             self._failing.until_s = max(self._failing.until_s, now_s + FAILURE_PAUSE_S)
         self._window_start = self._usage  # these failures must not count as usual
         self._ramp_start, self._ramp, self._task_s = None, None, 0.0
-        self._change(self._slots_before if is_trial else self.slots // 2, "more tasks failed")
+        self._change(self._slots_before if is_trial else self.slots // 2, MORE_FAILURES)
 
-    def _must_free_memory(self) -> bool:
-        is_due = self.slots > self._floor and self._usage.seconds - self._changed_s >= MEMORY_PAUSE_S
-        return is_due and self._environment.is_memory_short()
+    def _must_free_memory(self, *, is_starting: bool) -> bool:
+        is_due = is_starting or self._usage.seconds - self._changed_s >= MEMORY_PAUSE_S
+        return is_due and self.slots > self._floor and self._environment.is_memory_short()
 
     def _give_up_unused(self, running: int) -> None:
         self._peak = max(self._peak, running)
