@@ -97,13 +97,12 @@ def as_enqueued(
 ) -> DjangoTask:
     """Return the task with the options that it was enqueued with, if the settings still allow them."""
     django_priority = max(base.TASK_MIN_PRIORITY, min(base.TASK_MAX_PRIORITY, priority - Priority.NORMAL))
+    run_after = _time_in(metadata, RUN_AFTER_KEY) or to_datetime(run_after_ms)
+    backend = metadata.get(BACKEND_KEY, task.backend)
+    if not run_after and (django_priority, queue, backend) == (task.priority, task.queue_name, task.backend):
+        return task  # `using` would validate it again
     try:
-        return task.using(
-            priority=django_priority,
-            queue_name=queue,
-            run_after=_time_in(metadata, RUN_AFTER_KEY) or to_datetime(run_after_ms),
-            backend=metadata.get(BACKEND_KEY),
-        )
+        return task.using(priority=django_priority, queue_name=queue, run_after=run_after, backend=backend)
     except (ImproperlyConfigured, *loaded("exceptions", "TaskException")):
         return task
 
