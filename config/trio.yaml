@@ -1,4 +1,5 @@
-# Three brokers on one machine, for trying a cluster. Each takes its name and ports from the environment:
+# Three brokers on one machine, for trying a cluster. Each takes its name and ports from the environment,
+# and RAFT_PORT must be its own in `peers` below:
 #   NODE=n1 PORT=6381 RAFT_PORT=7381 REST_PORT=8081 tq-broker --config config/trio.yaml
 # They listen only on loopback, because this secret is public. On real hosts, use `tq-admin init`.
 broker: {host: 127.0.0.1, port: "${PORT}"}

@@ -22,6 +22,8 @@ AWAITED_RETRY_VERSION = 9
 """`SettleItem.awaits_retry` was ignored."""
 CLOSED_WAITS_VERSION = 9
 """A sleep or call stayed among a run's open waits after the run had been told its outcome."""
+CANCELLED_WAIT_VERSION = 9
+"""A task that was cancelled in a warm wait was said to have been running."""
 CALLED_OFF_VERSION = 9
 """The retry of a task also revived a cancelled run around it, and the tasks that were cancelled beside it."""
 ATTEMPTED_CHILDREN_VERSION = 9

@@ -40,6 +40,7 @@ def test_a_cancel_needs_force_only_once_the_run_has_continued(broker):
 
     assert broker.reply(CancelTask(task_id(1), False)).state == CANCELLED
     assert isinstance(broker.reply(late), LeaseLost)
+    assert broker.record(1).reason == "cancelled while it waited"
 
 
 def test_giving_way_at_the_next_wait_does_not_wake_the_task_even_after_a_resend(broker):

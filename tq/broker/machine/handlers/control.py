@@ -25,7 +25,7 @@ from tq.broker.machine.old_data import (
 )
 from tq.broker.machine.records import LiveTask, extras_from_record
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
-from tq.broker.machine.versions import KEPT_TASKS_VERSION
+from tq.broker.machine.versions import CANCELLED_WAIT_VERSION, KEPT_TASKS_VERSION
 from tq.broker.machine.workflows.exhausted_retries import retry_exhausted
 from tq.broker.machine.workflows.owners import begin_stopping, skip_compensations
 from tq.broker.machine.workflows.resume import resume
@@ -61,12 +61,14 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
         note = "" if command.compensate else skip_compensations(state, task)
         finish_task(state, task, CANCELLED, reason=f"cancelled while it waited{note}")
         return TaskRef(command.task_id, CANCELLED)
-    if not command.force and not has_open_wait(state, task, task.lease):
+    is_waiting = has_open_wait(state, task, task.lease)
+    if not command.force and not is_waiting:
         return InvalidStatus(f"task {to_text(command.task_id)} is running; cancel it with force to stop it")
     lease = state.revoke(task, "cancelled")
     if state.version >= STOPPING_LEASE_VERSION:
         begin_stopping(state, task, lease)
-    text = "cancelled while it ran"
+    has_waited = is_waiting and state.version >= CANCELLED_WAIT_VERSION
+    text = "cancelled while it waited" if has_waited else "cancelled while it ran"
     record_attempt(state, task, lease, cause=Cause.CANCELLED, error=text)
     await_report(state, lease)
     note = "" if command.compensate else skip_compensations(state, task)
