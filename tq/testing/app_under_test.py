@@ -315,6 +315,7 @@ class AppUnderTest:
             if count < SCHEDULE_STOPS_MAX and (run_ms := self._next_run_ms()) and run_ms <= limit_ms:
                 due_ms = min(due_ms or run_ms, run_ms)
             if due_ms is None or due_ms > limit_ms:
+                self._raise_if_parked(handle.id)  # the broker also parks tasks that have not failed
                 when = "and no timer is set" if due_ms is None else f"within {within}"
                 raise AssertionError(self._describe_stall(info, when))
             self._advance_to(due_ms)
@@ -322,7 +323,11 @@ class AppUnderTest:
 
     def _check_not_parked(self, task_id: str) -> None:
         """A parked task would be tried in vain every hour, or not at all."""
-        for node in self._tree(task_id) if self._failures else ():
+        if self._failures:
+            self._raise_if_parked(task_id)
+
+    def _raise_if_parked(self, task_id: str) -> None:
+        for node in self._tree(task_id):
             if node.state_reason.startswith("parked:"):
                 info = self.client.get_task(ids.to_text(node.task_id))
                 text = f"{info.task_type} is {info.state_reason}"

@@ -200,7 +200,7 @@ def test_a_commit_that_the_broker_cannot_save_parks_the_task(tq_app, shop, url):
         with suppress(Exception):
             shop.step("record", lambda db: write(db) and bytes(10**6))
 
-    with pytest.raises(TaskFailed, match="has committed, but cannot be saved"):
+    with pytest.raises(TaskFailed, match=r"parked: its history is full at .record.*it has committed"):
         tq_app.finish(start(shop, bill))
     assert entries(url) == ["paid"]
 

@@ -75,6 +75,7 @@ def _reason(ref: StepRef, refusal: TqError) -> str:
     if refusal.text in (step_limit_error().text, size_limit_error().text):
         return (
             f"its history is full at {ref.name!r}: {refusal.text.partition(';')[0]}; deploy code that calls"
-            f" ctx.continue_as_new before that step, and run `{retry}`"
+            f" ctx.continue_as_new before that step, and run `{retry}`. If that step is a transaction,"
+            " it has committed, so the new code must skip it"
         )
     return ""
