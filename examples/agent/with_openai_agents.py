@@ -19,7 +19,7 @@ from pydantic_core import to_jsonable_python
 import tq
 
 RESPONSE = TypeAdapter(ModelResponse)
-OUTCOMES = (tq.Fatal, tq.RetryLater, tq.Snooze)
+OUTCOMES = (tq.Fatal, tq.RetryLater)
 HOSTED_TOOLS = (
     agents.WebSearchTool,
     agents.FileSearchTool,

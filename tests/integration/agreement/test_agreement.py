@@ -86,7 +86,7 @@ def test_handled_failure_is_replayed(world, task, effects):
     assert effects == ["primary failed", "backup"]
 
 
-def test_failure_raised_again_repeats_the_step_with_a_warning(world, task, effects):
+def test_failure_raised_again_repeats_a_first_step(world, task, effects):
     @task
     async def pay():
         ctx = current()
@@ -98,7 +98,6 @@ def test_failure_raised_again_repeats_the_step_with_a_warning(world, task, effec
 
     world.finish(pay.send())
     assert effects == ["charge failed", "report", "charge"]
-    assert "compensate" in world.log.text
 
 
 def test_saved_step_resets_the_retries(world, task, effects):
@@ -139,17 +138,16 @@ def test_call_timeout_cancels_the_child(world, task):
     assert world.app.handle(child_id).status() == "cancelled"
 
 
-def test_asyncio_timeout_around_a_wait_is_reported(world, task):
+def test_asyncio_timeout_around_a_wait_parks_until_a_timely_signal(world, task):
     @task
     async def wait():
         async with asyncio.timeout(60):
             await current().await_signal("go")
 
     handle = wait.send()
-    world.until(is_waiting(handle))
+    world.until(lambda: "timeout=" in handle.info().state_reason)
     handle.signal("go")
     world.finish(handle)
-    assert "timeout=" in world.log.text
 
 
 @pytest.mark.parametrize("ending", ["fails", "cancelled while waiting", "cancelled while running"])

@@ -67,9 +67,7 @@ def snooze(error):
 
 @pytest.mark.parametrize("leave", [reraise, wrap, regroup, snooze])
 @pytest.mark.parametrize("waits", [False, True])
-def test_a_failure_that_is_raised_again_is_retried_with_a_warning(
-    tq_app, app, effects, warnings, leave, waits
-):
+def test_a_first_step_whose_failure_is_raised_again_is_retried(tq_app, app, effects, warnings, leave, waits):
     @app.task(max_retries=1)
     def order():
         ctx = current()
@@ -83,8 +81,7 @@ def test_a_failure_that_is_raised_again_is_retried_with_a_warning(
 
     assert tq_app.finish(order.send()) == "charge"
     assert effects == ["charge", "report", "charge"]
-    (warning,) = warnings("step_failure_raised_again")
-    assert all(each in warning for each in ("step 'charge'", "step 'report'", "ctx.compensate"))
+    assert warnings() == []
 
 
 def test_a_step_that_always_fails_before_a_finally_block_uses_up_the_retries(tq_app, app, effects):

@@ -40,7 +40,7 @@ def test_a_task_that_ignores_such_an_error_goes_on_with_a_warning(tq_app, app, e
     assert "step 'post' succeeded" in warnings("step_result_not_saved")[0]
 
 
-@pytest.mark.parametrize("outcome", [Snooze(1), RetryLater(), Fatal()])
+@pytest.mark.parametrize("outcome", [RetryLater(), Fatal()])
 def test_an_outcome_that_the_task_swallows_is_reported(tq_app, app, effects, warnings, outcome):
     @app.task
     def agent():

@@ -95,9 +95,28 @@ async def wait_for_in_a_branch(awaitable, seconds):
 TIMEOUTS = [with_timeout, asyncio.wait_for, around_gather, around_task_group, wait_for_in_a_branch]
 
 
-@pytest.mark.parametrize("limit", TIMEOUTS)
+async def wait_with_timeout(awaitable, seconds):
+    await asyncio.wait([asyncio.create_task(awaitable)], timeout=seconds)
+
+
+async def race(*awaitables):
+    branches = [asyncio.create_task(each) for each in awaitables]
+    done, pending = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+    for each in pending:
+        each.cancel()
+    return done.pop().result()
+
+
+async def race_against_sleep(awaitable, seconds):
+    await (race(awaitable, asyncio.sleep(seconds)) if seconds else awaitable)
+
+
+TIMERS = [*TIMEOUTS, wait_with_timeout, race_against_sleep]
+
+
+@pytest.mark.parametrize("limit", TIMERS)
 @pytest.mark.parametrize("seconds", [None, 600])
-def test_an_asyncio_timeout_around_a_wait_is_reported(tq_app, app, warnings, limit, seconds):
+def test_a_timer_around_a_wait_parks_but_not_that_of_middleware(tq_app, app, limit, seconds):
     @app.middleware
     async def limit_each_run(call, ctx):
         return await with_timeout(call(), 600)
@@ -106,10 +125,79 @@ def test_an_asyncio_timeout_around_a_wait_is_reported(tq_app, app, warnings, lim
     async def approve():
         await limit(current().await_signal("x"), seconds)
 
-    approve.send()
+    handle = approve.send()
     tq_app.drain()
 
-    assert ["signal 'x'" in each and "timeout=" in each for each in warnings()] == [True] * bool(seconds)
+    reason = handle.info().state_reason
+    words = ("parked:", "signal 'x'", "timeout=", "ctx.asleep")
+    assert all(each in reason for each in words) if seconds else reason.startswith("waiting")
+
+
+@pytest.mark.parametrize("limit", TIMERS)
+@pytest.mark.parametrize("is_late", [False, True])
+def test_only_a_signal_that_came_before_the_timer_is_accepted(tq_app, deploys, effects, limit, is_late):
+    async def order(ctx):
+        await ctx.astep("load", int)
+        await limit(ctx.await_signal("go"), 60)
+        await ctx.astep("ship", effects, "ship")
+
+    deploys.start(order)
+    tq_app.advance(61 if is_late else 50)
+    deploys.wake()
+    tq_app.advance(3600)
+    tq_app.drain()
+
+    assert (bool(deploys.cause), effects) == ((True, []) if is_late else (False, ["ship"]))
+
+
+@pytest.mark.parametrize("wait", ["sleep", "call"])
+def test_a_timer_around_a_sleep_or_call_parks(deploys, wait):
+    child = deploys.children.task(name="child", queue="unserved")(lambda: None)
+
+    async def order(ctx):
+        await asyncio.wait_for(ctx.asleep("x", 600) if wait == "sleep" else ctx.acall("x", child.s()), 60)
+
+    deploys.start(order)
+
+    assert f"cannot limit {wait} 'x'" in deploys.cause
+
+
+@pytest.mark.parametrize("remedy", ["timeout=", "ctx.asleep"])
+def test_the_remedies_for_a_timer_end_the_wait(tq_app, deploys, remedy):
+    async def order(ctx):
+        return await asyncio.wait_for(ctx.await_signal("go"), 60)
+
+    async def repaired(ctx):
+        if remedy == "ctx.asleep":
+            return await race(ctx.await_signal("go"), ctx.asleep("limit", 60))
+        with suppress(TimeoutError):
+            return await ctx.await_signal("go", timeout=60)
+
+    handle = deploys.start(order)
+    assert remedy in deploys.cause
+    deploys.serve(repaired)
+
+    assert (deploys.cause, tq_app.finish(handle)) == ("", None)
+
+
+def test_timers_that_are_not_around_a_wait_do_not_park(tq_app, deploys):
+    async def order(ctx):
+        async with asyncio.timeout(60) as ended:
+            await ctx.astep("load", int)
+        await ctx.asleep("rest", 600)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(ctx.asleep("beside", 600))
+            await asyncio.sleep(0)
+            await asyncio.wait_for(ctx.astep("check", int), 60)
+        return ended.expired()
+
+    handle = deploys.start(order)
+    for _ in range(2):
+        assert deploys.cause == ""
+        tq_app.advance(600)
+        tq_app.drain()
+
+    assert handle.result(timeout=0) is False
 
 
 @pytest.mark.parametrize("limit", TIMEOUTS)

@@ -246,7 +246,7 @@ class Resource[T]:
         return loop
 
 
-def _postpone(resource: ResourceSpec, user: ResourceUser) -> Exception:
+def _postpone(resource: ResourceSpec, user: ResourceUser) -> RuntimeError | Snooze:
     """A task that has reset something must use a retry, or it could run again without end."""
     text = f"resource {resource.name} is being reset, and `get` cannot wait for that in an async task"
     if user.has_reset:

@@ -18,6 +18,7 @@ from contextlib import (
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, cast
 
+from tq.app.control import Snooze
 from tq.app.resources.spec import ResourceSpec
 from tq.app.resources.table import ResourceTable, State, Value
 from tq.app.resources.waits import LOCK, Latch, poll_delays, resource_blocking, thread_blocked
@@ -291,7 +292,7 @@ class AsyncValue(LiveValue):
         try:
             with self._opening():
                 manager = await self._open()
-        except Exception as error:  # noqa: BLE001  raised in everyone who waits for the resource
+        except (Exception, Snooze) as error:  # noqa: BLE001  raised in everyone who waits for the resource
             self.failure = resource.last_failure = error
             if self.is_replacement:
                 log_failed_opening(resource, error)

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 
 import msgpack
 
-from tq.app.control import HANDLED_ATTRIBUTE
+from tq.app.control import HANDLED_ATTRIBUTE, Snooze, is_failure
 from tq.app.values.classes import ValueTypes, importable_module
 from tq.app.values.failure_classes import untyped
 from tq.app.values.lazy_imports import import_in_turn
@@ -42,6 +42,8 @@ _CREDENTIAL = re.compile(
     r"|(auth|access|refresh|session|security|[cx]srf)-token"
 )
 """Matches the names of the headers that are never saved."""
+_SAVED_BASES = (Exception, Snooze, BaseExceptionGroup)
+_STAND_IN = "_tq_is_stand_in"
 _ARGS = vars(BaseException)["args"]
 _SAVED_MODULES = {
     "tq.app.values.encryption": "tq.app.encryption",
@@ -52,7 +54,7 @@ _SAVED_MODULES = {
 """tq's own exceptions keep their first module in the saved form, so that every release restores them."""
 
 
-def pack_exception(error: Exception, types: ValueTypes) -> tuple[bytes, list[str]]:
+def pack_exception(error: BaseException, types: ValueTypes) -> tuple[bytes, list[str]]:
     """Return the saved form, and the public attributes that it lacks. Raises if it could not be restored."""
     packer = _Packer(types)
     packed: bytes = msgpack.packb(packer.record(error, DEPTH_MAX), unicode_errors="replace")
@@ -63,12 +65,12 @@ def pack_exception(error: Exception, types: ValueTypes) -> tuple[bytes, list[str
     return packed, packer.lost
 
 
-def masked_record(error: Exception, types: ValueTypes, values_bytes_max: int) -> dict[str, Any]:
+def masked_record(error: BaseException, types: ValueTypes, values_bytes_max: int) -> dict[str, Any]:
     """Return the saved form with the secrets of URLs masked, as in a task's error."""
     return _MaskingPacker(types, values_bytes_max).record(error, DEPTH_MAX)
 
 
-def unpack_exception(packed: bytes, types: ValueTypes) -> Exception:
+def unpack_exception(packed: bytes, types: ValueTypes) -> BaseException:
     """Decode the output of `pack_exception`. Raises BadRequest, as when the class is not loaded."""
     try:
         return restore(msgpack.unpackb(packed), types)
@@ -99,12 +101,14 @@ class _Packer:
         self._types = types
         self._bytes_left = values_bytes_max
 
-    def record(self, error: Exception, depth: int) -> dict[str, Any]:
+    def record(self, error: BaseException, depth: int) -> dict[str, Any]:
         error = untyped(error)  # `restore` makes its class again
         cls = type(error)
         record: dict[str, Any] = {"type": saved_name(cls)}
+        if not isinstance(error, Exception):
+            record["is_base"] = True
         args = _ARGS.__get__(error)
-        if isinstance(error, ExceptionGroup):
+        if isinstance(error, BaseExceptionGroup):
             members = [self.record(member, max(0, depth - 1)) for member in error.exceptions]
             record["members"], args = members, (error.message,)
         elif _is_validation_error(cls):
@@ -127,7 +131,7 @@ class _Packer:
         return record
 
     def _item(self, value: object, depth: int) -> tuple[str, Any] | None:
-        if not isinstance(value, Exception):
+        if not (isinstance(value, BaseException) and is_failure(value)):
             return self._value(value)
         if depth and self._bytes_left > 0:
             self._bytes_left -= TEXT_CHARS_MAX  # bounds exceptions that refer to each other
@@ -180,7 +184,7 @@ class _Packer:
 
 
 class _MaskingPacker(_Packer):
-    def record(self, error: Exception, depth: int) -> dict[str, Any]:
+    def record(self, error: BaseException, depth: int) -> dict[str, Any]:
         record: dict[str, Any] = _masked(super().record(error, depth))
         return record
 
@@ -219,7 +223,7 @@ def _fields(cls: type) -> dict[str, Any]:
     }
 
 
-def _attributes(error: Exception) -> Iterator[tuple[str, object]]:
+def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
     for name, field in _fields(type(error)).items():
         with suppress(AttributeError):
             value = field.__get__(error)
@@ -229,10 +233,12 @@ def _attributes(error: Exception) -> Iterator[tuple[str, object]]:
     yield from [(name, value) for name, value in vars(error).items() if name != HANDLED_ATTRIBUTE]
 
 
-def restore(record: dict[str, Any], types: ValueTypes) -> Exception:
+def restore(record: dict[str, Any], types: ValueTypes) -> BaseException:
     cls = _find_class(record["type"], types)
+    if not (issubclass(cls, Exception) or record.get("is_base")):
+        cls = _as_exception(cls)
     args = tuple(_restore_item(item, types) for item in record["args"])
-    error: Exception
+    error: BaseException
     if "members" in record:
         args = (*args, [restore(member, types) for member in record["members"]])
         error = BaseExceptionGroup.__new__(cls, *args)  # type: ignore[arg-type, type-var]
@@ -246,7 +252,7 @@ def restore(record: dict[str, Any], types: ValueTypes) -> Exception:
     if hasattr(cls, "__getattr__"):  # printing a traceback would call it, and it may need a lost attribute
         values.setdefault("__notes__", [])
     _set_attributes(error, values)
-    if isinstance(cause := _restore_item(record.get("cause"), types), Exception):
+    if isinstance(cause := _restore_item(record.get("cause"), types), BaseException):
         vars(BaseException)["__cause__"].__set__(error, cause)
     if isinstance(error, TaskFailed) and error._exception:
         from tq.app.values.failures import typed  # deferred: it imports this module
@@ -255,7 +261,13 @@ def restore(record: dict[str, Any], types: ValueTypes) -> Exception:
     return error
 
 
-def copy_as(cls: type[Exception], error: Exception) -> Exception:
+def _as_exception(cls: type[BaseException]) -> type[BaseException]:
+    """Return the class for a Snooze that release 0.10.0 saved, when `except Exception` still caught it."""
+    names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, _STAND_IN: True}
+    return type(cls.__name__, (cls, Exception), names)
+
+
+def copy_as[E: BaseException](cls: type[E], error: BaseException) -> E:
     """Return an instance of a subclass with the same arguments and attributes, but none of tq's marks."""
     copy = _allocate(cls, args := _ARGS.__get__(error))
     _ARGS.__set__(copy, args)
@@ -263,7 +275,7 @@ def copy_as(cls: type[Exception], error: Exception) -> Exception:
     return copy
 
 
-def _set_attributes(error: Exception, values: Mapping[str, object]) -> None:
+def _set_attributes(error: BaseException, values: Mapping[str, object]) -> None:
     fields = _fields(type(error))
     for name, value in values.items():
         if name in fields:
@@ -288,13 +300,13 @@ def _restore_item(item: tuple[str, Any] | None, types: ValueTypes) -> object:
         return Exception(text)
 
 
-def _allocate(cls: type[Exception], args: tuple[object, ...]) -> Exception:
+def _allocate[E: BaseException](cls: type[E], args: tuple[object, ...]) -> E:
     """Create an instance with no Python code of the class. Raises TypeError."""
     base: Any = cls
     while not isinstance(vars(base).get("__new__"), BuiltinFunctionType):
         base = base.__base__
     # An extension type may require its arguments. OSError would choose a subclass by them.
-    error: Exception = base.__new__(cls, *(() if base.__module__ == "builtins" else args))
+    error: E = base.__new__(cls, *(() if base.__module__ == "builtins" else args))
     return error
 
 
@@ -357,59 +369,59 @@ def _is_validation_error(cls: type) -> bool:
     return cls is getattr(sys.modules.get("pydantic_core"), "ValidationError", None)
 
 
-def _validation_error(cls: Any, title: str, lines: list[Any], *, types: ValueTypes) -> Exception:
+def _validation_error(cls: Any, title: str, lines: list[Any], *, types: ValueTypes) -> BaseException:
     custom = sys.modules["pydantic_core"].PydanticCustomError
     details = [
         {"type": custom(kind, message), "loc": tuple(location), "input": _restore_item(given, types)}
         for kind, message, location, given in lines
     ]
-    error: Exception = cls.from_exception_data(title, details)
+    error: BaseException = cls.from_exception_data(title, details)
     return error
 
 
 # Finding classes
 
 
-def saved_name(cls: type[Exception]) -> str:
+def saved_name(cls: type[BaseException]) -> str:
     return f"{_SAVED_MODULES.get(cls.__module__, cls.__module__)}:{cls.__qualname__}"
 
 
-def _imported_name(cls: type[Exception]) -> str:
+def _imported_name(cls: type[BaseException]) -> str:
     """Return the name that a script's class has in a worker, which imports the script as a module."""
     return f"{importable_module(cls.__module__)}:{cls.__qualname__}"
 
 
-def _find_class(name: str, types: ValueTypes) -> type[Exception]:
+def _find_class(name: str, types: ValueTypes) -> type[BaseException]:
     for _ in chain([None], import_in_turn(name, types.namespaces())):
         if (cls := _loaded_class(name)) is not None:
             return cls
     raise BadRequest(f"the exception class {name!r:.200} is not loaded; import it in the task's module")
 
 
-def _loaded_class(name: str) -> type[Exception] | None:
+def _loaded_class(name: str) -> type[BaseException] | None:
     module, _, qualname = name.partition(":")
     found: Any = sys.modules.get(module)
     for part in qualname.split("."):
         found = getattr(found, "__dict__", {}).get(part)  # a module's `__getattr__` could import
-    if issubclass(type(found), type) and issubclass(found, Exception):
+    if issubclass(type(found), type) and issubclass(found, _SAVED_BASES):
         return found  # type: ignore[no-any-return]
     # A class that was created in a function, or has moved, is no attribute of that module.
     classes = [cls for cls in _exception_classes() if name in (saved_name(cls), _imported_name(cls))]
     return _in_scope(classes) if len(classes) > 1 else next(iter(classes), None)
 
 
-def _exception_classes() -> Iterator[type[Exception]]:
-    """Yield every subclass of Exception once, with older siblings first."""
-    pending: list[type[Exception]] = [Exception]
+def _exception_classes() -> Iterator[type[BaseException]]:
+    """Yield every class that can be saved once, with older siblings first."""
+    pending: list[type[BaseException]] = list(_SAVED_BASES)
     seen = set()
     for cls in pending:
-        if id(cls) not in seen:
+        if id(cls) not in seen and _STAND_IN not in vars(cls):
             seen.add(id(cls))
             pending += type.__subclasses__(cls)
             yield cls
 
 
-def _in_scope(classes: list[type[Exception]]) -> type[Exception]:
+def _in_scope(classes: list[type[BaseException]]) -> type[BaseException]:
     """Choose among several classes of the same name.
 
     Each run of a function defines its classes anew. Prefer the one that a caller has in a variable.

@@ -36,7 +36,7 @@ class RejectedAnswerError(Exception):
 def classify(error: Exception) -> None:
     text = f"{type(error).__name__}: {error}"
     members = error.exceptions if isinstance(error, FallbackExceptionGroup) else [error]
-    if isinstance(error, tq.Fatal | tq.RetryLater | tq.Snooze):  # a tool's own choice stands
+    if isinstance(error, tq.Fatal | tq.RetryLater):  # a tool's own choice stands
         return
     if is_non_retryable(error):
         tq.if_uncaught(error, tq.Fatal(text))

@@ -93,7 +93,7 @@ class ToolCall:
         async def run_beside_others() -> list[Any]:
             try:
                 return await run()
-            except Exception:
+            except Exception, tq.Snooze:
                 await self._parallel.let_others_finish(self)
                 raise
 

@@ -11,6 +11,7 @@ import asyncio
 import sys
 from typing import Any
 
+from tq.app.control import is_failure
 from tq.app.interpreter.asyncio_internals import (
     awaited_future,
     has_unread_exception,
@@ -65,7 +66,7 @@ class BranchErrors:
     def on_branch_done(self, branch: asyncio.Task[Any]) -> None:
         self._between_operations.discard(branch)
         route = self._routes.pop(branch, None)
-        if route and not route.is_tolerated and isinstance(error := peek_exception(branch), Exception):
+        if route and not route.is_tolerated and is_failure(error := peek_exception(branch)):
             self._recent.append((error, route))
             self._forget_oldest(branch.get_loop(), self._iterations)
 
@@ -73,7 +74,7 @@ class BranchErrors:
         """Whether one is on its way, unless the caller is cleaning up after it or after a cancellation."""
         ended = [peek_exception(each) for each in self._between_operations if has_unread_exception(each)]
         recent = [error for error, route in self._recent if not route.has_absorbed_error()]
-        errors = {id(each) for each in (*recent, *ended) if isinstance(each, Exception)}
+        errors = {id(each) for each in (*recent, *ended) if is_failure(each)}
         return bool(errors) and not any(
             id(each) in errors or isinstance(each, asyncio.CancelledError)
             for each in contexts(sys.exception())

@@ -68,9 +68,17 @@ _REMEDIES = {
         " ctx.renamed({subject!r}, to={subject!r}) before the wait"
     ),
     Kind.MISCONFIGURED: "correct the setting",
+    Kind.UNDONE_WORK: (
+        "end the `except` block with `raise Fatal` to end the task, or with `raise RetryLater from error` to"
+        " go on; instead of `finally`, use ctx.compensate and a last step"
+    ),
+    Kind.LOST_TIMER: "remove the timer, and pass timeout= to the wait or call, or race it against ctx.asleep",
 }
 """What resolves each difference that parks a task, where that is not _ROLL_BACK."""
-_NOT_ABOUT_CODE = (Kind.UNREADABLE_ARGUMENTS, Kind.UNREADABLE_SIGNAL, Kind.MISCONFIGURED, Kind.MIXED_PATCH)
+_NOT_ABOUT_CODE = (
+    *(Kind.UNREADABLE_ARGUMENTS, Kind.UNREADABLE_SIGNAL, Kind.MISCONFIGURED, Kind.MIXED_PATCH),
+    *(Kind.UNDONE_WORK, Kind.LOST_TIMER),
+)
 _WITH_OWN_REMEDY = (
     *(Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER),
     *(Kind.OTHER_PROMPT, Kind.REPEATED_SEND, Kind.SEND_AT_WAIT),

@@ -113,6 +113,7 @@ class Mailbox:
 
     async def _answer(self, op: Operation, received: Received, value: object, is_rejection: bool) -> None:
         steps, function = self._steps, reject if is_rejection else reply
+        self._replay.answers.add(op.key)
         saved = self._replay.saved.get(op.key)
         if saved is None or saved.state != DONE:
             op.answer = self._prepare(op.key, received, value, is_rejection)

@@ -183,7 +183,10 @@ class Waits:
     async def receive(self, op: Operation, step: Step, *, is_new: bool) -> None:
         """Wait for the turn of an outcome. is_new: it was not among the saved steps."""
         if step.state == WAITING:
+            op.is_open = True
             raise waiting_for(op.key)
+        if not is_new:
+            self.checker.check_in_time(op, step)
         is_new = is_new or not (step.position or op.is_alone)
         await op.receive(step)
         if op.is_in_function and not op.enclosing:

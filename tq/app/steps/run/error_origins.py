@@ -6,10 +6,10 @@ from tq.app.steps.run.operations import Operation
 
 class ErrorOrigins:
     def __init__(self) -> None:
-        self._raised: dict[int, tuple[Exception, Operation]] = {}
+        self._raised: dict[int, tuple[BaseException, Operation]] = {}
         """By the id of the exception, which is kept so that the id stays its own."""
 
-    def note(self, op: Operation, error: Exception) -> None:
+    def note(self, op: Operation, error: BaseException) -> None:
         """Note that an operation has raised this. Of several nested ones, the innermost counts."""
         self._raised.setdefault(id(error), (error, op))
 

@@ -1,11 +1,13 @@
 """Saves the step failures that a task has handled, so that later runs take the same branch.
 
 A failure counts as handled once the task begins another step or wait. If its exception leaves the task after
-all, the saved failure is withdrawn and the retry calls the step again.
+all, the saved failure is withdrawn and the retry calls the step again. But if the handler's steps may have
+undone earlier work, the failure stays saved and the task is parked.
 """
 
 import sys
 from dataclasses import dataclass, field
+from itertools import takewhile
 
 from tq.app.control import UNSERIALIZABLE_ATTRIBUTE, Fatal, RetryLater, Snooze, handled_by, is_final
 from tq.app.steps.concurrency.failure_tracker import (
@@ -18,14 +20,15 @@ from tq.app.steps.concurrency.failure_tracker import (
 )
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import Exchange, request
-from tq.app.steps.keys import Key, listed
+from tq.app.steps.keys import Key
 from tq.app.steps.run.replay import Replay
+from tq.app.steps.saved.fingerprints import PATCH_ANSWER
 from tq.app.values.classes import ValueTypes
 from tq.app.values.encryption import encrypt
 from tq.app.values.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.values.failure_classes import untyped
 from tq.errors import TqError
-from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
+from tq.messages.workflows import CALL, DONE, FAILED, STEP, WAITING, SaveStep, Step
 from tq.model.limits import STEP_EXCEPTION_BYTES_MAX
 from tq.model.masked_urls import mask_urls
 
@@ -77,7 +80,7 @@ class Failures:
         error: BaseException,
         function: str,
         types: ValueTypes,
-        replay_as: Exception,
+        replay_as: BaseException,
         began_s: float,
         position: int,
         emitted_count: int,
@@ -135,7 +138,7 @@ class Failures:
                 " on as if it had failed; return a value that can be saved",
             )
         for failure in list(self._last_raised.values()):
-            if isinstance(outcome := untyped(failure.raised.error), Snooze | RetryLater | Fatal):
+            if isinstance(outcome := untyped(failure.raised.error), RetryLater | Fatal):
                 name = type(outcome).__name__
                 self._replay.warn(
                     "outcome_caught",
@@ -158,9 +161,9 @@ class Failures:
             if each.name.startswith(key.scope):
                 self.unsaved.pop(each, None)
 
-    def replay(self, key: Key, step: Step, types: ValueTypes) -> Exception:
+    def replay(self, key: Key, step: Step, types: ValueTypes) -> BaseException:
         """Return the exception that an earlier run saved."""
-        error: Exception = self._replay.values.read(key, step, types, unpack_exception)
+        error: BaseException = self._replay.values.read(key, step, types, unpack_exception)
         self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._tracker.raised(error))
         return error
 
@@ -227,14 +230,38 @@ class Failures:
                 failure.raised, handler
             ):
                 yield from self._withdraw(failure)
+
+    def find_undone(self, error: BaseException, handler: BranchRunner) -> tuple[Key, Key, Key] | None:
+        """Tell whether a retry after `error` would go on from work that a handler may have undone.
+
+        Returns the failed step, the handler's first step, and the last work before that. Code that raises a
+        RetryLater or Snooze of its own has chosen to go on.
+        """
+        raised = self._saved_in(error)
+        chosen = [
+            failure
+            for outcome in members(error)
+            if isinstance(outcome, RetryLater | Snooze) and id(outcome) not in self._first_raised
+            for failure in (*self._saved_in(outcome), *self._retried_by(outcome, handler))
+        ]
         for failure in raised:
-            if between := self._saved_since(failure, handler, raised):
-                self._replay.warn(
-                    "step_failure_raised_again",
-                    f"{failure.key} will run again in a retry, because its exception left the task; saved"
-                    f" since it failed, and neither undone nor repeated: {listed(between)}; to undo work when"
-                    " a task fails, use ctx.compensate",
-                )
+            handling = list(filter(self._is_work, self._saved_since(failure, handler, raised)))
+            if handling and failure not in chosen and (done := self._work_before(handling[0], failure.key)):
+                return failure.key, handling[0], done
+        return None
+
+    def _work_before(self, handling: Key, failed: Key) -> Key | None:
+        """Return the last step or call before a handler's. A replay skips those inside the failed step."""
+        replay = self._replay
+        inside = [key for key in replay.inside([failed]) if replay.saved[key].state == DONE]
+        failures = {replay.stored(each.key) for each in (*self._saved.values(), *self._last_raised.values())}
+        before = [*takewhile(lambda key: key != handling, list(replay.reached)), *inside]
+        return next((key for key in reversed(before) if key not in failures and self._is_work(key)), None)
+
+    def _is_work(self, key: Key) -> bool:
+        """Whether an operation can do or undo something, unlike a wait, a patch or an answer."""
+        is_patch = self._replay.fingerprint(key).flags & PATCH_ANSWER
+        return key.kind in (STEP, CALL) and not is_patch and key not in self._replay.answers
 
     def _retried_by(self, outcome: BaseException, handler: BranchRunner) -> list[_Failure]:
         """Return the saved failures that the code was handling when it raised a Snooze or RetryLater.

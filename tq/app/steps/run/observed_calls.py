@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from tq.app.control import Snooze
 from tq.app.session_writes import noting_writers, roll_back
 from tq.app.steps.keys import function_name
 from tq.app.steps.run.operations import AsyncOperation, Operation
@@ -33,7 +32,7 @@ async def observed_call(
             writers = observers.enter_context(noting_writers(owns_thread=not isinstance(op, AsyncOperation)))
         value = await op.call(function, args, kwargs)
     except Exception as error:
-        if mark_failed is not None and not isinstance(error, Snooze):
+        if mark_failed is not None:
             mark_failed(type(error).__qualname__)
         raise
     finally:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any
 
 from tq.app.control import mark_final
-from tq.app.interpreter.asyncio_internals import check_soon, is_under_timeout, is_under_wait
+from tq.app.interpreter.asyncio_internals import Timer, find_timer, is_under_timeout, is_under_wait
 from tq.app.running import RunningTask
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.steps.concurrency.sequencer import (
@@ -89,6 +89,7 @@ class Operation:
     is_wrapper: it is a new step around saved ones, so in a replay it keeps the position of the last of them.
     answer: for a step that answers a message, gives what is saved with it.
     is_beside_error: when it began, the error of another branch was on its way; see `BranchErrors`.
+    is_open: it is a wait or call that ends the run, because it has no outcome yet.
     is_progress: saving it may reset the task's count of failures.
     saved_error: the broker's note on the step that this run has saved.
     """
@@ -96,7 +97,7 @@ class Operation:
     emitted_count = saved_position = 0
     cancellation: AwaitStep | Key | None = None
     is_settled = was_called = is_wrapper = can_undo = has_uncommitted_writes = False
-    is_beside_error = False
+    is_beside_error = is_open = False
     answer: Callable[[], Exchange[NewAnswer]] | None = None
     is_progress = True
     saved_error = ""
@@ -270,8 +271,9 @@ class Operation:
     def raise_cancel(self) -> None:
         """Raise a cancellation that was deferred, if any."""
 
-    def warn_of_timeout(self) -> None:
-        """Call before waiting for the run to end."""
+    def find_timer(self) -> Timer | None:
+        """Return the earliest asyncio timer with which the task's code limits this operation."""
+        return None
 
 
 def _growing_pauses() -> Iterator[float]:
@@ -285,7 +287,7 @@ class _StopIterationError(Exception):
     """Carries a step's StopIteration, which cannot leave a coroutine."""
 
 
-def unwrapped(error: Exception) -> Exception:
+def unwrapped(error: BaseException) -> BaseException:
     return error.args[0] if isinstance(error, _StopIterationError) else error
 
 
@@ -302,7 +304,7 @@ def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     raise error
 
 
-def carried(error: Exception) -> Exception:
+def carried(error: BaseException) -> BaseException:
     """Return what a blocking operation raises in order to raise `error`."""
     return _StopIterationError(error) if isinstance(error, StopIteration) else error
 
@@ -523,7 +525,6 @@ class AsyncOperation(Operation):
         sequencer = self._sequencer
         if self.is_alone or self._was_quiet:
             return False
-        self.warn_of_timeout()
         turn = self._enqueue((BLOCKED,))
         sequencer.add_watcher(self, turn, step.created_ms)
         seconds = WATCH_SECONDS * max(1, len(sequencer.watchers) / WATCHERS_MAX)
@@ -592,14 +593,8 @@ class AsyncOperation(Operation):
                 self._cancels.append(cancel)
         self._end_request(1)
 
-    def warn_of_timeout(self) -> None:
-        if self._was_quiet:
-            return
-        text = (
-            f"an asyncio timeout around {self.key} cannot fire, because a wait ends the run; pass timeout= to"
-            " the call or the wait for a signal instead"
-        )
-        check_soon(lambda _: self._shared.replay.warn("wait_inside_timeout", text))
+    def find_timer(self) -> Timer | None:
+        return find_timer(self.runner)
 
     def _enqueue(self, rank: tuple[int, ...], *, is_next: bool = False) -> Turn:
         self._end_turn()

@@ -52,6 +52,8 @@ class Replay:
         self.last_position = self.furthest_position = self._highest_position = 0
         self.retried: set[Key] = set()
         """The steps that the last attempt failed in, and that this run has called again and not cancelled."""
+        self.answers: set[Key] = set()
+        """The steps with which this run has answered messages."""
         self.last_wait: Key | None = None
         self._branch_operations: dict[int, list[Key]] = {}
         """The saved operations of branches that this run may not have passed, by their `after_wait`."""

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from tq.app.control import is_failure
 from tq.app.interpreter.asyncio_internals import has_unread_exception, peek_exception
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.steps.keys import Key
@@ -33,7 +34,7 @@ class StuckFunctionWatch:
             self._cancels.append(timer.cancel)
 
     def on_branch_done(self, branch: asyncio.Task[Any]) -> None:
-        if has_unread_exception(branch) and isinstance(error := peek_exception(branch), Exception):
+        if has_unread_exception(branch) and is_failure(error := peek_exception(branch)):
             cause = f"a branch that nothing has awaited raised {type(error).__name__}"
             self._later(branch, lambda: self._report(cause) if self._is_ignored(branch) else None)
 
