@@ -201,7 +201,7 @@ class Interpreter {
     return this.refuse(at, `${at.label}step`).catch(
       only("Refused", async (cause) => {
         await this.ctx.step(`alert ${at.path}`, () => this.act({ ...at, path: `${at.path}-alert` }));
-        throw { raise: cause, retry: new RetryLater("again", { cause }), snooze: new Snooze(SOON, { cause }) }[option];
+        throw option === "snooze" ? new Snooze(SOON, { cause }) : new RetryLater("again", { cause });
       }),
     );
   }

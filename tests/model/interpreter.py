@@ -205,7 +205,7 @@ class Interpreter:
             if start:
                 await reach(self._world, IN_NEW_ROUND, f"/{start}")
             return await self._block(self._world.program.body, "", "", seen, start)
-        except Exception as error:
+        except (Exception, Snooze) as error:
             self._world.on_raise(error)
             raise
 
@@ -266,7 +266,9 @@ class Interpreter:
             return await self._refuse(path, f"{label}step", seen)
         except Refused as error:
             await self._ctx.astep(f"alert {path}", self._act, f"{path}-alert", seen)
-            errors = {"raise": error, "retry": RetryLater(), "snooze": Snooze(SOON)}
+            if statement.option == "cause":  # a plain `raise` would park a task that has done other work
+                raise RetryLater from error
+            errors = {"retry": RetryLater(), "snooze": Snooze(SOON)}
             raise errors[statement.option]  # noqa: B904  `from` would make it easy
 
     async def fatal(self, statement, path, label, seen):

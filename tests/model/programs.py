@@ -92,7 +92,7 @@ class Generator:
                 option = self._rng.choice(["step", "step", "call", "stream"])
                 return Statement(kind, option, self._values(), (self._block(inner),))
             case "recover":
-                return Statement(kind, self._rng.choice(["retry", "snooze", "raise"]))
+                return Statement(kind, self._rng.choice(["retry", "snooze", "cause"]))
             case "loop":
                 return Statement(kind, blocks=(self._block(inner),))
             case "nest":

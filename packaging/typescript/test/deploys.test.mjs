@@ -138,6 +138,49 @@ test("a patch sees a wait whose signal arrived before a failure that the task ha
   assert.equal(await handle.result(), "given");
 });
 
+/** An order whose shipping fails once. Its catch block runs the steps `undo`, and throws what `leave` returns. */
+function refunding(leave, { before = ["charge"], undo = ["refund"], shipped }) {
+  return async ({ ctx, step }) => {
+    for (const name of before) await step(name);
+    try {
+      await ctx.step("ship", () => assert.ok(shipped.push("ship") > 1));
+    } catch (error) {
+      for (const name of undo) await step(name);
+      throw leave(error);
+    }
+  };
+}
+
+for (const [status, remedy, tries] of [
+  ["dead_letter", () => new tq.Fatal(), 1],
+  ["completed", (cause) => new tq.RetryLater("again", { cause }), 2],
+]) {
+  test(`a refunded order is parked, and ${status} after its remedy`, async (t) => {
+    const [{ deploy, effects, log }, shipped] = [deployment(t, "strict"), []];
+    const rethrowing = refunding((error) => error, { shipped });
+    const handle = await (await deploy("v1", rethrowing, { maxRetries: 3 })).send({});
+    await until(() => log.some((line) => /^task_parked.*'ship'.*'refund'.*'charge'.*Fatal/.test(line)));
+    await deploy("v2", rethrowing, { maxRetries: 3 });
+    await until(() => log.filter((line) => line.startsWith("task_parked")).length > 1);
+    assert.equal(shipped.length, 1);
+    await deploy("v3", refunding(remedy, { shipped }), { maxRetries: 3 });
+    await reaches(handle, status);
+    assert.deepEqual([effects, shipped.length], [["charge", "refund"], tries]);
+  });
+}
+
+for (const [what, steps, maxRetries, status] of [
+  ["an alert after a failed first step", { before: [] }, 3, "completed"],
+  ["a catch block without steps", { undo: [] }, 3, "completed"],
+  ["a refund in a task without retries", {}, 0, "dead_letter"],
+]) {
+  test(`${what} does not park the task`, async (t) => {
+    const handler = refunding((error) => error, { ...steps, shipped: [] });
+    const task = await deployment(t, "strict").deploy("v1", handler, { maxRetries });
+    await reaches(await task.send({}), status);
+  });
+}
+
 /** Call a step that fails, go on to `handle`, and then ask for the retry of that step. */
 function failOnce({ ctx }, isFirst, handle) {
   return ctx

@@ -257,7 +257,7 @@ def test_the_replayed_exception_is_like_the_original(tq_app, app):
         for name, (function, describe) in FAILURES.items():
             try:
                 current().step(name, function)
-            except Exception as error:  # noqa: BLE001
+            except (Exception, Snooze) as error:  # noqa: BLE001
                 text = "" if name in ("surrogate", "pydantic") else str(error)
                 seen[name].append((error, (type(error), text, describe(error))))
         current().sleep("replay", 1)

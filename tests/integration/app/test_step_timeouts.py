@@ -197,7 +197,7 @@ def test_timers_that_are_not_around_a_wait_do_not_park(tq_app, deploys):
         tq_app.advance(600)
         tq_app.drain()
 
-    assert handle.result(timeout=0) is False
+    assert handle.status() == "completed"
 
 
 @pytest.mark.parametrize("limit", TIMEOUTS)

@@ -32,7 +32,7 @@ class ResourceSpec:
         inner = underlying(function)
         self.function = function
         self.owner = owner
-        self.last_failure: Exception | None = None
+        self.last_failure: BaseException | None = None
         self.name = f"{getattr(inner, '__module__', '')}.{getattr(inner, '__qualname__', inner)}"
         self.is_async = inspect.isasyncgenfunction(inner)
         if not self.is_async and not inspect.isgeneratorfunction(inner):

@@ -322,7 +322,7 @@ class AsyncValue(LiveValue):
         self.tried.set()
 
 
-def log_failed_opening(resource: ResourceSpec, error: Exception) -> None:
+def log_failed_opening(resource: ResourceSpec, error: BaseException) -> None:
     text = f"resource {resource.name} could not be opened; its next use tries again"
     log.error("resource_failed", f"{text}: {error!r}", exc_info=error)
 

@@ -68,7 +68,7 @@ def typed(failure: TaskFailed, types: ValueTypes, encryption: Encryption | None 
     return failure
 
 
-def _with_exception(failure: TaskFailed, original: Exception) -> TaskFailed:
+def _with_exception(failure: TaskFailed, original: BaseException) -> TaskFailed:
     cls: Any = type(original)
     if cls is Exception or isinstance(original, _OWN_MEANING):
         failure.__cause__ = original

@@ -154,7 +154,8 @@ export function parked(reason: string): Settlement {
   };
 }
 
-function membersOf(error: unknown): unknown[] {
+/** @internal */
+export function membersOf(error: unknown): unknown[] {
   return error instanceof AggregateError && error.errors.length ? (error.errors as unknown[]) : [error];
 }
 

@@ -49,7 +49,7 @@ class BranchErrors:
         self._routes: dict[asyncio.Task[Any], _Route] = {}
         self._between_operations: set[asyncio.Task[Any]] = set()
         """The branches that may have ended. The next holder of a lock runs before their callbacks do."""
-        self._recent: list[tuple[Exception, _Route]] = []
+        self._recent: list[tuple[BaseException, _Route]] = []
 
     def on_operation_begun(self, branch: asyncio.Task[Any]) -> None:
         self._between_operations.discard(branch)

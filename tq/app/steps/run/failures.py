@@ -241,8 +241,9 @@ class Failures:
         chosen = [
             failure
             for outcome in members(error)
-            if isinstance(outcome, RetryLater | Snooze) and id(outcome) not in self._first_raised
+            if isinstance(outcome, RetryLater | Snooze)
             for failure in (*self._saved_in(outcome), *self._retried_by(outcome, handler))
+            if all(each is not outcome for each in members(failure.raised.error))
         ]
         for failure in raised:
             handling = list(filter(self._is_work, self._saved_since(failure, handler, raised)))

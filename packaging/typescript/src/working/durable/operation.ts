@@ -14,6 +14,8 @@ export const currentStep = new AsyncLocalStorage<Operation>();
 export class Operation {
   /** What an earlier run saved of it. */
   saved: Step | undefined;
+  /** How many operations this run had begun before it. */
+  number = 0;
   /** See `Fingerprint.isDirect`. */
   isDirect = false;
   /** The code that began it had not yielded since the handler started or since it got an outcome. */

@@ -125,6 +125,13 @@ export class Replay {
     return this.#inside.get(op.scope)?.find((step) => step.kind !== StepKind.STEP && this.required.has(step));
   }
 
+  /** Whether an earlier run has completed a step or call inside this step. */
+  hasResultInside(op: Operation): boolean {
+    const isResult = ({ kind, state }: Step): boolean =>
+      (kind === StepKind.STEP || kind === StepKind.CALL) && state === StepState.DONE;
+    return this.#inside.get(op.scope)?.some(isResult) ?? false;
+  }
+
   /** How many steps earlier runs have saved inside this one. */
   countInside(op: Operation): number {
     return this.#inside.get(op.scope)?.length ?? 0;
