@@ -470,10 +470,11 @@ class Interpreter:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(pay())
                     group.create_task(ctx.astep("rival", self._act, f"{path}/flaky", seen, "", "error"))
-            except* ConnectionError:
-                if current().suspension is None:
-                    await ctx.astep("alert of the rival", pause)
-                raise
+            except* ConnectionError as errors:
+                if current().suspension is not None:
+                    raise
+                await ctx.astep("alert of the rival", pause)
+                raise RetryLater from errors
 
     async def crowd(self, statement, path, label, seen):
         flow = self._children.work.options(queue="unserved").s(self._world.program_id, path, seen)

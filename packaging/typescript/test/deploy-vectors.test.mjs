@@ -28,8 +28,9 @@ async function perform(calls, ctx, run) {
           if (call.fails) throw new Error("unavailable");
         })
         .catch(async (error) => {
-          if (call.handler) await perform(call.handler, ctx, run);
-          throw error;
+          if (!call.handler) throw error;
+          await perform(call.handler, ctx, run);
+          throw new tq.RetryLater("again", { cause: error });
         });
     } else if (call.wait) {
       run.hasWaited = true;

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from tq import App, Encryption, TaskFailed, current
+from tq import App, Encryption, RetryLater, TaskFailed, current
 from tq.app.steps.saved import digests
 from tq.model.limits import PARK_REASON_CHARS_MAX
 from tq.testing import inline
@@ -111,7 +111,7 @@ def test_a_step_in_a_handler_may_pass_the_errors_text(tq_app, deploys, effects, 
             ctx.step("sync", sync)
         except ConnectionError as error:
             ctx.step("log", len, describe(error))
-            raise
+            raise RetryLater from error
 
     tq_app.finish(deploys.start(code))
 

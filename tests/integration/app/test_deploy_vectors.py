@@ -15,7 +15,7 @@ from itertools import product
 import pytest
 
 from tests.support.paths import ROOT
-from tq import App, Fatal, InvalidStatus, current, if_uncaught
+from tq import App, Fatal, InvalidStatus, RetryLater, current, if_uncaught
 from tq.app.control import Misconfigured
 from tq.app.steps.deploys import checker
 from tq.app.steps.deploys.advice import warning_of
@@ -78,9 +78,11 @@ async def perform_step(call, child, message):
     function.__qualname__ = call.get("function", "function")
     try:
         await current().astep(call["step"], function, call.get("argument"))
-    except ConnectionError:
-        await perform(call.get("handler", []), child, message)
-        raise
+    except ConnectionError as error:
+        if "handler" not in call:
+            raise
+        await perform(call["handler"], child, message)
+        raise RetryLater from error
 
 
 def define(run, parameters):

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from tq import TaskFailed, group
+from tq import RetryLater, TaskFailed, group
 
 
 def here(offset):
@@ -83,9 +83,9 @@ def syncing(effects, *names):
             ctx.step(names[0], effects, "running")
         try:
             ctx.step("sync", effects.failing, "sync")
-        except ConnectionError:
+        except ConnectionError as error:
             ctx.step(names[1], effects, "failed")
-            raise
+            raise RetryLater from error
         ctx.step(names[2], effects, "done")
 
     return code
@@ -151,9 +151,9 @@ def test_strict_stops_a_loop_whose_handler_would_skip_the_second_alert(tq_app, d
         for item in "ab":
             try:
                 ctx.step(f"load {item}", effects.failing, item)
-            except ConnectionError:
+            except ConnectionError as error:
                 ctx.call("alert", alert.s(item))
-                raise
+                raise RetryLater from error
 
     with pytest.raises(TaskFailed, match="call 'alert' was saved for other arguments"):
         tq_app.finish(deploys.start(code))
