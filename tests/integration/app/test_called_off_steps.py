@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import msgpack
@@ -119,6 +120,54 @@ def test_a_handler_without_steps_is_retried(tq_app, deploys, effects, handle):
             raise
 
     assert tq_app.finish(deploys.start(order)) == "ship"
+
+
+@pytest.mark.parametrize("form", ["refund in a branch", "returned exception", "kept exception"])
+def test_a_refund_outside_the_block_parks_too(tq_app, deploys, effects, form):
+    async def order(ctx):
+        await ctx.astep("charge", effects, "charge")
+        shipping = ctx.astep("ship", effects.failing, "ship")
+        if form == "returned exception":
+            (error,) = await asyncio.gather(shipping, return_exceptions=True)
+        else:
+            try:
+                await shipping
+            except ConnectionError as failure:
+                error = failure
+                if form == "refund in a branch":
+                    await asyncio.gather(ctx.astep("refund", effects, "refund"))
+                    raise
+        await ctx.astep("refund", effects, "refund")
+        raise error
+
+    deploys.start(order)
+    pass_hours(tq_app)
+
+    assert effects == ["charge", "ship", "refund"] and "step 'refund' ran" in deploys.cause
+
+
+def test_the_next_items_of_a_pool_handle_no_failure(tq_app, deploys, effects):
+    def order(ctx):
+        ctx.step("load", effects, "load")
+        with ThreadPoolExecutor(1) as pool:
+            futures = [
+                pool.submit(ctx.step, "a", effects.failing, "a"),
+                pool.submit(ctx.step, "b", effects, "b"),
+            ]
+        return [each.result() for each in futures]
+
+    assert tq_app.finish(deploys.start(order)) == ["a", "b"]
+
+
+def test_the_steps_beside_a_failed_background_step_handle_no_failure(tq_app, deploys, effects):
+    async def order(ctx):
+        await ctx.astep("load", effects, "load")
+        background = asyncio.create_task(ctx.astep("a", effects.failing, "a"))
+        for name in "bcd":
+            await ctx.astep(name, asyncio.sleep, 0)
+        return await background
+
+    assert tq_app.finish(deploys.start(order)) == "a"
 
 
 def test_a_fallback_after_other_work_is_retried_alone(tq_app, deploys, effects):

@@ -340,13 +340,21 @@ async def test_other_waits_end_the_run(world):
     async def long_sleep(ctx, call):
         await ctx.asleep("nap", "61m")
 
-    alone = (in_step, under_timeout, streamed, long_sleep)
-    branching = (beside_branch, branch_under_timeout, streamed_branch, branch_in_step)
+    alone = (in_step, streamed, long_sleep)
+    branching = (beside_branch, streamed_branch, branch_in_step)
     tasks = [world.declare(each) for each in (*alone, *branching)]
+    timed = [world.declare(each) for each in (under_timeout, branch_under_timeout)]
     await world.work(concurrency=20)
 
     for task in tasks:
         await world.until_suspended(await task.asend())
+    for task in timed:
+        handle = await task.asend()
+
+        async def is_parked(handle=handle):
+            return "cannot limit" in (await world.view(handle)).state_reason
+
+        await async_wait_until(is_parked)
 
 
 async def test_a_task_under_a_rate_or_a_breaker_is_never_warm(world):

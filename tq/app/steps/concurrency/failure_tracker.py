@@ -33,7 +33,7 @@ class _Branch:
     failures_before, listed_before: how many failures the run had seen when it began its first step, and when
     it was first known to exist.
     runner: None once the run has ended.
-    inherited: if a call had failed before its first step, the exceptions of the code that awaited it then.
+    inherited: if anything had failed before its first step, the exceptions of the code that awaited it then.
     """
 
     run: object
@@ -104,7 +104,7 @@ class FailureTracker:
             _BRANCH.set(branch := _Branch(self._run, runner, branch, self.failures, seen))
             self._branches.append(branch)
             self.branches += 1
-            if self._first_seen and seen and isinstance(runner, asyncio.Task):
+            if seen and isinstance(runner, asyncio.Task):
                 branch.inherited = exceptions_above(runner)
         if self.failures:
             self._begun.append((key, branch, sys.exception()))
@@ -153,6 +153,17 @@ class FailureTracker:
             held = [handled, *(error for each in _lineage(branch) for error in each.inherited)]
             if any(raised.is_in(error) for each in held for error in contexts(each)):
                 yield key
+
+    def reactions(self, raised: Raised, handler: BranchRunner) -> list[Key]:
+        """Return the steps that code has begun in knowledge of a failure, unlike those of a pool's next item.
+
+        Those are its `catchers`, and the steps of the task's function if that has kept the exception.
+        """
+        found = set(self.catchers(raised))
+        is_caught = raised.branch is not None and raised.branch.runner is handler
+        is_kept = is_caught or was_raised_by_code(raised.error, only_outside_steps=True)
+        begun = self._begun[raised.position :]
+        return [key for key, branch, _ in begun if key in found or (is_kept and branch.runner is handler)]
 
     def _branch(self) -> _Branch | None:
         """A pool's thread may still have the branch of another run."""

@@ -6,6 +6,7 @@ undone earlier work, the failure stays saved and the task is parked.
 """
 
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import takewhile
 
@@ -246,7 +247,8 @@ class Failures:
             if all(each is not outcome for each in members(failure.raised.error))
         ]
         for failure in raised:
-            handling = list(filter(self._is_work, self._saved_since(failure, handler, raised)))
+            reactions = self._still_saved(self._tracker.reactions(failure.raised, handler), raised)
+            handling = list(filter(self._is_work, reactions))
             if handling and failure not in chosen and (done := self._work_before(handling[0], failure.key)):
                 return failure.key, handling[0], done
         return None
@@ -285,9 +287,12 @@ class Failures:
 
     def _saved_since(self, failure: _Failure, handler: BranchRunner, withdrawn: list[_Failure]) -> list[Key]:
         """Return the steps that have handled a failure, and that a retry will not call again."""
+        return self._still_saved(self._tracker.handlers(failure.raised, handler), withdrawn)
+
+    def _still_saved(self, keys: Iterable[Key], withdrawn: list[_Failure]) -> list[Key]:
         failed = {self._replay.stored(each.key) for each in withdrawn}
         failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
-        later = map(self._replay.stored, self._tracker.handlers(failure.raised, handler))
+        later = map(self._replay.stored, keys)
         return [key for key in later if key in self._replay.reached and key not in failed]
 
     def forget(self) -> None:
