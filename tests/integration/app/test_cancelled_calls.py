@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from tq import Retry, current
+from tq import Retry, RetryLater, current
 
 
 @pytest.fixture
@@ -179,9 +179,9 @@ def test_a_retry_charges_anew_after_the_refund_and_with_another_key(tq_app, app,
                 pay = group.create_task(ctx.acall("charge", shop.charge.s(5), compensate=slow_refund))
                 await ctx.await_signal("reserve")
                 await ctx.astep("reserve", reserve)
-        except* ConnectionError:
+        except* ConnectionError as errors:
             await ctx.astep("alert", list)
-            raise
+            raise RetryLater from errors
         await ctx.asleep("replay", 1)
         return pay.result()
 

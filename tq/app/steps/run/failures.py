@@ -6,7 +6,6 @@ undone earlier work, the failure stays saved and the task is parked.
 """
 
 import sys
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import takewhile
 
@@ -247,19 +246,21 @@ class Failures:
             if all(each is not outcome for each in members(failure.raised.error))
         ]
         for failure in raised:
-            reactions = self._still_saved(self._tracker.reactions(failure.raised, handler), raised)
-            handling = list(filter(self._is_work, reactions))
-            if handling and failure not in chosen and (done := self._work_before(handling[0], failure.key)):
-                return failure.key, handling[0], done
+            reactions = () if failure in chosen else self._tracker.reactions(failure.raised, handler)
+            handling = next(
+                (key for key in reactions if key in self._replay.completed and self._is_work(key)), None
+            )
+            if handling and (done := self._work_before(handling, failure.key)):
+                return failure.key, handling, done
         return None
 
     def _work_before(self, handling: Key, failed: Key) -> Key | None:
         """Return the last step or call before a handler's. A replay skips those inside the failed step."""
         replay = self._replay
-        inside = [key for key in replay.inside([failed]) if replay.saved[key].state == DONE]
-        failures = {replay.stored(each.key) for each in (*self._saved.values(), *self._last_raised.values())}
-        before = [*takewhile(lambda key: key != handling, list(replay.reached)), *inside]
-        return next((key for key in reversed(before) if key not in failures and self._is_work(key)), None)
+        completed, end = set(map(replay.stored, list(replay.completed))), replay.stored(handling)
+        before = [key for key in takewhile(lambda key: key != end, list(replay.reached)) if key in completed]
+        before += [key for key in replay.inside([failed]) if replay.saved[key].state == DONE]
+        return next(filter(self._is_work, reversed(before)), None)
 
     def _is_work(self, key: Key) -> bool:
         """Whether an operation can do or undo something, unlike a wait, a patch or an answer."""
@@ -287,12 +288,9 @@ class Failures:
 
     def _saved_since(self, failure: _Failure, handler: BranchRunner, withdrawn: list[_Failure]) -> list[Key]:
         """Return the steps that have handled a failure, and that a retry will not call again."""
-        return self._still_saved(self._tracker.handlers(failure.raised, handler), withdrawn)
-
-    def _still_saved(self, keys: Iterable[Key], withdrawn: list[_Failure]) -> list[Key]:
         failed = {self._replay.stored(each.key) for each in withdrawn}
         failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
-        later = map(self._replay.stored, keys)
+        later = map(self._replay.stored, self._tracker.handlers(failure.raised, handler))
         return [key for key in later if key in self._replay.reached and key not in failed]
 
     def forget(self) -> None:

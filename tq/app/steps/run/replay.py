@@ -54,6 +54,8 @@ class Replay:
         """The steps that the last attempt failed in, and that this run has called again and not cancelled."""
         self.answers: set[Key] = set()
         """The steps with which this run has answered messages."""
+        self.completed: set[Key] = set()
+        """The operations whose results the code has got in this run."""
         self.last_wait: Key | None = None
         self._branch_operations: dict[int, list[Key]] = {}
         """The saved operations of branches that this run may not have passed, by their `after_wait`."""
