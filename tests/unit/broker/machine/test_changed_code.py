@@ -133,7 +133,7 @@ def test_a_call_is_compensated_once_by_its_latest_compensation(broker, undo, has
     broker.cancel(1, force=True)
     broker.free_revoked_slots()
     assert (broker.running(), broker.task(5).extras.member.input_seq) == ([5], broker.record(2).seq)
-    assert broker.record(1).reason == "cancelled while it ran"
+    assert broker.record(1).reason == "cancelled while it waited"
     broker.finish(5)
     assert broker.running() == []
 
