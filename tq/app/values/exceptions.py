@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 import msgpack
 
 from tq.app.control import HANDLED_ATTRIBUTE, Snooze, is_failure
+from tq.app.values import old_data
 from tq.app.values.classes import ValueTypes, importable_module
 from tq.app.values.failure_classes import untyped
 from tq.app.values.lazy_imports import import_in_turn
@@ -43,7 +44,6 @@ _CREDENTIAL = re.compile(
 )
 """Matches the names of the headers that are never saved."""
 _SAVED_BASES = (Exception, Snooze, BaseExceptionGroup)
-_STAND_IN = "_tq_is_stand_in"
 _ARGS = vars(BaseException)["args"]
 _SAVED_MODULES = {
     "tq.app.values.encryption": "tq.app.encryption",
@@ -236,7 +236,7 @@ def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
 def restore(record: dict[str, Any], types: ValueTypes) -> BaseException:
     cls = _find_class(record["type"], types)
     if not (issubclass(cls, Exception) or record.get("is_base")):
-        cls = _as_exception(cls)
+        cls = old_data.as_exception(cls)
     args = tuple(_restore_item(item, types) for item in record["args"])
     error: BaseException
     if "members" in record:
@@ -259,12 +259,6 @@ def restore(record: dict[str, Any], types: ValueTypes) -> BaseException:
 
         return typed(error, types)
     return error
-
-
-def _as_exception(cls: type[BaseException]) -> type[BaseException]:
-    """Return the class for a Snooze that release 0.10.0 saved, when `except Exception` still caught it."""
-    names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, _STAND_IN: True}
-    return type(cls.__name__, (cls, Exception), names)
 
 
 def copy_as[E: BaseException](cls: type[E], error: BaseException) -> E:
@@ -415,7 +409,7 @@ def _exception_classes() -> Iterator[type[BaseException]]:
     pending: list[type[BaseException]] = list(_SAVED_BASES)
     seen = set()
     for cls in pending:
-        if id(cls) not in seen and _STAND_IN not in vars(cls):
+        if id(cls) not in seen and old_data.STAND_IN not in vars(cls):
             seen.add(id(cls))
             pending += type.__subclasses__(cls)
             yield cls
