@@ -156,11 +156,11 @@ def test_every_node_names_a_disk_that_hangs_and_writes_go_on(role, cluster, cloc
 
     cluster.probes(hung).wait_for_problem("this node's disk has not completed a write")
     assert cluster.probes(hung).get("/readyz").status_code == 503
-    assert not any("no leader" in each for each in cluster.probes(hung).problems())
     for name in others:
         cluster.probes(name).wait_for_problem(f"the disk of node {hung} is not responding; 2 of 3 voters")
     assert brokers.wait_for_role(others[0], hung, "stalled")
     assert brokers.ask(hung, "POST", "/tasks", {"task_type": "t"})[0] == 201
+    assert not any("no leader" in each for each in cluster.probes(hung).problems())
 
     clocks.delay_syncs(hung, 0)
     for name in NAMES:
