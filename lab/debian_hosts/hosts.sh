@@ -3,7 +3,7 @@
 # LAB is the directory for their disks, SYSTEM the Debian system under each disk, and WHEELS the package index.
 # Every host sees the directory CACHE as /var/cache/lab. DOWNLOADS is where it finds the list of Pythons for uv.
 set -euo pipefail
-DISK_SIZE=4G
+DISK_SIZE=8G
 verb=$1
 host=${2:-}
 root=/run/roots/$host
