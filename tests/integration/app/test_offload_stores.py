@@ -350,7 +350,7 @@ def test_a_refused_write_is_not_needed_if_an_equal_object_is_recent(tq_app, s3):
 def test_a_worker_downloads_each_saved_step_once(tq_app, s3, monkeypatch, cache_bytes, downloads):
     monkeypatch.setattr(object_cache, "CACHE_BYTES_MAX", cache_bytes)
 
-    @deploy(s3.open()).task
+    @deploy(s3.open()).task(keep_warm=0)
     def chapters():
         for number in range(20):
             assert tq.current().step("write", str.__add__, BIG, str(number)) == BIG + str(number)

@@ -108,6 +108,9 @@ async def assert_intact(addresses: dict[str, str], release: str, *, is_restored:
     for name, facts in expected.items():
         if name.startswith("override/") and "rate_count=0" in facts:
             facts.discard("rate_burst=1")  # without a rate, earlier releases reported this placeholder
+        for field, _, value in (fact.partition("=") for fact in found.get(name, ())):
+            if field.endswith("activity") and value in ('"compensating"', '"handled"'):
+                facts.discard(f'{field}=""')  # earlier releases could not report these
     assert recordings.losses(expected, found) == []
     kinds = {name.partition("/")[0] for name in expected}  # an earlier release could not report the others
     assert {name for name in found if name.partition("/")[0] in kinds} == expected.keys()

@@ -41,6 +41,7 @@ from tq.messages import (
     GetTimings,
     GetWorkflow,
     GroupDeadLetters,
+    GroupMessage,
     Heartbeat,
     HoldWait,
     Import,
@@ -355,6 +356,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[LimitOverride | None, Since(9)]": st.none()
     | st.builds(LimitOverride, lines, lines, *[numbers] * 4, lines),
     "Annotated[int, Since(9)]": numbers,
+    "Annotated[int, Since(10)]": numbers,
+    "Annotated[bool, Since(10)]": flags,
     "AsOf": st.builds(AsOf, st.integers(0, 2**40), numbers),
     "tuple[RunSize, ...]": listed(st.builds(RunSize, ids, *[numbers] * 3)),
     "tuple[Annotated[tuple[str, int], Columns('value', 'count')], ...]": listed(st.tuples(lines, numbers)),
@@ -426,7 +429,17 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     ),
     "tuple[DeadLetterGroup, ...]": listed(
         st.builds(
-            DeadLetterGroup, lines, lines, lines, texts, *[numbers] * 3, ids, lines, optional_ids, lines
+            DeadLetterGroup,
+            lines,
+            lines,
+            lines,
+            texts,
+            *[numbers] * 3,
+            ids,
+            lines,
+            optional_ids,
+            lines,
+            listed(st.builds(GroupMessage, lines, texts, numbers)),
         )
     ),
     "tuple[TypeTimings, ...]": listed(st.builds(TypeTimings, lines, *[numbers] * 7)),
@@ -532,6 +545,7 @@ st.register_type_strategy(
             *(st.integers(0, 9), lines, lines, entries, entries, entries, lines, st.sampled_from(("", "r1"))),
             *(small, small, st.text("0123456789abcdef", max_size=64), flags, flags, lines, flags, numbers),
             st.none() | st.builds(AsOf, small, numbers),
+            flags,
         ),
     ),
 )
@@ -694,7 +708,9 @@ requests = st.one_of(
         listed(st.tuples(ids, st.integers(0, 1000), texts)),
         slots=st.integers(0, 10_000),
     ),
-    st.builds(SetCapacity, st.integers(0, 10_000)),
+    st.builds(
+        SetCapacity, st.integers(0, 10_000), type_limits=listed(st.tuples(names, st.integers(1, 10_000)))
+    ),
     st.builds(
         Prefetch, st.integers(0, 10_000), *[st.lists(st.tuples(ids, tokens), max_size=1).map(tuple)] * 3
     ),

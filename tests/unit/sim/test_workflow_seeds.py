@@ -39,7 +39,7 @@ def test_seeds_violate_no_invariant():
 
 def test_checker_notices_lost_inputs_and_steps(monkeypatch):
     monkeypatch.setattr(dispatcher, "delivered_payload", lambda task_id, member, payload, result_of: payload)
-    monkeypatch.setattr(WorkflowReader, "_page", lambda *_, **__: StepPage((), 0))
+    monkeypatch.setattr(WorkflowReader, "_replay_page", lambda *_, **__: StepPage((), 0))
 
     expected = {"I22 wrong input", "I23 wrong result", "I24 saved step ran again"}
     report = run(Schedule(1, Options(seconds=5.0, workflow_rate=4.0), ()), HARDENED, until=expected)
