@@ -126,11 +126,11 @@ class Activity(StrEnum):
     RUNNING = "running"
     """A chain or group that has started."""
     STOPPING = "stopping"
-    """It is cancelled, but its code or a task below it still runs."""
+    """The task is cancelled, but its code or a task below it still runs."""
     COMPENSATING = "compensating"
-    """It has failed or is cancelled, and its compensations have not ended."""
+    """The task has failed or is cancelled, and its compensations have not ended."""
     HANDLED = "handled"
-    """It is a dead letter that its workflow has gone on from."""
+    """The task is a dead letter that its workflow has gone on from."""
 
 
 LEGAL_TRANSITIONS: dict[int, frozenset[int]] = {

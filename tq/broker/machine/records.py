@@ -433,7 +433,7 @@ class EndedRecord(NamedTuple):
 
     @property
     def is_secondary(self) -> bool:
-        """Whether it is a dead letter that needs no review, because it passed on a failure or was handled."""
+        """Whether the task is a dead letter that needs no review: it passed on a failure or was handled."""
         return self.state == DEAD_LETTER and (bool(self.cause_id) or self.is_handled)
 
     @property

@@ -3,7 +3,7 @@
 - A large result is needed by each task with a copy of its reference, also after that task has ended: the
   replay of its caller reads it again, and so does a retry. Nobody can delete it meanwhile.
 - A live task needs its dependencies, and the tasks whose ids its steps have returned, as `ctx.send` does.
-- A member is deleted with its run, so whoever needs the member keeps the run.
+- A member is deleted with its run, so a task that needs the member keeps the run.
 
 The last two are in `MachineState.kept`. A step's slot is its number, and a dependency's is negative.
 """

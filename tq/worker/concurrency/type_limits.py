@@ -82,7 +82,7 @@ class TypeLimits:
         """The estimated peak of one task, for each type of which one has ended."""
         self._windows: dict[str, _Window] = {}
         self._warm_types: set[str] = set()
-        """Their waits count as ends, and they are never long, since a warm run gives way by itself."""
+        """The waits of these types count as ends. No such task is long, since a warm run gives way."""
         self._ended_types = 0
         self.is_memory_bound = False
         """Whether memory has ever limited a type."""
