@@ -196,7 +196,8 @@ class AwaitStep(NamedTuple):
     is_cancelled: the code no longer waits. A signal that the step has received goes to the next wait for it.
     signals: the names that a wait for a signal accepts, if not the step's own. It takes the oldest signal.
     updates_wait: a wait for a signal that is still open takes these `signals`, and any `signature`. If it has
-    no deadline, it also takes `timeout_ms`, counted from now.
+    no deadline, it also takes `timeout_ms`, counted from now. A wait that holds a signal which no run can
+    have used exchanges it for an older one of these `signals`.
     closes: the wait still takes a signal after its deadline. Once it has timed out, the task refuses signals,
     until it continues as new or a retry repeats the wait. It applies to a new wait, or with `updates_wait`.
     stops_child: with `is_cancelled`, cancel the call's child, and send its compensation if it completes all
@@ -352,6 +353,8 @@ class Signal(NamedTuple):
     is_forwarded: it comes from the task's predecessor. If the task has a successor of its own, the signal is
     not stored, and the reply names that task instead.
     is_asked: the sender waits for an answer, so it needs the permission for `ReadAnswer` too.
+    may_start: the sender would have started another task if this one had ended. So if the task returns
+    without reading the signal, and its last wait for that name did not receive one, the task is parked.
     """
 
     task_id: Uuid
@@ -360,6 +363,7 @@ class Signal(NamedTuple):
     value: _Value = b""
     is_forwarded: Annotated[bool, _SINCE_3] = False
     is_asked: Annotated[bool, _SINCE_6] = False
+    may_start: Annotated[bool, Since(10, cluster_version=9, is_hint=True)] = False
 
 
 class GetWorkflow(NamedTuple):

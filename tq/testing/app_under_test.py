@@ -531,7 +531,8 @@ class AppUnderTest:
             self._namespace.check()
             for delivery, own in outcomes:
                 ran.append(self._finished.read(ids.to_text(delivery.task_id)))
-                (self._parked.add if own.park_reason else self._parked.discard)(ran[-1].task_id)
+                is_parked = own.park_reason or (own.cause == Cause.DONE and ran[-1].status == "scheduled")
+                (self._parked.add if is_parked else self._parked.discard)(ran[-1].task_id)
                 if own.cause in (Cause.ERROR, Cause.FATAL) or own.park_reason:
                     self._failures.append(_failure(ran[-1], own, definition))
         return ran

@@ -29,8 +29,9 @@ function serve(t, handler, { offload, replay = "strict", ...options } = {}) {
   const note = ({ event }, message) => log.push(`${event}: ${message}`);
   const declared = { queue, unique: "{user}", ...options };
   let worker;
-  async function deploy(release, code) {
+  async function deploy(release, code, meanwhile) {
     await worker?.stop();
+    if (meanwhile) await meanwhile();
     const app = new tq.App({ replay, offload, logger: { info() {}, warn: note, error: note } });
     app.task("session", declared, code);
     const stop = new AbortController();
@@ -311,6 +312,20 @@ describe("a deploy", { concurrency: true }, () => {
     assert.equal(await handle.ask("say", 1, { key: "k" }), "late");
   });
 
+  test("gives a wait the oldest of the new code's signals", async (t) => {
+    const deciding = (names) => async (_, ctx) => (await ctx.receive("decision", names)).name;
+    const { session, deploy } = serve(t, deciding(["approve"]));
+    const handle = await session.send();
+    await reaches(handle, "blocked");
+
+    await deploy("v2", deciding(["approve", "withdraw"]), async () => {
+      await handle.signal("withdraw");
+      await handle.signal("approve");
+    });
+
+    assert.equal(await handle.result(), "withdraw");
+  });
+
   test("adds a name to a wait that is open", async (t) => {
     const racing = (names) => async (_, ctx) => {
       const [message] = await Promise.all([ctx.receive("next", names), ctx.waitForSignal("go")]);
@@ -350,5 +365,18 @@ describe("with the test helper", () => {
 
     assert.equal(await broker.finish(handle), 2);
     assert.deepEqual(events, ["signal_not_decoded", "signal_rejected"]);
+  });
+
+  test("a wait that has skipped a signal parks its task instead of timing out", async () => {
+    const app = new tq.App({ logger: { info() {}, warn() {}, error() {} } });
+    const task = app.task("paying", (_, ctx) =>
+      ctx.receive("next", { paid: z.number() }, { timeout: "50ms" }),
+    );
+    broker.connect(app);
+    const handle = await task.send();
+    await handle.signal("paid", "five");
+    await broker.serve(app);
+
+    await assert.rejects(broker.finish(handle), /times out, although a signal came.*--from-step 'next#1'/s);
   });
 });

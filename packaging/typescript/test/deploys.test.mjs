@@ -169,6 +169,16 @@ for (const [status, remedy, tries] of [
   });
 }
 
+test("a manual retry does not ship a refunded order", async (t) => {
+  const [{ deploy }, shipped] = [deployment(t, "strict"), []];
+  const rethrowing = refunding((error) => error, { shipped });
+  const handle = await (await deploy("v1", rethrowing, { maxRetries: 0 })).send({});
+  await reaches(handle, "dead_letter");
+  await handle.retry();
+  await assert.rejects(handle.result(), /may have undone earlier work/);
+  assert.equal(shipped.length, 1);
+});
+
 for (const [what, steps, maxRetries, status] of [
   ["an alert after a failed first step", { before: [] }, 3, "completed"],
   ["a catch block without steps", { undo: [] }, 3, "completed"],

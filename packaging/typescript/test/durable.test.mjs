@@ -98,21 +98,69 @@ test("the loser of a race does not take the signal of the next wait", async (t) 
   assert.equal(await handle.result(), 5);
 });
 
-test("a signal that went to the loser of a race is warned of", async (t) => {
-  const { run, warnings } = serve(t, {
-    async run(_, ctx) {
-      await Promise.race([ctx.waitForSignal("paid"), ctx.step("quick", () => 1)]);
-      await ctx.step("meanwhile", () => app.handle(ctx.taskId).signal("paid"));
-      await ctx.waitForSignal("next");
-      await ctx.waitForSignal("paid");
-    },
+/** Like `serve`. `parking` resolves to the reason once a task is parked, or to "" if it has completed. */
+function serveParking(t, handlers) {
+  let reason = "";
+  const note = ({ event }, message) => void (event === "task_parked" && (reason = message));
+  const served = serve(t, handlers, { logger: { info() {}, warn: note, error: note } });
+  const parking = async (handle) => {
+    await until(async () => reason || (await handle.status()) === "completed");
+    return reason;
+  };
+  return { ...served, parking };
+}
+
+for (const [what, join, isAwaitedAgain, reason] of [
+  ["parks the task", (wait, step) => Promise.race([wait, step]), false, /has lost a Promise.race/],
+  [
+    "parks the task, also with tags",
+    (wait, step) => Promise.race([wait.then(() => "paid"), step.then(() => "quick")]),
+    false,
+    /keep the promise of the first wait/,
+  ],
+  ["reaches the code that awaits the loser again", (wait, step) => Promise.race([wait, step]), true, /^$/],
+]) {
+  test(`a signal that went to the loser of a race ${what}`, async (t) => {
+    const { run, app, parking } = serveParking(t, {
+      async run(_, ctx) {
+        const paid = ctx.waitForSignal("paid");
+        await join(
+          paid,
+          ctx.step("quick", () => 1),
+        );
+        await ctx.step("meanwhile", () => app.handle(ctx.taskId).signal("paid"));
+        await ctx.waitForSignal("next");
+        if (isAwaitedAgain) await paid;
+        await ctx.waitForSignal("paid");
+      },
+    });
+    const handle = await run.send();
+    await blocked(handle);
+    await handle.signal("next");
+    if (isAwaitedAgain) await handle.signal("paid");
+    assert.match(await parking(handle), reason);
   });
-  const app = new tq.App();
-  const handle = await run.send();
-  await blocked(handle);
-  await handle.signal("next");
-  await until(() => warnings.includes("signal_may_be_lost"));
-});
+}
+
+for (const [what, branch] of Object.entries({
+  step: (ctx, user) => ctx.step(`find ${user}`, () => user),
+  sleep: (ctx, user) => ctx.sleep(`wait ${user}`, "1h"),
+})) {
+  test(`a handler that returns while its branches are in a ${what} is parked`, async (t) => {
+    const { run, parking } = serveParking(t, {
+      run(_, ctx) {
+        ["ann", "bob"].forEach(async (user) => {
+          await branch(ctx, user);
+          await ctx.step(`mail ${user}`, () => user);
+        });
+      },
+    });
+    assert.match(
+      await parking(await run.send()),
+      /a branch has yet to finish .*Promise.all instead of forEach/,
+    );
+  });
+}
 
 for (const [call, early] of Object.entries({
   waitForSignal: (ctx) => ctx.waitForSignal("vote"),

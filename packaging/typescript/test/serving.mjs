@@ -7,8 +7,8 @@ import { setTimeout } from "node:timers/promises";
 import { App } from "tq-sdk";
 
 /** Run handlers, in a queue of their own, until the test ends. Returns their tasks and the worker's warnings. */
-export function serve(t, handlers, { replay, ...options } = {}) {
-  const app = new App({ sendTimeout: "2m", replay }); // some tests send thousands of tasks at once
+export function serve(t, handlers, { replay, logger, ...options } = {}) {
+  const app = new App({ sendTimeout: "2m", replay, logger }); // some tests send thousands of tasks at once
   const [queue, stop, warnings] = [randomUUID(), new AbortController(), []];
   const retry = { strategy: "fixed", base: "1ms" };
   const tasks = Object.entries(handlers).map(([name, handler]) => [

@@ -647,23 +647,3 @@ def test_words_that_share_a_queue_with_paced_values_are_all_kept(task, streamed)
                 branch.cancel()
 
     assert [item for item in last_pass(streamed(chat.send())) if isinstance(item, str)] == 3 * WORDS
-
-
-def test_a_branch_that_emits_after_a_wait_has_ended_the_run_gets_a_warning(world, task, streamed):
-    @task
-    async def hasty():
-        may_emit = asyncio.Event()
-
-        async def consume():
-            await may_emit.wait()
-            await current().aemit("queued")
-
-        consumer = asyncio.ensure_future(consume())
-        try:
-            await current().asleep("wait", SOON)
-        finally:
-            may_emit.set()
-            await asyncio.wait([consumer])
-
-    streamed(hasty.send())
-    assert "queue.join()" in world.log.lines("emit_after_wait")[0]["message"]

@@ -237,3 +237,22 @@ def test_a_snooze_that_an_earlier_release_saved_is_still_an_exception(app):
     error = unpack_exception(msgpack.packb(record), app.value_types)
 
     assert isinstance(error, Snooze) and isinstance(error, Exception) and error.delay_ms == 3000
+
+
+def end_with_cause(error):
+    raise Fatal from error
+
+
+@pytest.mark.parametrize(("leave", "max_retries"), [(end_with_cause, 3), (raise_again, 0)])
+def test_a_manual_retry_does_not_ship_a_refunded_order(tq_app, deploys, effects, leave, max_retries):
+    deploys.options = {"max_retries": max_retries}
+    handle = deploys.start(refunding(effects, leave))
+
+    handle.retry()
+    with pytest.raises(TaskFailed, match="step 'refund' has handled this failure.*--from-step"):
+        tq_app.finish(handle)
+    assert effects == ["charge", "ship", "refund"]
+
+    handle.retry(from_step="charge")
+    tq_app.finish(handle)
+    assert effects[3:] == ["charge", "ship"]

@@ -150,6 +150,7 @@ def test_the_vectors_reach_each_row_of_the_table(tq_app, monkeypatch):
     # `test_sends` and `test_default_replay` have these.
     others |= {Kind.REPEATED_SEND, Kind.SEND_AT_WAIT, Kind.MIXED_PATCH, Kind.UNREADABLE_SIGNAL}
     others |= {Kind.UNDONE_WORK, Kind.LOST_TIMER}
+    others |= {Kind.UNFINISHED_BRANCH, Kind.LOST_VALUES, Kind.TIMEOUT_AFTER_SIGNAL}
     assert set(Kind) - kinds == others
 
 

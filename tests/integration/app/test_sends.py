@@ -127,7 +127,10 @@ def test_a_signal_arrives_once_although_its_receiver_has_ended_by_the_repeat(
 
 
 @pytest.mark.usefixtures("lost_saves")
-def test_a_signal_for_a_closed_task_goes_to_the_next_one_once(tq_app, app, start, session, effects):
+def test_a_signal_for_a_closed_task_goes_to_the_next_one_once(
+    tq_app, app, start, session, effects, monkeypatch
+):
+    monkeypatch.setattr("tq.app.steps.primitives.sends.CLOSED_RECEIVER_TIMEOUT", "50ms")
     session.send("ada", 2)
     tq_app.drain()
     tq_app.advance("10s")
@@ -142,14 +145,14 @@ def test_a_signal_for_a_closed_task_goes_to_the_next_one_once(tq_app, app, start
 def test_another_task_is_started_if_the_first_ends_before_the_signal(
     tq_app, app, session, effects, monkeypatch
 ):
-    signal = Client.signal
+    signal = Client._signal
 
     def cancel_first(client, task_id, *args, **options):
-        monkeypatch.setattr(Client, "signal", signal)
+        monkeypatch.setattr(Client, "_signal", signal)
         client.cancel_task(task_id)
-        client.signal(task_id, *args, **options)
+        client._signal(task_id, *args, **options)
 
-    monkeypatch.setattr(Client, "signal", cancel_first)
+    monkeypatch.setattr(Client, "_signal", cancel_first)
     app.task(name="order")(
         lambda: current().send_signal("tell", session.s("ada"), "say", "hello", start=True)
     ).send()

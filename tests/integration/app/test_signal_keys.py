@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tq import App, BadRequest, Client, current
+from tq import App, BadRequest, current
 
 app = App()
 
@@ -71,12 +71,3 @@ def test_a_bad_key_starts_no_task(tq_app, key):
         wallet.s("ann").signal("deposit", 1, key=key, start=True)
 
     assert not tq_app.tasks(wallet)
-
-
-def test_a_replaced_client_method_need_not_take_a_key(tq_app, monkeypatch):
-    names = []
-    monkeypatch.setattr(Client, "signal", lambda self, task_id, name, value: names.append(name))
-
-    wallet.s("ann").signal("deposit", start=True).signal("refund")
-
-    assert names == ["deposit", "refund"]

@@ -75,8 +75,9 @@ def test_a_task_that_returns_finishes_the_step_in_progress(tq_app, app, effects,
         return background.done()
 
     handle = hasty.send()
+    tq_app.drain()
 
-    assert (tq_app.finish(handle), effects) == (False, ["first"])
+    assert (handle.status(), effects) == ("scheduled", ["first"])
     assert [step.name for step in tq_app.client.list_steps(handle.id)] == ["first"]
     assert "step 'second'" in warnings("step_not_started")[0]
 
@@ -94,7 +95,9 @@ def test_a_step_that_outlasts_the_timeout_is_cancelled(tq_app, app, effects, war
         await asyncio.sleep(0)
         return background.done()
 
-    assert (tq_app.finish(hasty.send()), effects) == (False, ["cancelled"])
+    with pytest.raises(TaskFailed, match="a branch has yet to finish step 'hang'"):
+        tq_app.finish(hasty.send())
+    assert effects == ["cancelled"]
     assert "step 'hang'" in warnings("step_not_finished")[0]
 
 

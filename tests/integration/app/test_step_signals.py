@@ -57,7 +57,7 @@ def test_a_skipped_signal_does_not_move_the_deadline(tq_app, approve):
         tq_app.advance("20m")
         tq_app.client.signal(handle.id, "answer", JUNK)
 
-    with pytest.raises(TaskFailed, match="did not arrive within 1h"):
+    with pytest.raises(TaskFailed, match="times out, although a signal came"):
         tq_app.finish(handle)
     assert tq_app.clock.now_ms() - started_ms == 3_600_000
 

@@ -73,8 +73,3 @@ class Question(SignalValue):
 def check_not_own(task_id: str) -> None:
     if (task := RUNNING.get(None)) is not None and task.delivery.task_id == ids.from_text(task_id):
         raise BadRequest("a task cannot ask itself, because it could not answer while it waits")
-
-
-def key_keyword(key: str | None) -> dict[str, str]:
-    """Return the keyword for `Client.signal`. A test's replacement of that method may not take it."""
-    return {} if key is None else {"key": key}

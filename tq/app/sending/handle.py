@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, overload
 
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.running import RUNNING
-from tq.app.sending.asking import Question, SignalValue, check_not_own, key_keyword
+from tq.app.sending.asking import Question, SignalValue, check_not_own
 from tq.app.sending.namespace_checks import Origin, check_reference
 from tq.app.sending.plain_sends import note_signal
 from tq.app.sending.reading import NO_DEFAULT, Reading
@@ -269,13 +269,13 @@ class Handle[R]:
         """
         note_signal(name, key)
         stored = SignalValue(self._app, self._types, value).store()
-        self._app.client.signal(self._id, name, stored, **key_keyword(key))
+        self._app.client.signal(self._id, name, stored, key=key)
 
     async def asignal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """`signal` for async code."""
         note_signal(name, key)
         stored = await SignalValue(self._app, self._types, value).astore()
-        await self._app.async_client.signal(self._id, name, stored, **key_keyword(key))
+        await self._app.async_client.signal(self._id, name, stored, key=key)
 
     @overload
     def ask[T](

@@ -8,7 +8,7 @@ from typing import (
     overload,
 )
 
-from tq.app.sending.asking import Question, SignalValue, check_not_own, key_keyword
+from tq.app.sending.asking import Question, SignalValue, check_not_own
 from tq.app.sending.handle import Handle
 from tq.app.sending.plain_sends import note_signal
 from tq.app.sending.start_or_signal import StartOrSignal
@@ -49,7 +49,7 @@ class UniqueCall(ABC, Generic[R_co]):
         stored = SignalValue(app, self.result_types(), value).store()
 
         def send(handle: Handle[R_co], _: float | None) -> Handle[R_co]:
-            app.client.signal(handle.id, name, stored, **key_keyword(key))
+            app.client._signal(handle.id, name, stored, key=key, may_start=start)
             return handle
 
         return delivery.run(app, self._start if start else self._holder, send)
@@ -69,7 +69,7 @@ class UniqueCall(ABC, Generic[R_co]):
         stored = await SignalValue(app, self.result_types(), value).astore()
 
         async def send(handle: Handle[R_co], _: float | None) -> Handle[R_co]:
-            await app.async_client.signal(handle.id, name, stored, **key_keyword(key))
+            await app.async_client._signal(handle.id, name, stored, key=key, may_start=start)
             return handle
 
         return await delivery.arun(app, self._astart if start else self._aholder, send)

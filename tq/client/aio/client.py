@@ -300,9 +300,21 @@ class AsyncClient(AsyncTaskSets):
         key: up to 200 characters that identify the message. If the task knows the key, this sends nothing.
         Raises TaskNotFound, or InvalidStatus if the task has finished.
         """
+        await self._signal(task_id, name, value, key=key, call_timeout=call_timeout)
+
+    async def _signal(
+        self,
+        task_id: str | UUID,
+        name: str,
+        value: bytes,
+        *,
+        key: str | None,
+        may_start: bool = False,
+        call_timeout: Duration | None = None,
+    ) -> None:
         receiver = ids.from_text(task_id)
         signal_id = ids.new_id() if key is None else message_id(receiver, key)
-        request = check_request(messages.Signal(receiver, name, signal_id, value))
+        request = check_request(messages.Signal(receiver, name, signal_id, value, may_start=may_start))
         await self._call(request, messages.TaskRef, call_timeout)
 
     # ------------------------------------------------------------ reading and waiting

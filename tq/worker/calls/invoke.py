@@ -43,6 +43,7 @@ from tq.worker.diagnostics import sentry
 from tq.worker.diagnostics.task_logs import keep_command_errors
 from tq.worker.output.capture import end_task_output
 from tq.worker.results import (
+    DONE,
     ERROR,
     FATAL,
     RELEASED,
@@ -108,6 +109,9 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
             call = wrap_async(app.async_middleware, call, context)
         value = await call()
         result = _suspended(context) or result_from_value(definition, value)
+        if result.cause == DONE:
+            await _let_branches_begin(context)
+            result = _suspended(context) or result
         if (steps := _steps_of(context)) is not None:
             await steps.afinish(value if isinstance(value, Snooze) else None)
             result = _parked(steps, result)
@@ -128,6 +132,15 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
         is_final = _is_final(_unless_repeating(steps, error, result), definition, context)
         await steps.afinish(error, is_final=is_final)
         return _parked(steps, _unless_repeating(steps, error, result))
+
+
+async def _let_branches_begin(context: RunningTask) -> None:
+    """Start the asyncio tasks that the handler has only created, so that their steps are noticed."""
+    try:
+        await asyncio.sleep(0)
+    except asyncio.CancelledError:
+        if not context.cancelled:
+            raise
 
 
 def invoke_sync(
@@ -273,7 +286,8 @@ def _unless_repeating(steps: Steps, error: BaseException, result: AttemptResult)
 def _parked(steps: Steps, result: AttemptResult) -> AttemptResult:
     """Return the result of a run that has finished. Its cause is for a broker that cannot park."""
     if not (mismatch := steps.checker.mismatch):
-        return result
+        note = steps.retry_note
+        return result._replace(error=truncate_error(f"{result.error}\n\n{note}")) if note else result
     error = result.error if result.cause in (ERROR, FATAL) else truncate_error(f"ReplayFailed: {mismatch}")
     if steps.checker.is_strict:
         return AttemptResult(

@@ -58,7 +58,7 @@ export class OutgoingSignal {
     readonly sender: Sender,
     readonly name: string,
     value: unknown,
-    readonly options: DeliveryOptions & MessageOptions,
+    readonly options: DeliveryOptions & MessageOptions & { start?: boolean },
   ) {
     checkSignalName(name);
     if (options.key !== undefined) checkKey(options.key);
@@ -86,7 +86,7 @@ export class OutgoingSignal {
   protected async send(taskId: Uint8Array, signalId: Uint8Array, isAsked: boolean): Promise<void> {
     const { sender, name } = this;
     const timeoutMs = Math.min(sender.timeoutMs, Math.max(this.leftMs, SEND_MS_MIN));
-    const request = { taskId, name, signalId, value: this.#value, isAsked };
+    const request = { taskId, name, signalId, value: this.#value, isAsked, mayStart: !!this.options.start };
     await sender.call("Signal", request, this.options.signal, timeoutMs);
   }
 }

@@ -4,11 +4,11 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, parts
-from tq.broker.machine.commands import SaveCompensation, WaitForStep
+from tq.broker.machine.commands import AddSignal, SaveCompensation, WaitForStep
 from tq.broker.machine.workflows import steps
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.messages.workflows import CALL, COMPENSATION, DONE, SIGNAL, SLEEP, TIMED_OUT, WAITING, Compensation
-from tq.model.task import BLOCKED, IN_PROGRESS, SCHEDULED, Cause
+from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, SCHEDULED, Cause
 
 
 class Broker(Workflows):
@@ -146,3 +146,58 @@ def test_an_open_wait_takes_a_new_signature_and_keeps_it_if_none_is_given(broker
     broker.ask()
 
     assert [each.signature for each in broker.listed(1)] == [b"renamed"]
+
+
+def test_a_wait_exchanges_its_signal_for_an_older_one_of_a_new_name(broker):
+    broker.ask("approve")
+    broker.suspend(1)
+    broker.signal(1, "withdraw", b"first")
+    broker.signal(1, "approve", b"second")
+
+    step = broker.ask("approve", "withdraw")
+
+    assert (step.signal, step.value, step.unread_signals) == ("withdraw", b"first", 1)
+    assert broker.ask("approve", name="again").value == b"second"
+    broker.finish(1)
+    broker.forget(1)
+    assert broker.is_empty()
+
+
+@pytest.mark.parametrize("reason", ["newer", "none", "step", "timeout", "version"])
+def test_a_wait_keeps_its_signal(reason):
+    broker = Broker(version=8) if reason == "version" else Broker()
+    broker.ask("approve")
+    for name in {"newer": ("approve", "withdraw"), "none": ("approve",)}.get(reason, ("withdraw", "approve")):
+        broker.signal(1, name)
+    if reason == "step":
+        broker.save(1, "charge")
+    elif reason == "timeout":
+        broker.settle(1, cause=Cause.TIMEOUT, delay_ms=0)
+        broker.wait(60_000)
+
+    assert broker.ask("approve", "withdraw").signal == "approve"
+
+
+def test_a_full_task_cannot_exchange_a_signal(broker, monkeypatch):
+    broker.ask("approve")
+    broker.signal(1, "withdraw")
+    broker.signal(1, "approve")
+    monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 8)
+
+    assert "history is full" in broker.ask("approve", "withdraw").text
+
+
+@pytest.mark.parametrize(
+    ("received", "state"), [((), SCHEDULED), (("checkout",), SCHEDULED), (("add",), COMPLETED)]
+)
+def test_a_task_that_has_missed_a_starting_signal_is_parked(broker, received, state):
+    for name in received:
+        broker.signal(1, name)
+    broker.ask("add", "checkout", timeout_ms=0)
+    broker.save(1, "save")
+    for number, name in enumerate(["add", "never awaited"]):
+        broker.reply(AddSignal(task_id(1), name, task_id(100 + number), b"", may_start=True))
+
+    broker.finish(1)
+
+    assert broker.state(1) == state

@@ -32,6 +32,18 @@ class Branches:
         family = self._find(known)
         return any(not each.needs_other_task for task, each in family.items() if task not in waiting)
 
+    def can_any_go_on(self, branches: Collection[asyncio.Task[Any]]) -> bool:
+        """Whether any of these branches, or a task that it awaits, can go on by itself."""
+        family = find_family(branches, self._handler_id)
+        return any(
+            not awaiting.needs_other_task and id(task) != self._handler_id
+            for task, awaiting in family.items()
+        )
+
+    def has_busy_branch(self, waiting: Collection[asyncio.Task[Any]]) -> bool:
+        """Whether, at the last look, a branch that is not `waiting` awaited a timer, a thread or I/O."""
+        return any(task not in waiting and not each.needs_other_task for task, each in self._family.items())
+
     def only_wait_for(self, waiting: Collection[asyncio.Task[Any]]) -> bool:
         """Whether, at the last look, the task's function and all branches depended on these waits alone."""
         return any(id(task) == self._handler_id for task in self._family) and all(

@@ -15,6 +15,7 @@ from typing import Any
 
 from tq.app.steps.concurrency.branch_errors import BranchErrors
 from tq.app.steps.concurrency.branches import Branches
+from tq.app.steps.concurrency.emitters import Emitters
 from tq.app.steps.concurrency.shared_names import LoopOrder
 from tq.app.steps.keys import Key
 from tq.app.steps.lazy import lazy
@@ -33,6 +34,8 @@ LOOK_ITERATIONS = 5
 """Between two looks at the branches. An outcome passes from one task to the next within this many."""
 STALL_CHECK_SECONDS = 0.002
 """The operations that stand by share one look at the branches for this long."""
+LINGER_CHECK_SECONDS = 0.01
+"""Between two looks at the branches that may still emit."""
 BUSY_SECONDS_MAX = 10.0
 """How long a `keep_running` block delays the end of a run without a step. It may be waiting for that wait."""
 
@@ -94,6 +97,7 @@ class Sequencer:
         handler_id: int,
         warn: Callable[[str, str], None],
         on_branch_done: Callable[[asyncio.Task[Any]], None],
+        emitters: Emitters,
         may_stay_warm: Callable[[], bool] | None = None,
     ) -> None:
         """Begin with no branch but the task's function.
@@ -104,6 +108,7 @@ class Sequencer:
         self.watchers: dict[int, Turn] = {}
         self.listeners: dict[object, Listener] = {}
         self.may_stay_warm = may_stay_warm
+        self.emitters = emitters
         self.last_watcher: asyncio.Task[Any] | None = None
         self.has_moved_on = True
         self._warn = warn
@@ -169,6 +174,11 @@ class Sequencer:
         if self.take_owed_cancel(task) and not task.done():
             task.uncancel()
             task.cancel()
+
+    def can_branch_go_on(self) -> bool:
+        """Whether a branch that has not been cancelled is running, or awaits a timer, a thread or I/O."""
+        live = [each for each in self.branches if not each.cancelling()]
+        return self._family.can_any_go_on(live)
 
     @contextmanager
     def keep_running(self) -> Iterator[None]:
@@ -293,6 +303,10 @@ class Sequencer:
             self._iterations = QUIET_ITERATIONS - LOOK_ITERATIONS
             return False
         if self._begin_warm_wait(waiting):
+            return False
+        if self._family.has_busy_branch(waiting) and self.emitters.may_finish(self._loop.time()):
+            self._loop.call_later(LINGER_CHECK_SECONDS, self.postpone)
+            self._family.forget()
             return False
         self._has_ended = True
         self._family.warn_of_cut_off(waiting)

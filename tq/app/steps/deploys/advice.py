@@ -73,11 +73,16 @@ _REMEDIES = {
         " go on; instead of `finally`, use ctx.compensate and a last step"
     ),
     Kind.LOST_TIMER: "remove the timer, and pass timeout= to the wait or call, or race it against ctx.asleep",
+    Kind.UNFINISHED_BRANCH: "await or cancel every branch before the task returns",
+    Kind.LOST_VALUES: (
+        "let the branch finish first, as with `await queue.join()` in the step, or cancel it before the wait"
+    ),
+    Kind.TIMEOUT_AFTER_SIGNAL: "to time out, write ctx.renamed({subject!r}, to={subject!r}) before the wait",
 }
 """What resolves each difference that parks a task, where that is not _ROLL_BACK."""
 _NOT_ABOUT_CODE = (
     *(Kind.UNREADABLE_ARGUMENTS, Kind.UNREADABLE_SIGNAL, Kind.MISCONFIGURED, Kind.MIXED_PATCH),
-    *(Kind.UNDONE_WORK, Kind.LOST_TIMER),
+    *(Kind.UNDONE_WORK, Kind.LOST_TIMER, Kind.UNFINISHED_BRANCH, Kind.LOST_VALUES, Kind.TIMEOUT_AFTER_SIGNAL),
 )
 _WITH_OWN_REMEDY = (
     *(Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER),

@@ -104,7 +104,7 @@ class Sends:
         stored = await self._stored(op, receiver, value)
 
         async def send_to(handle: Handle[Any], _left_s: float | None = None) -> None:
-            await _request(op, "signal", handle.id, signal, stored, key=key)
+            await _request(op, "_signal", handle.id, signal, stored, key=key, may_start=may_start)
 
         if isinstance(receiver, Handle):
             await send_to(receiver)

@@ -33,6 +33,7 @@ from tq.errors import BadRequest
 from tq.messages.workflows import (
     CALL,
     DONE,
+    FAILED,
     SIGNAL,
     SLEEP,
     STEP,
@@ -222,6 +223,7 @@ class Waits:
         present = replay.names.present_names(names)
         all_names = tuple({**names, **present})[:SELECT_SIGNALS_MAX]
         flags = RECEIVES if accepted.is_receive else 0
+        rejected: Step | None = None
         while True:
             key, stored = op.key, replay.stored(op.key)
             signals = () if all_names == (stored.name,) else all_names
@@ -229,6 +231,8 @@ class Waits:
             self._replay.skip_inside(key)
             self._in_progress.check_not_ended(key, op.enclosing)
             if step.state == TIMED_OUT and not step.is_cancelled:
+                if rejected is not None:
+                    self.checker.check_timeout(key, rejected)
                 return None
             if step.state == DONE:
                 if may_be_offloaded(step):
@@ -239,10 +243,12 @@ class Waits:
                 except MissingKey as error:  # the signal is valid, so it must not be skipped
                     raise unreadable(key, error) from None
                 except BadRequest as error:
-                    await self._reject(op, step, error)
+                    step = await self._reject(op, step, error)
                 else:
                     self._check_taken(key, step, name, accepted)
                     return Received(name, value, step)
+            if step.state == FAILED and not (step.is_cancelled or step.is_asked):  # nobody was told
+                rejected = step
             if step.due_ms and not step.is_cancelled:
                 deadline = (step.due_ms - self._context.clock.now_ms()) / 1000
             op.key, op.is_settled = self._replay.number(SIGNAL, key.name), False
@@ -305,7 +311,8 @@ class Waits:
             await op.await_cancel(saved)
             if key.kind == SIGNAL:
                 return saved
-        if saved is not None and saved.state != WAITING and not saved.is_cancelled:
+        is_overtaken = saved is not None and self._is_overtaken(saved, signals)
+        if saved is not None and saved.state != WAITING and not (saved.is_cancelled or is_overtaken):
             if self._replay.expects_branch():
                 await self.let_branches_begin(op)
             await self.receive(op, saved, is_new=False)
@@ -335,9 +342,16 @@ class Waits:
         await self.receive(op, step, is_new=True)
         return step
 
+    def _is_overtaken(self, wait: Step, signals: tuple[str, ...]) -> bool:
+        """Whether a deploy has added a signal to a wait, and it came before the one that the wait holds."""
+        history = self._replay.history
+        if not (history.has_code_changed and wait.kind == SIGNAL and wait.state == DONE) or wait.position:
+            return False
+        return any(each.name in signals and each.arrival < wait.arrival for each in history.unread_signals)
+
     # Signals that cannot be decoded
 
-    async def _reject(self, op: Operation, step: Step, error: BadRequest) -> None:
+    async def _reject(self, op: Operation, step: Step, error: BadRequest) -> Step:
         key, is_junk = op.key, not is_msgpack(step.value or b"")
         if not is_junk:
             if self._was_used(op, step):
@@ -351,6 +365,7 @@ class Waits:
         await op.run(ask(AwaitStep(self._replay.ref(key), SIGNAL, rejection=reason)))
         text = f"{key} is ignored, and the task waits for the next: {reason}"
         self._replay.warn("signal_rejected", text + f" (it was sent as {step.signal!r})" * bool(step.signal))
+        return step._replace(state=FAILED, error=reason)
 
     def _was_used(self, op: Operation, signal: Step) -> bool:
         """Whether an earlier run, with other code, went on from this signal."""

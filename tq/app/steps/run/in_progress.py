@@ -7,7 +7,8 @@ their steps would have their effects without being saved, possibly after the com
 import asyncio
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 from tq.app.control import Stopped
 from tq.app.running import RunningTask
@@ -20,6 +21,8 @@ from tq.messages.workflows import CALL, STEP
 POLL_SECONDS = 0.01
 SPINS_MAX = 3 * QUIET_ITERATIONS
 """Iterations of the event loop before it polls, which are enough for a wait to give up."""
+BUSY_SECONDS_MAX = 5.0
+"""How long a handler that has returned waits for a branch to end or to begin its next step."""
 UNWIND_SECONDS = 0.2
 """The wait ends this long before the attempt's timeout, so that the handler's own outcome is settled."""
 
@@ -29,11 +32,13 @@ class StepsInProgress:
 
     runners: who runs each step or wait.
     has_returned: the handler has ended with a result. is_final: the task has failed.
+    left_work: what a branch was doing when the handler returned without awaiting or cancelling it.
     """
 
     def __init__(self, context: RunningTask, replay: Replay) -> None:
         self.runners: dict[Key, BranchRunner] = {}
         self.has_handler_ended = self.has_returned = self.is_final = False
+        self.left_work = ""
         self._context = context
         self._replay = replay
         self._step_ended: threading.Event | None = None
@@ -49,11 +54,19 @@ class StepsInProgress:
         if not self.has_handler_ended or any(each in self.runners for each in enclosing):
             return
         text = f"{key} is not started, because the task has ended"
+        self.note_abandoned(key)
         if self.has_returned and key.kind in (STEP, CALL):
             self._replay.warn("step_not_started", f"{text}; await every branch before returning")
         raise (
             Stopped(text) if isinstance(current_runner(), threading.Thread) else asyncio.CancelledError(text)
         )
+
+    def note_abandoned(self, key: Key) -> None:
+        """Call in a branch whose operation ends without an outcome, because the handler has ended."""
+        runner = current_runner()
+        is_only_wait = isinstance(runner, asyncio.Task) and _is_only_wait(runner, key)
+        if self.has_returned and not (is_only_wait or _is_cancelled(runner)):
+            self.left_work = self.left_work or f"has yet to finish {key}"
 
     def mark_saving(self, key: Key) -> None:
         """Tell the worker that stopping the handler would lose work, until `leave`."""
@@ -104,6 +117,14 @@ class StepsInProgress:
         if left:
             await asyncio.wait(left, timeout=UNWIND_SECONDS / 2)
 
+    async def await_busy_branches(self, can_go_on: Callable[[], bool]) -> None:
+        """Wait for branches that await a timer, a thread or I/O after a step, since more may follow."""
+        ends = time.monotonic() + min(BUSY_SECONDS_MAX, self._context.remaining / 2)
+        while not (self.left_work or self._context.cancelled) and can_go_on():
+            if time.monotonic() >= ends:
+                self.left_work = "that has begun steps is still running"
+            await asyncio.sleep(POLL_SECONDS)
+
     def _pauses(self, *, is_async: bool) -> Iterator[float]:
         """Yield pauses until no step has been in progress for a while, so that a compensation can follow one.
 
@@ -132,8 +153,20 @@ class StepsInProgress:
 
     def _warn_of_unfinished(self) -> None:
         if keys := list(self.runners):
+            if self.has_returned and not all(map(_is_cancelled, self.runners.copy().values())):
+                self.left_work = self.left_work or f"has yet to finish {listed(keys)}"
             self._replay.warn(
                 "step_not_finished",
                 f"the task ended, and its time ran out before {listed(keys)} did, so that work is not saved;"
                 " await or cancel every branch",
             )
+
+
+def _is_cancelled(runner: BranchRunner) -> bool:
+    return isinstance(runner, asyncio.Task) and runner.cancelling() > 0
+
+
+def _is_only_wait(branch: asyncio.Task[Any], key: Key) -> bool:
+    """Whether a branch is nothing but tq's own sleep or wait for a signal, as a race's loser may be."""
+    is_own = getattr(branch.get_coro(), "__qualname__", "").startswith("TaskContext.")
+    return is_own and key.kind not in (STEP, CALL)

@@ -14,6 +14,7 @@ from typing import Any
 from tq.app.control import mark_final
 from tq.app.interpreter.asyncio_internals import Timer, find_timer, is_under_timeout, is_under_wait
 from tq.app.running import RunningTask
+from tq.app.steps.concurrency.emitters import Emitters
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.steps.concurrency.sequencer import (
     ARRIVED,
@@ -56,6 +57,7 @@ class Shared:
         self.catching_up = threading.Lock()
         self.thread_order = ThreadOrder()
         self.has_called_step = False
+        self.emitters = Emitters()
         self.after_new_step: set[BranchRunner] = set()
         """The branches whose last step no earlier run had saved."""
         self.may_stay_warm: Callable[[], bool] | None = None
@@ -68,7 +70,11 @@ class Shared:
         return self._sequencers.get(loop) or self._sequencers.setdefault(
             loop,
             Sequencer(
-                self.context.handler_id, self.replay.warn, self.stuck_watch.on_branch_done, self.may_stay_warm
+                self.context.handler_id,
+                self.replay.warn,
+                self.stuck_watch.on_branch_done,
+                self.emitters,
+                self.may_stay_warm,
             ),
         )
 

@@ -118,6 +118,12 @@ class SavedHistory:
         return {key.scope for key, step in self.steps.items() if key.kind == STEP and step.state != WAITING}
 
     @cached_property
+    def unread_signals(self) -> list[Step]:
+        """The oldest signal of each name that no wait has received."""
+        unread = sorted((step for step in self.rows if not step.is_awaited), key=lambda step: -step.arrival)
+        return list({step.name: step for step in unread}.values())
+
+    @cached_property
     def cancelled_after(self) -> dict[int, list[Key]]:
         """The steps that the code cancelled, by the position of the last outcome before that."""
         found: dict[int, list[Key]] = {}

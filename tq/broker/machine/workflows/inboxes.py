@@ -102,6 +102,24 @@ def rename_wait(
     return None
 
 
+def take_older(
+    state: MachineState, owner: Durable, number: int, step: StepRecord, signals: tuple[str, ...]
+) -> TqError | None:
+    """Exchange the signal that a wait holds for an older one of these names, if there is one."""
+    oldest = _find_oldest(state, owner, {name: load(state, owner, name) for name in signals})
+    if oldest is None or _age(oldest) > _age((step, number)):
+        return None
+    growth = names_bytes(signals) - names_bytes(step.signals)
+    emptied = check_size(owner, growth) or cancel_wait(state, owner, number, step)
+    if isinstance(emptied, TqError):
+        return emptied
+    owner.value_bytes += growth
+    wait = emptied._replace(state=WAITING, ended_ms=0, error="", signals=signals)
+    state.workflows.write_step(owner, number, wait)
+    _take_unread(state, owner, number, {oldest[0].name: load(state, owner, oldest[0].name)}, *oldest)
+    return None
+
+
 def _take_unread(
     state: MachineState, owner: Durable, to: int, found: dict[str, Inbox], unread: StepRecord, number: int
 ) -> None:

@@ -5,6 +5,7 @@ from tq.broker.machine.old_data import INBOX_VERSION, PLAIN_SIGNALS_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows import inboxes, rows
+from tq.broker.machine.workflows.missed_signals import note_starting_signal
 from tq.broker.machine.workflows.owners import durable_of
 from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.broker.machine.workflows.steps import check_size, name_step, store_value
@@ -20,7 +21,7 @@ RETRY_MS = 100
 
 
 def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
-    task_id, name, signal_id, value, is_forwarded, is_asked = command
+    task_id, name, signal_id, value, is_forwarded, is_asked, may_start = command
     table, task = state.workflows, state.live_tasks.get(task_id)
     found = task or state.find_ended(task_id)
     if found is None:
@@ -43,7 +44,10 @@ def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
         owner.has_plain_signal = True
     if state.version >= INBOX_VERSION:
         arrival = inboxes.Arrival(state.clock_ms, owner.signals, name, signal_id, is_asked)
+        unread_before = owner.unread_signals
         inboxes.deliver(state, owner, arrival, value)
+        if may_start and owner.unread_signals > unread_before:
+            note_starting_signal(owner, name)
     else:
         _bind_to_occurrence(state, owner, command)
     return TaskRef(task_id, task.state)

@@ -29,7 +29,7 @@ type Schemas = Map<string, Schema | undefined>;
 
 /** The outcome of a wait whose signal was rejected. The next wait keeps its deadline. */
 class Skipped {
-  constructor(readonly dueMs: number) {}
+  constructor(readonly step: Step) {}
 }
 
 export function receive(
@@ -51,14 +51,25 @@ async function receiveUsable(
   given: ReceiveOptions,
 ): Promise<Message | null> {
   let options = given;
+  let rejected: Step | undefined;
   for (;;) {
-    const outcome = await run.operate(StepKind.SIGNAL, name, (op) => wait(run, op, signals, options));
+    const outcome = await run.operate(StepKind.SIGNAL, name, (op) =>
+      wait(run, op, signals, options, rejected),
+    );
     if (!(outcome instanceof Skipped)) return outcome as Message | null;
-    if (outcome.dueMs) options = { ...options, timeout: new Date(outcome.dueMs) };
+    const { step } = outcome;
+    if (!step.isAsked) rejected = step; // nobody was told
+    if (step.dueMs) options = { ...options, timeout: new Date(step.dueMs) };
   }
 }
 
-function wait(run: Run, op: Operation, signals: unknown, options: ReceiveOptions): Promise<unknown> {
+function wait(
+  run: Run,
+  op: Operation,
+  signals: unknown,
+  options: ReceiveOptions,
+  rejected: Step | undefined,
+): Promise<unknown> {
   // A replay skips a step's function, and so would miss the message.
   if (op.outer) throw new BadRequest("call ctx.receive outside steps");
   checkOptions(options, ["timeout", "close", "signal"], "receive");
@@ -87,6 +98,7 @@ function wait(run: Run, op: Operation, signals: unknown, options: ReceiveOptions
         ? undefined
         : terms(),
     async read(step) {
+      if (rejected && step.state === StepState.TIMED_OUT) run.checker.checkTimeout(op, rejected);
       const outcome = await outcomeOf(run, op, step, schemas);
       return () => outcome;
     },
@@ -118,7 +130,7 @@ async function outcomeOf(
   schemas: Schemas,
 ): Promise<Message | Skipped | null> {
   if (step.state === StepState.TIMED_OUT) return null;
-  if (step.state === StepState.FAILED) return new Skipped(step.dueMs);
+  if (step.state === StepState.FAILED) return new Skipped(step);
   const [{ signalId, isAsked }, name] = [step, step.signal || step.name];
   if (!signalId) throw new ProtocolError(`the ${op.toString()} has received a signal without an id`);
   if (!schemas.has(name))
@@ -146,7 +158,7 @@ async function outcomeOf(
     // A caller who waits is told, and can send it again.
     if (isDecoded && !isAsked) await waitForNewerWorker(run, op, step, reason);
     await reject(run, op, reason);
-    return new Skipped(step.dueMs);
+    return new Skipped({ ...step, error: reason });
   }
   const wasUnanswerable = !!op.saved && !fingerprintOf(op.saved).canAnswer;
   return toMessage(run, { signalId, name, value, isAsked, wasUnanswerable });

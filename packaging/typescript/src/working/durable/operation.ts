@@ -24,6 +24,11 @@ export class Operation {
   isAnswer = false;
   /** The code has awaited its promise, or has given that a callback. */
   isAwaited = false;
+  /** This field and the next are those of a `WatchedPromise`. */
+  hasLost = false;
+  callbacks: object[] | undefined;
+  /** How many outcomes the code had got when it began this. */
+  closedBefore = 0;
   /** It waits for the broker or for another run, so this run cannot get any further with it. */
   isBlocked = false;
   /** Resolves when the code has got its outcome. */

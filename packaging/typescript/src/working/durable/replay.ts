@@ -58,7 +58,8 @@ export class Replay {
   #highestDepth = 0;
   #added = 0;
   #valueBytes = 0;
-  #hadUnreadSignals = false;
+  /** When the oldest unread signal of each name arrived, as the run began. */
+  readonly #unread = new Map<string, number>();
   /** Whether this run has come to one of `failedSteps`. */
   #isRetrying = false;
 
@@ -71,7 +72,8 @@ export class Replay {
       const page = await link.ask("LoadSteps", { taskId, token, offset, replaysFailures: true });
       [offset, total] = [offset + page.steps.length, page.steps.length && page.total];
       for (const step of page.steps) if (step.isAwaited) steps.push(step);
-      this.#hadUnreadSignals ||= page.steps.some((step) => !step.isAwaited);
+      for (const { isAwaited, name, arrival } of page.steps)
+        if (!isAwaited) this.#unread.set(name, Math.min(arrival, this.#unread.get(name) ?? arrival));
       for (const { kind, valueBytes } of page.steps)
         if (kind !== StepKind.CALL) this.#valueBytes += Math.max(valueBytes, 0);
       this.hasCodeChanged = page.hasCodeChanged;
@@ -82,6 +84,12 @@ export class Replay {
     }
     const allFailed = new Set(steps.filter(isFailure).map(checksumOf));
     for (const step of steps) this.#add(step, allFailed);
+  }
+
+  /** Whether a deploy has added a signal to a wait, and it came before the one that the wait holds. */
+  isOvertaken({ state, position, arrival }: Step, names: string[]): boolean {
+    if (!this.hasCodeChanged || state !== StepState.DONE || position) return false;
+    return names.some((name) => (this.#unread.get(name) ?? arrival) < arrival);
   }
 
   /** Call when the result of a step has been saved. */
@@ -233,7 +241,7 @@ export class Replay {
       replayed: (!this.required.size && this.incompleteFailures) || undefined,
       follows: follows.length ? follows : undefined,
       isAfterDeploy:
-        (this.hasCodeChanged && this.hasBegun && this.#hadUnreadSignals && !facts.isOptional) || undefined,
+        (this.hasCodeChanged && this.hasBegun && this.#unread.size > 0 && !facts.isOptional) || undefined,
       ...facts,
     };
     const ref = { ...this.ref(op), signature: pack(fingerprint, "the signature", Infinity) };

@@ -75,7 +75,14 @@ export function sendSignal(
       const stored = await link.transfers.store(run.attempt, packed);
       const sendTo = async (id: string): Promise<void> => {
         const taskId = idFromText(id);
-        await link.ask("Signal", { taskId, name: signal, signalId: messageId(taskId, key), value: stored });
+        const signalId = messageId(taskId, key);
+        await link.ask("Signal", {
+          taskId,
+          name: signal,
+          signalId,
+          value: stored,
+          mayStart: !!options.start,
+        });
       };
       if (typeof receiver === "string") {
         await sendTo(receiver).catch((error: unknown) => {

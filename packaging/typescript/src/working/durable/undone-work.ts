@@ -14,6 +14,9 @@ import type { Replay } from "./replay.js";
 export const UNDONE_REMEDY =
   'end the catch block with `throw new Fatal()` to end the task, or with `throw new RetryLater("again", { cause: error })`' +
   " to go on; instead of finally, use ctx.compensate and a last step";
+export const UNDONE_ADVICE =
+  "A retry fails in the same way, because a step has handled this failure and may have undone earlier work." +
+  " To do the work again, run `tq-admin retry ID --from-step NAME` with the first step to repeat.";
 
 interface Failure {
   op: Operation;

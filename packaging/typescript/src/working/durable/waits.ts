@@ -5,8 +5,8 @@ import { Cause, StepKind, StepState } from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
 import { onAbort, pause } from "../../waiting.js";
 import type { Attempt } from "../attempt.js";
-import { markFinal, Stopped } from "../outcomes.js";
-import type { ReplayChecker } from "./checker.js";
+import { markFinal, parked, Stopped } from "../outcomes.js";
+import { type ReplayChecker, withRemedy } from "./checker.js";
 import { EndRun, ForHandler, type Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
@@ -71,7 +71,7 @@ export class Waits {
   isHeld = false;
   readonly #open = new Set<OpenWait>();
   /** The signals that went to a wait which the code may have left behind. */
-  readonly #unheard = new Set<string>();
+  readonly #unheard = new Map<string, Operation>();
 
   constructor(
     readonly owner: WaitOwner,
@@ -97,7 +97,7 @@ export class Waits {
         throw new ForHandler(withdrawal.reason);
       }
       if (wait.signalName && !signal && this.owner.outcomes > outcomesBefore)
-        this.#listenForReaction(wait.signalName);
+        this.#listenForReaction(wait.signalName, op);
       this.owner.onOutcome();
       return outcome();
     } finally {
@@ -111,6 +111,14 @@ export class Waits {
     const waits = Array.from(this.#open, ({ wait }) => wait);
     const isUnsuitable = waits.some(({ op, signal }) => op.outer ?? (signal && !attempt.isOwnSignal(signal)));
     return isUnsuitable ? undefined : waits[0]?.op;
+  }
+
+  /** The waits and calls that are open outside steps. */
+  get unaborted(): Operation[] {
+    const open = [...this.#open].filter(
+      ({ wait, withdrawal }) => !wait.op.outer && !withdrawal.signal.aborted,
+    );
+    return open.map(({ wait }) => wait.op);
   }
 
   askAgain(): void {
@@ -138,7 +146,13 @@ export class Waits {
   /** A promise cannot be cancelled, so the loser of a race would take the signal of the next wait. */
   #replaceEarlier({ op, signalName }: Wait): Promise<unknown>[] {
     if (signalName === undefined) return [];
-    if (this.#unheard.delete(signalName)) {
+    const unheard = this.#unheard.get(signalName);
+    this.#unheard.delete(signalName);
+    if (unheard?.hasLost && !op.saved) {
+      const text = `an earlier ${op.toString()} has lost a Promise.race, and then received the signal that this one is for`;
+      throw new EndRun(parked(withRemedy(text, "keep the promise of the first wait, and await that again")));
+    }
+    if (unheard) {
       this.link.attempt.warn(
         "signal_may_be_lost",
         `an earlier ${op.toString()} went to a wait that may have lost a Promise.race; give that wait a timeout` +
@@ -153,9 +167,9 @@ export class Waits {
     return earlier.map((each) => each.released.promise);
   }
 
-  #listenForReaction(signalName: string): void {
+  #listenForReaction(signalName: string, op: Operation): void {
     const { begun } = this.owner;
-    afterMicrotasks(() => this.owner.begun === begun && this.#unheard.add(signalName));
+    afterMicrotasks(() => this.owner.begun === begun && this.#unheard.set(signalName, op));
   }
 
   /** Return the outcome in its turn, or nothing if the wait is withdrawn first. */
@@ -212,6 +226,9 @@ export class Waits {
     if (!step) {
       await this.owner.checker.admit(op);
       step = await sequencer.hold(Promise.all(earlier).then(() => wait.open()));
+    } else if (wait.update && this.replay.isOvertaken(step, wait.accepts ?? [])) {
+      const terms = wait.update();
+      if (terms) step = await sequencer.hold(this.#ask(op, { ...terms, updatesWait: true }));
     } else if (step.state === StepState.WAITING || step.state === StepState.FAILED) {
       if (step.isStopped) await this.owner.checker.admit(op); // asking resumes the child
       const mayUpdate = step.state === StepState.WAITING && wait.update !== undefined;

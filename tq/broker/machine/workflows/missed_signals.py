@@ -1,0 +1,37 @@
+"""Keeps a task from completing without a signal that would have started another task, had it come later."""
+
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows import inboxes
+from tq.broker.machine.workflows.rows import Durable
+from tq.messages.workflows import SIGNAL
+
+NAMES_MAX = 16
+"""The latest names of such signals that a task remembers."""
+STEPS_READ_MAX = 200
+"""How far back it looks for the last wait that accepted one of them."""
+
+
+def note_starting_signal(owner: Durable, name: str) -> None:
+    others = [each for each in owner.starting_signals if each != name]
+    owner.starting_signals = (*others, name)[-NAMES_MAX:]
+
+
+def describe_missed_signal(state: MachineState, owner: Durable) -> str:
+    """Return why a task that has returned is parked, which is usually nothing.
+
+    If its last wait for a name received a signal of that name, another one is a repeat, and may stay unread.
+    """
+    names = [each for each in owner.starting_signals if inboxes.load(state, owner, each).has_unread]
+    for number in reversed(range(max(0, owner.steps - STEPS_READ_MAX), owner.steps)) if names else ():
+        step = state.workflows.step(owner.seq, number)
+        if step.kind != SIGNAL or not step.is_awaited or number in owner.void_steps:
+            continue
+        for name in [each for each in names if each in inboxes.names_of(step)]:
+            if not step.signal_id or (step.signal or step.name) != name:
+                return (
+                    f"the task returns without reading the signal {name!r}, which was sent with `start` after"
+                    " its last wait; before it returns, call ctx.receive with a timeout of 0 and `close`"
+                    " until that gets nothing, and give `close` to the wait that ends it when idle"
+                )
+            names.remove(name)
+    return ""
