@@ -184,7 +184,8 @@ class TaskFailed(TqError):
     """The task ended without a result.
 
     From a handle, a call or a group, it is also an instance of the class of the task's exception, with that
-    one's attributes.
+    one's attributes. Those may hide `status`, `cause`, `error` and `text`, so tq's are also there as
+    `task_status`, `task_cause`, `task_error` and `task_text`.
     """
 
     code = "TASK_FAILED"
@@ -212,6 +213,31 @@ class TaskFailed(TqError):
         self.status = status
         self.cause = cause
         self.error = error
+
+    @property
+    def task_status(self) -> str:
+        """The task's status: dead_letter, cancelled or expired."""
+        return self._plain.status
+
+    @property
+    def task_cause(self) -> str:
+        """The lower-case `tq.Cause` of the task's last attempt."""
+        return self._plain.cause
+
+    @property
+    def task_error(self) -> str:
+        """The worker's error text, including the traceback."""
+        return self._plain.error
+
+    @property
+    def task_text(self) -> str:
+        """The human-readable message."""
+        return self._plain.text
+
+    @property
+    def _plain(self) -> TaskFailed:
+        """This failure without the class and attributes of its task's exception."""
+        return self
 
     def __reduce__(self) -> tuple[object, ...]:
         return _rebuild_failed, (self.text, self.task_id, self.status, self.cause, self.error)

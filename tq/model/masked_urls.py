@@ -1,36 +1,74 @@
-"""Masks the secrets that URLs hold, in the errors and log lines that are stored with a task."""
+"""Masks the secrets that URLs hold, in the errors and log lines that are stored with a task.
+
+A password may have any character unescaped, so a URL can have several readings. The one that hides more wins,
+unless the other has a usual host and path. `masked-urls.ts` in the TypeScript SDK has the same rules.
+"""
 
 import re
+from itertools import pairwise
 
 from tq.model.credentials import MASK
 
-_PASSWORD = re.compile(
-    r'(?:([^\s/:@?#\["]{0,19}:)|[^\s/:@?#\["]{20,}:)(?:[^\s/?#"]+(?=@)|(?!\d*[/?#])[^\s@"]+(?=@))'
-    r'|[^\s/?#"]+(?=@)'
+_WORD = re.compile(r'[^\s"]*')
+_AUTHORITY = re.compile(r"[^/?#]*")
+_WEB_PORT = re.compile(r"[^:]*:\d{1,5}(?:/|\?[^@]*=)")
+"""`host:8080/users/@me` is no user with a password."""
+_OTHER_PORT = re.compile(r"[^:]*:\d{1,5}[/?;][^@]*=")
+_HOST_AND_PATH = re.compile(
+    r"[\w.:\[\]-]+(?:/.*/$|/$|[/?;].*=)|(?:localhost|[\w-]+[.:][\w.:-]+|\[[\w:.]+\][:\d]*)/", re.ASCII
 )
-"""What follows `://`. Unless it begins like a port, a password may have an unescaped `/`, `?` or `#`.
-
-A token can stand in the place of the user's name, so a name without a password is masked, and so is one of 20
-characters or more, as in `TOKEN:x`.
-"""
-_WITH_QUERY = re.compile(r'(?<![^\s"<>])([^\s"<>?]*+)(\?[^\s"<>]*)')
-"""A whole word that has a question mark. It is tried only at the start of a word, which takes linear time."""
-_VALUE = re.compile(r"=[^&#]*[^&#)\]}',.:;]")
+"""Text after an `@` that is not the rest of a password, although another `@` follows."""
+_WITH_SPACES = re.compile(
+    r'(?:[^\s"/?#:@\[]+:(?!\d*(?:[\s/?]|[^\w\s]+\s))[^\s"@]+(?: [^\s"@]+){0,3} [^\s"@]*'
+    r'|[^\s"/?#:@]+ [^\s"/?#:@]+:[^\s"@]+)(?=@)'
+)
+"""A password or a user's name that has spaces."""
+_QUERY_VALUE = re.compile(r"""([?&#][^\s"<>?&#=]*=)[^\s"<>&#]*[^\s"<>&#)\]}',.:;]""")
 """The punctuation at its end belongs to the sentence around the URL."""
+_PROPERTY = re.compile(
+    r"(; ?(?:\w{0,30}(?:password|passwd|pwd|secret|token|key|signature|sessionid)|user(?: ?id|name)?|uid)=)"
+    r"""(?:\{[^{}\n]*\}|[^\s";]*[^\s";)\]',.])""",
+    re.IGNORECASE | re.ASCII,
+)
+"""As in the connection strings of JDBC and ODBC."""
 
 
 def mask_urls(text: str) -> str:
-    """Mask the password or token and the query's values of each URL or path in a text, in linear time."""
+    """Mask the user's name, the password and the query's values of each URL or path, in linear time."""
     if "@" in text and "://" in text:
-        first, *others = text.split("://")
-        text = "://".join([first, *map(_without_password, others)])
-    return _WITH_QUERY.sub(_without_values, text) if "?" in text and "=" in text else text
+        parts = text.split("://")
+        text = "://".join([parts[0], *(_without_user(before, rest) for before, rest in pairwise(parts))])
+    if "=" not in text:
+        return text
+    return _PROPERTY.sub(rf"\1{MASK}", "\n".join(map(_without_values, text.split("\n"))))
 
 
-def _without_password(rest: str) -> str:
-    found = _PASSWORD.match(rest)
-    return rest if found is None else (found[1] or "") + MASK + rest[found.end() :]
+def _without_user(before: str, rest: str) -> str:
+    """Return the text after `://` with its user and password masked. `before` ends with the scheme."""
+    word = _start(_WORD, rest)
+    if "@" not in word:
+        found = _WITH_SPACES.match(rest)
+        return rest if found is None else MASK + rest[found.end() :]
+    authority = _start(_AUTHORITY, word)
+    if "@" not in authority:
+        is_web = before[-5:].lower().endswith(("http", "https", "ws", "wss"))
+        if ":" not in authority or word[0] == "[" or (_WEB_PORT if is_web else _OTHER_PORT).match(word):
+            return rest
+    user, *others, _ = word.split("@")
+    end = len(user)
+    for other in others:
+        if _HOST_AND_PATH.match(other):
+            break
+        end += 1 + len(other)
+    return MASK + rest[end:]
 
 
-def _without_values(word: re.Match[str]) -> str:
-    return word[1] + _VALUE.sub(f"={MASK}", word[2]) if "/" in word[1] else word[0]
+def _start(pattern: re.Pattern[str], text: str) -> str:
+    found = pattern.match(text)
+    return found[0] if found else ""
+
+
+def _without_values(line: str) -> str:
+    """A path or a query may have spaces, so all the line after a slash may belong to a URL."""
+    before, slash, rest = line.partition("/")
+    return before + slash + _QUERY_VALUE.sub(rf"\1{MASK}", rest)

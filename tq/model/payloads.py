@@ -24,6 +24,7 @@ from zoneinfo import ZoneInfo
 import msgpack
 
 from tq.errors import BadRequest
+from tq.model.masked_urls import mask_urls
 
 DISPLAY_BYTES_MAX = 64 * 1024
 """Larger data is not decoded for display by default, because that runs on the broker's event loop."""
@@ -110,6 +111,8 @@ REFERENCE_CODE = 95
 """The extension that holds a reference's fields. A reader that does not know it fails."""
 REFERENCE_FIELDS = Struct(">16sQ?")
 FAILURE_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, FAILURE_CLASS))
+SECRETS_PREFIX = b"\x84\xa7secrets"
+"""Begins a saved exception that has secrets: a map of four entries, of which they are the first."""
 _ENCRYPTED_TEXT = re.compile(r"(?:\[encrypted:[\w-]{32,}\]\n\n)?\[encrypted:[\w-]{32,}[]…]?")
 _KEY_ID_BYTES_MAX = 128
 _REFERENCE_BYTES_MAX = 64
@@ -172,6 +175,30 @@ def encryption_key_id(data: bytes) -> str | None:
     except ValueError, msgpack.UnpackException:
         return None
     return key_id if type(key_id) is str else None
+
+
+def without_secrets(exception: bytes) -> bytes:
+    """Return a task's saved exception without the part that only workers get."""
+    if not exception.startswith(SECRETS_PREFIX):
+        return exception
+    unpacker = msgpack.Unpacker(max_buffer_size=len(exception))
+    unpacker.feed(exception[len(SECRETS_PREFIX) :])
+    try:
+        unpacker.skip()
+    except ValueError, msgpack.UnpackException:
+        return b""
+    return b"\x83" + exception[len(SECRETS_PREFIX) + unpacker.tell() :]
+
+
+def holds_secret(data: str | bytes) -> bool:
+    """Whether a text or a saved exception has a URL that would be masked, or a part for workers alone."""
+    if isinstance(data, bytes):
+        if SECRETS_PREFIX in data:
+            return True
+        data = data.decode(errors="replace")
+        if "\ufffd" in data and "://" not in data:  # binary data would look like a query by chance
+            return False
+    return mask_urls(data) != data
 
 
 def _read_reference(data: bytes) -> _Offloaded | None:

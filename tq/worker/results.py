@@ -176,7 +176,7 @@ def result_from_exception(error: BaseException, definition: Definition | None = 
         sentry.report_exception(error)
     raised = member if isinstance(error, BaseExceptionGroup) else error
     note_exception(type(raised), partial(traceback_frames, text))
-    exception = b"" if definition is None else pack_failure(raised, definition.types, definition.encryption)
+    exception = b"" if definition is None else pack_failure(error, definition.types, definition.encryption)
     if meaning is Meaning.RETRY:
         return AttemptResult(ERROR, error=text, delay_ms=delay_ms, pause=pause, exception=exception)
     # The broker refuses a pause with this cause.
@@ -213,8 +213,8 @@ def _headline(error: BaseException) -> str:
 
     For a failed child, it is the child's own error, which is what an operator needs to see first.
     """
-    if isinstance(error, TaskFailed) and error.status != "cancelled" and error.error.strip():
-        return error.error.strip().partition("\n")[0]
+    if isinstance(error, TaskFailed) and error.task_status != "cancelled" and error.task_error.strip():
+        return error.task_error.strip().partition("\n")[0]
     summary = traceback.TracebackException(type(error), error, None, compact=True)
     summary.__notes__ = None  # type: ignore[attr-defined, unused-ignore]
     return list(summary.format_exception_only())[-1].strip() + cure_of(error)

@@ -54,7 +54,7 @@ for (const unit of ["a", "/", "?", "=", "=)", ":", "1", "://", "://a:", "://a:b/
   test(`a megabyte of "${unit}" is masked in linear time`, () => {
     for (const start of ["", "x://", "x://u:", "/?a="]) {
       const line = `${start}${unit.repeat(1_000_000 / unit.length)} x://u:SECRET@h/?k=SECRET`;
-      assert.ok(maskUrls(line).endsWith(" x://u:***@h/?k=***"));
+      assert.ok(maskUrls(line).endsWith("://***@h/?k=***"));
     }
   });
 }

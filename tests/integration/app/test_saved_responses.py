@@ -15,7 +15,8 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from tests.support.release import extract_release
 from tq import current
 from tq.app.values import classes, serialization
-from tq.app.values.exceptions import HEADERS_CHARS_MAX, pack_exception, unpack_exception
+from tq.app.values.exceptions import pack_exception, unpack_exception
+from tq.app.values.saved_responses import HEADERS_CHARS_MAX
 from tq.model import limits
 
 URL = "http://vendor.invalid/"

@@ -36,7 +36,7 @@ def test_the_error_the_logs_and_a_steps_error_are_masked(project, kind):
 
     logs, step = task.attempts[-1].logs, project.client.list_steps(task.task_id)[0]
     assert "SEC" not in task.error + task.state_reason + logs + step.error
-    assert "'postgres://u:***@db/x']' returned non-zero exit status 1" in task.error
-    assert "GET https://host/api?key=***" in logs and "stderr: postgres://u:***@db/x" in logs
-    assert step.error == "ConnectionError: postgres://u:***@db/x"
+    assert "'postgres://***@db/x']' returned non-zero exit status 1" in task.error
+    assert "GET https://host/api?key=***" in logs and "stderr: postgres://***@db/x" in logs
+    assert step.error == "ConnectionError: postgres://***@db/x"
     assert "a replay reads it whole: True" in logs

@@ -18,6 +18,7 @@ from tq.app.values.object_store import in_thread
 from tq.app.values.offload import explain_failure
 from tq.app.values.serialization import STANDARD_TYPES, unpack_result
 from tq.app.values.stored import from_stored, needs_download
+from tq.app.values.typed import typed_failure
 from tq.client.aio import results as aio_results
 from tq.client.sync import results as sync_results
 from tq.errors import InvalidStatus, TaskFailed, TqError
@@ -407,9 +408,7 @@ class Handle[R]:
         return self._typed(failure)
 
     def _typed(self, failure: TaskFailed) -> TaskFailed:
-        from tq.app.values.failures import typed  # deferred: most senders never meet a failure
-
-        return typed(failure, self._types, self._app.encryption)
+        return typed_failure(failure, self._types, self._app.encryption)
 
     def _emitted(self, item: bytes | Restarted) -> object:
         if not isinstance(item, bytes):

@@ -1,7 +1,6 @@
 """Restores a Snooze that release 0.10.0 saved as a step's failure, when `except Exception` caught it."""
 
-STAND_IN = "_tq_is_stand_in"
-"""Marks the classes that `as_exception` makes, so that no saved name leads to one."""
+from tq.app.values.failure_classes import STAND_IN
 
 
 def as_exception(cls: type[BaseException]) -> type[BaseException]:

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from tq.app.values.classes import ValueTypes
 from tq.app.values.serialization import unpack_result
 from tq.app.values.without_pydantic import NeedsPydantic
-from tq.errors import BadRequest
+from tq.errors import BadRequest, TaskFailed
 
 if TYPE_CHECKING:
+    from tq.app.values.encryption import Encryption
     from tq.app.values.json_arguments import JsonArguments
 
 CONVERTERS_MAX = 256
@@ -38,6 +39,13 @@ def with_class_of(value: object, types: ValueTypes) -> ValueTypes:
         if cls.__module__ != "builtins":
             types = types.including(_reader_of(cls))
     return types
+
+
+def typed_failure(failure: TaskFailed, types: ValueTypes, encryption: Encryption | None = None) -> TaskFailed:
+    """Return the failure as an instance of the class of its task's exception."""
+    from tq.app.values.failures import typed  # deferred: most senders never meet a failure
+
+    return typed(failure, types, encryption)
 
 
 _TYPING_MODULES = ("types", "typing", "typing_extensions")

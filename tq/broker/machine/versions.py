@@ -36,6 +36,8 @@ REFUSED_STEP_VERSION = 9
 """A task got an error when its history was full, or when the task that it waited for had been deleted."""
 OLDEST_SIGNAL_VERSION = 9
 """A wait kept its signal when new code added the name of an older one."""
+HIDDEN_SECRETS_VERSION = 9
+"""A group's result had all of a failed member's saved exception, also the part that only workers get."""
 
 
 def require_supported(version: int) -> None:

@@ -26,11 +26,22 @@ export function unpack(bytes: Uint8Array, what: string): unknown {
 }
 
 /** The form of `SettleItem.exception`, which Python's `values/failures.py` defines. */
-export interface SavedException {
+interface SavedException {
   classes: string[];
   text: string;
-  record?: { attributes: Record<string, [form: string, contents: unknown]> };
+  record?: SavedRecord;
+  /** What only a calling task gets. */
+  secrets?: SavedRecord;
 }
+
+export interface SavedRecord {
+  attributes: Record<string, [form: string, contents: unknown]>;
+  /** The cause for each property that is not saved. */
+  lost?: Record<string, string> | null;
+}
+
+/** Python's `args` and unknown names are no properties, and the others belong to the new Error. */
+const NOT_RESTORED = ["*", "args", "message", "name", "stack"];
 
 /** The bytes from which an error was restored, for a task that passes it on. */
 export const savedExceptions = new WeakMap<object, Uint8Array>();
@@ -43,10 +54,20 @@ export function restoredException(
   if (!bytes || !saved) return undefined;
   const error = new Error(saved.text);
   const name = saved.classes[0]?.split(/[:.]/).at(-1);
-  for (const [key, [form, contents]] of Object.entries(saved.record?.attributes ?? {})) {
-    if (form !== "value" || key.startsWith("_") || key === "message") continue;
-    const value = readable(contents as Uint8Array);
-    Object.defineProperty(error, key, { value, enumerable: true, writable: true, configurable: true });
+  const { attributes, lost } = { ...saved.record, ...saved.secrets };
+  const causes = new Map(Object.entries(lost ?? {}));
+  for (const [key, [form, contents]] of Object.entries({ ...saved.record?.attributes, ...attributes })) {
+    if (key.startsWith("_") || key === "message") continue;
+    const value = form === "value" ? readable(contents as Uint8Array) : undefined;
+    if (value === undefined) causes.set(key, "cannot be read here");
+    else Object.defineProperty(error, key, { value, enumerable: true, writable: true, configurable: true });
+  }
+  for (const [key, cause] of causes) {
+    if (key.startsWith("_") || key === "cause" || NOT_RESTORED.includes(key)) continue;
+    const get = (): never => {
+      throw new BadRequest(`the saved exception has no "${key}": it ${cause}`);
+    };
+    Object.defineProperty(error, key, { get, configurable: true });
   }
   savedExceptions.set(error, bytes);
   return Object.assign(error, { name }) as Error & Record<string, unknown>;

@@ -24,6 +24,7 @@ from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.messages.workflows import TASK
 from tq.model.options import VIEW_OPTIONS
+from tq.model.payloads import without_secrets
 from tq.model.retry import DEFAULT_RETRY
 from tq.model.task import (
     ATTEMPTS_SHOWN_MAX,
@@ -220,7 +221,7 @@ class ViewReader:
             view = self._with_cause(view, record)
             if with_result and (exception := saved_exception(self._workflows, self._find_ended, record)):
                 self._count(len(exception))
-                view = view._replace(exception=exception)
+                view = view._replace(exception=without_secrets(exception))
         if activity := ended_activity(self._workflows, self._sessions, task_id, record):
             view = view._replace(activity=activity)
         return self._with_body(view, record.seq, member, with_payload=with_payload) if whole else view

@@ -124,11 +124,9 @@ class WorkflowReader(Component):
         return StepPage(tuple(steps), owner.listed_steps)
 
     def _step(self, seq: int, number: int, step: StepRecord, value_bytes_max: int) -> Step:
-        view = (
-            step_view(step)
-            if step.value_bytes > value_bytes_max
-            else self._with_value(seq, number, step, False)
-        )
+        is_exception = step.kind == STEP and step.state == FAILED  # it may hold secrets, so it is for replays
+        is_shown = step.value_bytes <= value_bytes_max and not is_exception
+        view = self._with_value(seq, number, step, False) if is_shown else step_view(step)
         if step.signals and step.state == WAITING:
             view = view._replace(signals=step.signals)
         return view._replace(function=step.function) if step.function else view

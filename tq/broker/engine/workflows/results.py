@@ -110,7 +110,7 @@ class ResultReader(Component):
             yield [], array_header(group.members)
         first, *inner = cursor or [0]
         for position in range(first, group.members):
-            value = self._members.value_of(group, self._rows.child(group.seq, position))
+            value = self._members.value_of(group, self._rows.child(group.seq, position), self._state.version)
             reference = reference_in(value)
             nested = reference and self._group(reference.task_id)
             if nested and nested.root_seq == group.root_seq and nested.depth > group.depth:

@@ -129,7 +129,7 @@ def _collect(state: MachineState, owner: Composite) -> int:
     for _ in next_slice(owner):
         if is_paused := owner.tolerates_failures and _is_next_winding_down(state, owner):
             break
-        values.append(results.value_of(owner, next_child(state, owner)))
+        values.append(results.value_of(owner, next_child(state, owner), state.version))
         size += whole_size(values[-1]) if may_refer else len(values[-1])
         if owner.collected_bytes + size > bytes_max:
             owner.failed_id = owner.task_id

@@ -4,10 +4,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.versions import HIDDEN_SECRETS_VERSION
 from tq.broker.machine.workflows.rows import Child, Composite, WorkflowRows
 from tq.broker.machine.workflows.saved_exceptions import saved_exception
 from tq.messages.workflows import TASK
 from tq.model.ids import to_text
+from tq.model.payloads import without_secrets
 from tq.model.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE
 from tq.workflows.values import as_value, failure_value
 
@@ -19,7 +21,7 @@ class MemberResults(NamedTuple):
     find_ended: Callable[[bytes], EndedRecord | None]
     find_result: Callable[[int], bytes]
 
-    def value_of(self, group: Composite, child: Child) -> bytes:
+    def value_of(self, group: Composite, child: Child, version: int) -> bytes:
         """Return a finished member's result, or the record of its failure, as one msgpack value."""
         record = self._ended(child.task_id) if group.tolerates_failures else None
         if record is None or record.state == COMPLETED:
@@ -29,6 +31,8 @@ class MemberResults(NamedTuple):
             task_id = self.rows.composite(child.seq).failed_id
             record = self._ended(task_id)
         exception = saved_exception(self.rows, self.find_ended, record)
+        if version >= HIDDEN_SECRETS_VERSION:
+            exception = without_secrets(exception)
         return failure_value(to_text(task_id), STATUS_OF_STATE[record.state], record.reason, exception)
 
     def _ended(self, task_id: bytes) -> EndedRecord:

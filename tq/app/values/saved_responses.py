@@ -1,0 +1,105 @@
+"""Saves the status and headers of the HTTP response that an exception holds, for its handlers."""
+
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import Any, NoReturn
+
+HEADERS_CHARS_MAX = 8 * 1024
+"""The names and values of one response's headers. The longest are left out first."""
+HEADERS_MAX = 1_000
+"""A larger mapping is not taken for headers."""
+HEADERS_FIELDS = ("headers", "hdrs")
+"""aiohttp and urllib keep the headers on the exception itself."""
+
+_STATUS_FIELDS = ("status_code", "status")
+_CREDENTIAL = re.compile(
+    r"cookie|authorization|authentication-info|api-?key|secret"
+    r"|(auth|access|refresh|session|security|[cx]srf)-token"
+)
+"""Matches the names of the headers that are never saved."""
+
+
+def status_of(value: object) -> dict[str, Any] | None:
+    """Return the saved form of a response without its headers, or None for any other value."""
+    with suppress(Exception):  # a property may raise anything
+        found = {name: getattr(value, name, None) for name in _STATUS_FIELDS}
+        if statuses := {name: int(each) for name, each in found.items() if isinstance(each, int)}:
+            return {**statuses, "_is_true": bool(value)}
+    return None
+
+
+def read_headers(headers: Any) -> tuple[dict[str, str], bool] | None:
+    """Return the values by lower-case name, and whether they are an `email` Message, as in urllib."""
+    with suppress(Exception):  # any mapping, whose names and values need not be text
+        is_message = isinstance(headers, getattr(sys.modules.get("email.message"), "Message", ()))
+        if (is_message or isinstance(headers, Mapping)) and len(headers) <= HEADERS_MAX:
+            # Each library has its own way to combine a repeated header.
+            found = {name.lower(): headers[name] for name in headers if not _CREDENTIAL.search(name.lower())}
+            if all(isinstance(each, str) for pair in found.items() for each in pair):
+                return found, is_message
+    return None
+
+
+def shows_credentials(value: object) -> bool:
+    """Whether the text of a value may quote a request's or response's credentials, as aiohttp's does."""
+    with suppress(Exception):  # a property may raise anything
+        for each in islice(value, HEADERS_MAX) if type(value) is tuple else (value,):
+            names = islice(getattr(each, "headers", ()), HEADERS_MAX)
+            if any(_CREDENTIAL.search(name.lower()) for name in names):
+                return True
+    return False
+
+
+class SavedResponse:
+    """Stands in for the HTTP response of a restored exception."""
+
+    def __init__(self, saved: dict[str, Any], source: str) -> None:
+        """source: the step or task that raised the exception."""
+        self._source = source
+        self._is_true: bool = saved.get("_is_true", True)  # with requests, an error response is false
+        if headers := saved.get("_headers"):
+            self.headers = restore_headers(*headers)
+        vars(self).update({name: saved[name] for name in _STATUS_FIELDS if name in saved})
+
+    def __bool__(self) -> bool:
+        return self._is_true
+
+    def __getattr__(self, name: str) -> NoReturn:
+        source = vars(self).get("_source")
+        raise AttributeError(
+            f"the response has no {name!r}, because only its status and headers are saved; read it inside"
+            f" {source}, and return it or raise an exception that holds it"
+        )
+
+
+class SavedHeaders(Mapping[str, str]):
+    """Headers whose names are case-insensitive."""
+
+    def __init__(self, values: dict[str, str]) -> None:
+        self._values = values
+
+    def __getitem__(self, name: str) -> str:
+        return self._values[name.lower()]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __repr__(self) -> str:
+        return f"SavedHeaders({self._values!r})"
+
+
+def restore_headers(values: dict[str, str], is_message: bool) -> object:
+    if not is_message:
+        return SavedHeaders(values)
+    from email.message import Message  # deferred: only urllib's errors need it
+
+    message = Message()  # unlike a mapping, it gives None for a missing header
+    for name, value in values.items():
+        message[name] = value
+    return message
