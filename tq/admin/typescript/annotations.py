@@ -1,32 +1,25 @@
 """Translates Python annotations to TypeScript types, as the SDK converts the values."""
 
-import inspect
 import json
 import re
 from collections import Counter, abc, deque
-from dataclasses import fields, is_dataclass
 from datetime import datetime, timedelta
 from enum import Enum, Flag
 from types import NoneType, UnionType
 from typing import (
-    Annotated,
     Any,
     Literal,
-    NamedTuple,
-    NotRequired,
-    Required,
     Union,
     get_args,
     get_origin,
 )
 
 from tq.admin.typescript.pydantic_types import AwareDatetime, value_hint
-from tq.app.values.annotations import signature_of
-from tq.app.values.generics import ALIASES_MAX, bare, field_hints, unwrap
+from tq.app.values.generics import ALIASES_MAX, bare, unwrap
+from tq.app.values.records import NO_DEFAULT, Member, is_root_model, members_of
 from tq.errors import TaskFailed
 from tq.model.payloads import SCALARS
 
-NO_DEFAULT = inspect.Parameter.empty
 _PRIMITIVES: dict[Any, str] = {
     **dict.fromkeys(SCALARS, "string"),
     NoneType: "null",
@@ -42,14 +35,6 @@ _PRIMITIVES: dict[Any, str] = {
 _SEQUENCES = (abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
 _TAKEN_NAMES = ("App", "Array", "Date", "Map", "Record", "Set", "Uint8Array")
 _TASK_FAILED = 'import("tq-sdk").TaskFailed'
-
-
-class Member(NamedTuple):
-    """A parameter of a task, or a field of a record."""
-
-    hint: Any
-    is_optional: bool = False
-    default: object = NO_DEFAULT
 
 
 class Translator:
@@ -137,57 +122,8 @@ class Translator:
         return self._names[key]
 
 
-def members_of(hint: Any, *, is_input: bool) -> dict[str, Member] | None:
-    """Return the fields of a record, or None for any other annotation."""
-    cls = get_origin(hint) or hint
-    if hasattr(cls, "__optional_keys__"):  # is_typeddict misses the TypedDict of typing_extensions
-        # Postponed annotations hide NotRequired from the class.
-        return {
-            name: Member(
-                each,
-                get_origin(each) is NotRequired
-                or (name in cls.__optional_keys__ and get_origin(each) is not Required),
-            )
-            for name, each in field_hints(hint).items()
-        }
-    if isinstance(model_fields := getattr(cls, "model_fields", None), dict):
-        return {
-            _input_name(name, field) if is_input else name: Member(
-                _annotation_of(field), is_input and not field.is_required(), field.default
-            )
-            for name, field in model_fields.items()
-        }
-    if not any(hasattr(cls, marker) for marker in ("__dataclass_fields__", "__attrs_attrs__", "_fields")):
-        return None
-    hints = field_hints(hint)
-    attributes = fields(cls) if is_dataclass(cls) else getattr(cls, "__attrs_attrs__", None)
-    if attributes is not None and not is_input:  # its constructor may take other names, or fewer
-        return {each.name: Member(hints.get(each.name, Any)) for each in attributes}
-    hints |= {alias: hints.get(name, Any) for name, alias in _constructor_aliases(cls).items() if alias}
-    return {
-        name: Member(hints.get(name, Any), is_input and each.default is not NO_DEFAULT, each.default)
-        for name, each in signature_of(cls).parameters.items()
-    }
-
-
 def property_name(name: str) -> str:
     return name if name.isascii() and name.isidentifier() else json.dumps(name)
-
-
-def is_root_model(hint: Any) -> bool:
-    return bool(getattr(hint, "__pydantic_root_model__", False))
-
-
-def _annotation_of(field: Any) -> Any:
-    """A pydantic field keeps the metadata of its `Annotated` apart."""
-    return Annotated[field.annotation, *field.metadata] if field.metadata else field.annotation
-
-
-def _constructor_aliases(cls: type) -> dict[str, str | None]:
-    """Return the parameter for each field of an attrs class or a pydantic dataclass."""
-    named = {each.name: each for each in getattr(cls, "__attrs_attrs__", ())}
-    named |= getattr(cls, "__pydantic_fields__", {})
-    return {name: getattr(field, "alias", None) for name, field in named.items()}
 
 
 def _with_required_tags(members: dict[str, Member]) -> dict[str, Member]:
@@ -228,10 +164,6 @@ def _reachable(hint: Any) -> list[Any]:
             members = members_of(each, is_input=False) if isinstance(cls, type) else None
             pending += [*get_args(each), *(member.hint for member in (members or {}).values())]
     return found
-
-
-def _input_name(name: str, field: Any) -> str:
-    return field.validation_alias if isinstance(field.validation_alias, str) else name
 
 
 def _collection(origin: type, args: tuple[Any, ...], types: list[str], is_input: bool) -> str:

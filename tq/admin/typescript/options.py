@@ -8,9 +8,9 @@ from string import Formatter
 from typing import Any, Literal, get_args, get_origin
 from uuid import UUID
 
-from tq.admin.typescript.annotations import Member, is_root_model, members_of
 from tq.app.tasks.options import SubmitOptions
 from tq.app.values.generics import bare
+from tq.app.values.records import Member, is_root_model, members_of
 from tq.client.flow import Concurrency, Debounce, Rate, listed
 from tq.clock import SystemClock
 from tq.errors import BadRequest

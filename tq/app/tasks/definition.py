@@ -16,7 +16,7 @@ from tq.app.tasks.parameters import item_parameters, parameters_of
 from tq.app.values.annotations import signature_of, underlying, warn_of_ignored_annotations
 from tq.app.values.classes import ValueTypes, importable_module
 from tq.app.values.encryption import Encryption, encrypt
-from tq.app.values.generics import function_hints
+from tq.app.values.generics import bare, function_hints
 from tq.app.values.large_results import ResultReader
 from tq.app.values.object_store import Deadline
 from tq.app.values.offload import Offload, Uploads
@@ -106,6 +106,14 @@ class Definition:
     def result_hint(self) -> object:
         """The type to which its result is converted. A Python task's result keeps its own."""
         return function_hints(self.function).get("return", Any) if self.is_external else Any
+
+    @property
+    def returned_hint(self) -> object:
+        """The annotation of one task's result. A batch handler returns a list of those, or None."""
+        hint = function_hints(self.function).get("return", Any)
+        if self.batch is None or bare(hint) is type(None):
+            return hint
+        return get_args(bare(hint))[0] if len(get_args(bare(hint))) == 1 else Any
 
     @cached_property
     def limits(self) -> Limit:

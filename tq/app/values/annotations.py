@@ -96,20 +96,23 @@ def resolve_class(cls: type) -> Resolved:
     resolved = Resolved({}, {}, {})
     for base in filter(is_application_class, reversed(cls.__mro__)):
         names = {**vars(base), **getattr(sys.modules.get(base.__module__), "__dict__", {})}
-        own = _resolve(own_annotations(base), names)
+        own = _resolve(own_annotations(base), names, vars(base).get("__type_params__", ()))
         resolved.hints.update(own.hints)
         resolved.missing.update(own.missing)
         resolved.evaluated.update(own.evaluated)
     return resolved
 
 
-def _resolve(annotations: Mapping[str, Any], names: dict[str, Any]) -> Resolved:
+def _resolve(
+    annotations: Mapping[str, Any], names: dict[str, Any], parameters: Iterable[Any] = ()
+) -> Resolved:
     """Resolve one by one, so that a name imported only under TYPE_CHECKING does not hide the others."""
+    variables = {each.__name__: each for each in parameters}  # the `T` of `class Box[T]`
     resolved = Resolved({}, {}, {})
     for name, annotation in annotations.items():
         holder = SimpleNamespace(__annotations__={name: annotation})
         try:
-            hint = get_type_hints(holder, names, {}, include_extras=True)[name]
+            hint = get_type_hints(holder, names, variables, include_extras=True)[name]
             resolved.evaluated[name] = hint
             _evaluate_lazy_parts(hint)
             resolved.hints[name] = hint

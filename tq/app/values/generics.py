@@ -1,10 +1,8 @@
 """Finds the types that aliases, NewTypes, qualifiers and type variables stand for."""
 
-import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import InitVar
-from types import NoneType, SimpleNamespace, UnionType
+from types import NoneType, UnionType
 from typing import (
     Annotated,
     Any,
@@ -20,7 +18,6 @@ from typing import (
     Union,
     get_args,
     get_origin,
-    get_type_hints,
 )
 
 from tq.app.values.annotations import (
@@ -133,18 +130,7 @@ def upper_bound(variable: TypeVar) -> Any:
 
 
 def _declared_hints(cls: type) -> dict[str, Any]:
-    """Like `class_hints`, but a postponed annotation may also name the `T` of `class Box[T]`."""
-    hints = class_hints(cls)
-    texts = {
-        name: (text, base) for base in reversed(cls.__mro__) for name, text in own_annotations(base).items()
-    }
-    for name, (text, base) in texts.items():
-        if parameters := {each.__name__: each for each in vars(base).get("__type_params__", ())}:
-            names = getattr(sys.modules.get(base.__module__), "__dict__", {})
-            with suppress(*EVALUATION_ERRORS):
-                field = SimpleNamespace(__annotations__={name: text})
-                hints |= get_type_hints(field, names, parameters, include_extras=True)
-    return hints | _copied_hints(cls)
+    return class_hints(cls) | _copied_hints(cls)
 
 
 def _copied_hints(cls: type) -> dict[str, Any]:

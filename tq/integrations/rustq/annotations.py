@@ -1,8 +1,6 @@
 """Converts a job's JSON to the record type that its handler annotates."""
 
-import ast
 import inspect
-import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -14,15 +12,20 @@ from typing import Any, Union, get_args, get_origin
 from uuid import UUID
 
 from tq.app.framework import warn_once
-from tq.app.framework.annotations import JsonArguments, ValueTypes, function_hints, signature_of, underlying
+from tq.app.framework.annotations import (
+    JsonArguments,
+    ValueTypes,
+    function_hints,
+    is_record,
+    is_typed_dict,
+    signature_of,
+    underlying,
+)
 from tq.errors import BadRequest
 from tq.integrations.rustq.serde_input import from_serde
 
-_RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_validator__", "_fields")
-_TYPED_DICT_MARK = "__required_keys__"
 _NEED_A_RECORD = (UUID, Enum, Decimal, PurePath, date, time, timedelta)
 """Outside a record, released handlers get these as JSON, and may convert them themselves."""
-_DICT_METHODS = ("get", "items", "keys", "values", "pop", "setdefault")
 
 
 class AnnotationDecoder:
@@ -53,12 +56,7 @@ class AnnotationDecoder:
             return partial(from_serde, hint) if _mentions(hint, (bytes, bytearray)) else None
         arguments = JsonArguments(function, ValueTypes([function], {}), ignores_unknown_fields=True)
         convert = partial(_convert_serde, partial(arguments.convert_parameter, parameter.name), hint)
-        if all(hasattr(cls, _TYPED_DICT_MARK) for cls in records):
-            return partial(_convert_or_warn, convert, label)
-        if get_origin(hint) not in (dict, Mapping) and _is_used_as_dict(function, parameter.name, records):
-            warn_once(f"{label} uses {parameter.name} as a dict, so it gets one; correct its annotation")
-            return None
-        return convert
+        return partial(_convert_or_warn, convert, label) if all(map(is_typed_dict, records)) else convert
 
 
 def _convert_serde(convert: Callable[[Any], Any], hint: Any, data: Any) -> Any:
@@ -97,9 +95,8 @@ def _job_parameter(function: Callable[[Any], object]) -> inspect.Parameter | Non
 
 
 def _records_in(hint: Any) -> Iterator[type]:
-    cls = get_origin(hint) or hint
-    if isinstance(cls, type) and any(hasattr(cls, mark) for mark in (*_RECORD_MARKS, _TYPED_DICT_MARK)):
-        yield cls
+    if is_record(hint):
+        yield get_origin(hint) or hint
     for argument in get_args(hint):
         yield from _records_in(argument)
 
@@ -109,37 +106,4 @@ def _accepts_any_object(hint: Any) -> bool:
     return get_origin(hint) in (Union, UnionType) and any(
         (get_origin(each) or each) in (dict, Mapping, Any, object) and not list(_records_in(each))
         for each in get_args(hint)
-    )
-
-
-def _is_used_as_dict(function: Callable[[Any], object], name: str, records: list[type]) -> bool:
-    """Whether the source has `name["key"]`, `**name` or `name.get(...)`, which the records would fail."""
-    if any(hasattr(cls, "__getitem__") for cls in records):
-        return False
-    try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(underlying(function))))
-    except OSError, TypeError, SyntaxError:
-        return False
-    nodes = list(ast.walk(tree))
-    for node in nodes:
-        match node:
-            case ast.Subscript(ast.Name(used), ast.Constant(str())) | ast.keyword(None, ast.Name(used)):
-                pass
-            case ast.Call(ast.Attribute(ast.Name(used), method)) if method in _DICT_METHODS:
-                if any(hasattr(cls, method) for cls in records):
-                    continue
-            case _:
-                continue
-        if used == name and not _is_rebound_before(nodes, name, node.lineno):
-            return True
-    return False
-
-
-def _is_rebound_before(nodes: list[ast.AST], name: str, line: int) -> bool:
-    return any(
-        isinstance(node, ast.Name)
-        and node.id == name
-        and isinstance(node.ctx, ast.Store)
-        and node.lineno < line
-        for node in nodes
     )

@@ -5,12 +5,13 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
 from types import UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin
+from typing import Any, Union, get_args, get_origin
 
-from tq.app.framework.annotations import bare, class_hints
+from tq.app.framework.annotations import bare, hints_by_key, is_root_model
 
 CLASSES_REMEMBERED_MAX = 1_024
 _NUMBER_LISTS = (Any, object, list, list[int], list[Any], Sequence[int])
+_remembered_hints = lru_cache(CLASSES_REMEMBERED_MAX)(hints_by_key)
 
 
 def from_serde(hint: Any, value: Any) -> Any:
@@ -28,9 +29,8 @@ def from_serde(hint: Any, value: Any) -> Any:
         return origin(value) if is_bytes else value
     if origin is timedelta:
         return _from_duration(value)
-    if fields := _fields(origin):
-        variables = dict(zip(getattr(origin, "__parameters__", ()), args, strict=False))
-        return _from_record(origin, {key: _bound(each, variables) for key, each in fields.items()}, value)
+    if fields := _hints_of(hint):
+        return _from_record(origin, fields, value)
     return _from_container(origin, args, value) if args else value
 
 
@@ -41,7 +41,7 @@ def _from_union(members: tuple[Any, ...], value: Any) -> Any:
     keys = value.keys() if isinstance(value, dict) else set()
 
     def shared_keys(member: Any) -> int:
-        return len(keys & _fields(member).keys()) if isinstance(member, type) else 0
+        return len(keys & _hints_of(bare(member)).keys())
 
     converted = (from_serde(member, value) for member in sorted(members, key=shared_keys, reverse=True))
     return next((each for each in converted if each != value), value)
@@ -55,7 +55,7 @@ def _from_duration(value: Any) -> Any:
 
 
 def _from_record(cls: Any, fields: Mapping[str, Any], value: Any) -> Any:
-    if getattr(cls, "__pydantic_root_model__", False):
+    if is_root_model(cls):
         return from_serde(fields["root"], value)
     if isinstance(value, dict):
         converted = {key: from_serde(fields.get(key), each) for key, each in value.items()}
@@ -76,23 +76,8 @@ def _from_container(origin: type, args: tuple[Any, ...], value: Any) -> Any:
     return [from_serde(args[0], each) for each in value]
 
 
-def _bound(hint: Any, variables: Mapping[Any, Any]) -> Any:
-    """Substitute the arguments of a generic record."""
-    if isinstance(hint, TypeVar):
-        return variables.get(hint)
-    parameters = getattr(hint, "__parameters__", ()) if variables and get_origin(hint) else ()
-    return hint[tuple(variables.get(each, Any) for each in parameters)] if parameters else hint
-
-
-@lru_cache(CLASSES_REMEMBERED_MAX)
-def _fields(cls: type) -> Mapping[str, Any]:
-    """A record's annotations by JSON key. Empty for a class of the standard library."""
-    model_fields = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None)
-    if not model_fields:
-        return class_hints(cls)
-    return {
-        key: field.annotation
-        for name, field in model_fields.items()
-        for key in (name, field.validation_alias, *getattr(field.validation_alias, "choices", ()))
-        if isinstance(key, str)
-    }
+def _hints_of(hint: Any) -> Mapping[str, Any]:
+    try:
+        return _remembered_hints(hint)
+    except TypeError:  # an argument has metadata that cannot be hashed
+        return hints_by_key(hint)

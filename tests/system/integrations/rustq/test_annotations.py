@@ -99,15 +99,13 @@ def subscripts(job: Mail):
     return job["to"]
 
 
-def unpacks(job: Mail):
-    job = Mail(**job)
+def test_the_annotation_decides_whatever_the_body_does():
+    assert argument_of(subscripts, MAIL) == Mail("a")
 
 
 @pytest.mark.parametrize(
     ("handler", "data", "warning"),
     [
-        (subscripts, MAIL, "as a dict"),
-        (unpacks, MAIL, "as a dict"),
         (taking("Missing"), MAIL, "cannot be resolved"),
         (taking(Visit), {"day": "soon"}, "day: Input"),
         (taking(date), "2030-01-02", "put the value in a dataclass"),
