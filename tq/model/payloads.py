@@ -10,7 +10,7 @@ import re
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import IntEnum
 from fractions import Fraction
@@ -25,6 +25,7 @@ import msgpack
 
 from tq.errors import BadRequest
 from tq.model.masked_urls import mask_urls
+from tq.model.zones import zone_name
 
 DISPLAY_BYTES_MAX = 64 * 1024
 """Larger data is not decoded for display by default, because that runs on the broker's event loop."""
@@ -62,7 +63,12 @@ class Scalar(NamedTuple):
 
 def _format_zoned(value: datetime | time) -> str:
     """Format as ISO 8601 with an RFC 9557 zone suffix, so that arithmetic still follows daylight saving."""
-    key = getattr(value.tzinfo, "key", None)
+    zone = value.tzinfo
+    key = "" if zone is None or zone is UTC else zone_name(zone)
+    if key and not isinstance(zone, ZoneInfo):
+        # The instant comes first. pytz gives another offset unless `localize` has made the value.
+        offsets = [value.replace(tzinfo=ZoneInfo(key), fold=fold).utcoffset() for fold in (0, 1)]
+        key = key if value.utcoffset() in offsets else ""
     return f"{value.isoformat()}[{key}]" if key else value.isoformat()
 
 

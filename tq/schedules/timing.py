@@ -13,6 +13,7 @@ from tq.errors import BadRequest
 from tq.model.limits import SCHEDULE_INTERVAL_MS_MIN
 from tq.model.parsing import Duration, duration_ms
 from tq.model.retry import DELAY_MS_MAX
+from tq.model.zones import zone_name
 
 FIELDS = 5
 SEARCH_YEARS = 50
@@ -45,7 +46,7 @@ class Cron:
 
     def __init__(self, expression: str, tz: str | tzinfo = "UTC") -> None:
         self.expression = expression
-        self.tz = str(tz)
+        self.tz = (zone_name(tz) if isinstance(tz, tzinfo) else tz) or str(tz)
         self._zone = tz if isinstance(tz, tzinfo) else _zone(tz)
         try:
             self._fields = _normalize(expression)

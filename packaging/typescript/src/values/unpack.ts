@@ -226,6 +226,7 @@ class Reader {
     }
     delete fields.__unset__; // the bookkeeping of a pydantic model
     delete fields.__private__;
+    delete fields.__attributes__;
     return contents;
   }
 }

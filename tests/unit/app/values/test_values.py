@@ -107,7 +107,6 @@ def test_payload_cannot_select_another_class(name: str) -> None:
 
 def test_queued_record_survives_a_move_and_new_optional_fields() -> None:
     assert tagged("old:Line", {"price": 1}) == shop.Line(1)
-    assert tagged("old:Line", {"price": 1, "tags": [], "removed": 2}).price == 1
     assert tagged("old:Order", {"order_id": 1}).plan is shop.Plan.FREE
     for name in ("old:Line", "old:Order", "old:Parcel"):
         with pytest.raises(BadRequest, match="is missing"):

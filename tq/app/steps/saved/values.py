@@ -9,7 +9,7 @@ from tq.app.running import RunningTask
 from tq.app.steps.exchanges import EndRun, Exchange
 from tq.app.steps.keys import Key
 from tq.app.steps.saved.transfers import transfer
-from tq.app.values.classes import UNKNOWN_FIELDS, ValueTypes
+from tq.app.values.classes import ValueTypes
 from tq.app.values.encryption import decrypt
 from tq.app.values.serialization import pack_step_value, unpack_result
 from tq.app.values.stored import ValueOwner, from_stored, is_large, size_limit, to_stored
@@ -60,15 +60,8 @@ class SavedValues:
     def decode(
         self, key: Key, value: bytes, types: ValueTypes, unpack: Callable[[bytes, ValueTypes], Any]
     ) -> Any:
-        """Decode a saved value, and warn of fields that its classes no longer have. Raises BadRequest."""
-        problems: list[str] = []
-        collecting = UNKNOWN_FIELDS.set(problems)
-        try:
-            return unpack(decrypt(value, self.encryption), types) if value else None
-        finally:
-            UNKNOWN_FIELDS.reset(collecting)
-            for problem in problems:
-                self._warn("step_value_changed", f"{key}: {problem}")
+        """Decode a saved value. Raises BadRequest."""
+        return unpack(decrypt(value, self.encryption), types) if value else None
 
     def read(
         self,
