@@ -9,7 +9,7 @@ from tq.app.tasks.definition import Definition
 from tq.app.values.encrypted_text import decrypt_reply
 from tq.app.values.encryption import DecryptionFailed
 from tq.app.values.object_store import OffloadFailed
-from tq.app.values.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
+from tq.app.values.serialization import unpack_arguments, unpack_result
 from tq.app.values.stored import from_stored
 from tq.client.info import TaskInfo
 from tq.client.sync.client import Client
@@ -112,5 +112,9 @@ class FinishedTasks:
                     args, kwargs = definition.decode_arguments(payload, info.metadata)
             if result is not None:
                 with suppress(BadRequest):
-                    value = unpack_result(result, STANDARD_TYPES if definition is None else definition.types)
+                    value = (
+                        definition.unpack_result(result, definition.types)
+                        if definition
+                        else unpack_result(result)
+                    )
         return Sent(info.task_id, info.task_type, info.status, tuple(args), kwargs, value, info.error)

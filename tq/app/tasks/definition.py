@@ -21,8 +21,9 @@ from tq.app.values.large_results import ResultReader
 from tq.app.values.object_store import Deadline
 from tq.app.values.offload import Offload, Uploads
 from tq.app.values.offloader import Offloader
-from tq.app.values.serialization import STANDARD_TYPES, unpack_arguments
+from tq.app.values.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.values.stored import from_stored, size_limit, to_stored
+from tq.app.values.tuples import Call, Restore, call_restorer, tuple_restorer
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.model.limits import PAYLOAD_BYTES_MAX
@@ -116,6 +117,16 @@ class Definition:
         return get_args(bare(hint))[0] if len(get_args(bare(hint))) == 1 else Any
 
     @cached_property
+    def restore_result(self) -> Restore | None:
+        """What gives a decoded result the tuples that are annotated, if any are."""
+        return None if self.is_raw else tuple_restorer(self.returned_hint)
+
+    def unpack_result(self, data: bytes, types: ValueTypes) -> object:
+        """Decode its result. Raises BadRequest."""
+        value = unpack_result(data, types)
+        return value if (restore := self.restore_result) is None else restore(value)
+
+    @cached_property
     def limits(self) -> Limit:
         """The limits that the task declares."""
         return self.options.limits
@@ -185,9 +196,12 @@ class Definition:
         payload = from_stored(payload, self, deadline)
         if payload[:1] in _MSGPACK_PREFIXES:
             if metadata and JSON_ARGUMENTS in metadata:
-                return self._decode_member(payload, metadata)
-            call = unpack_arguments(payload, self.types)
-            return self._json_arguments.convert("call", *call) if metadata and CONVERT in metadata else call
+                call = self._decode_member(payload, metadata)
+            else:
+                call = unpack_arguments(payload, self.types)
+                if metadata and CONVERT in metadata:
+                    call = self._json_arguments.convert("call", *call)
+            return call if (restore := self._restore_call) is None else restore(call)
         if not payload or payload.isspace():
             self.check_call((), {})
             return [], {}
@@ -218,6 +232,10 @@ class Definition:
         if isinstance(error, BaseExceptionGroup) and type(error) not in self.retry_on:
             return any(map(self.is_retryable, error.exceptions))
         return isinstance(error, self.retry_on)
+
+    @cached_property
+    def _restore_call(self) -> Callable[[Call], Call] | None:
+        return call_restorer(self.sent_function)
 
     @cached_property
     def _valid_shapes(self) -> set[object]:

@@ -29,7 +29,7 @@ from tq.app.tasks.workflows import Signature, Target
 from tq.app.values.classes import ValueTypes
 from tq.app.values.object_store import in_thread
 from tq.app.values.offload import Uploads
-from tq.app.values.serialization import pack_arguments, unpack_result
+from tq.app.values.serialization import pack_arguments
 from tq.app.values.sizes import too_large
 from tq.app.values.stored import is_large
 from tq.client.task import Task
@@ -204,7 +204,7 @@ class Sender[**P, R]:
         return list(map(self._handle, await self._app.asubmit_specs(specs)))
 
     def _unpacker(self) -> Callable[[bytes, ValueTypes], object]:
-        return unpack_result
+        return self._definition.unpack_result
 
     def _signature(
         self, args: Sequence[object], kwargs: dict[str, object], *, takes_input: bool

@@ -32,6 +32,8 @@ def convert_plain(name: str, hint: Any, value: Any) -> Any:
         return [
             convert_plain(f"{name}.{at}", args[0] if args else Any, each) for at, each in enumerate(value)
         ]
+    if origin is tuple and isinstance(value, list | tuple):
+        return _convert_tuple(name, args, value)
     if origin in _MAPS and isinstance(value, dict):
         keys, items = args or (Any, Any)
         return {
@@ -44,9 +46,16 @@ def convert_plain(name: str, hint: Any, value: Any) -> Any:
     if type(value) is origin and (not args or origin in (set, frozenset)):
         return value
     shown = inspect.formatannotation(hint)
-    if origin in (*_SCALARS, *_LISTS, *_MAPS, Literal):
+    if origin in (*_SCALARS, *_LISTS, *_MAPS, tuple, Literal):
         raise BadRequest(f"invalid argument {name}: expected {shown}, not {type(value).__name__}")
     raise NeedsPydantic(f"converting {name} to {shown} needs pydantic; pip install pydantic")
+
+
+def _convert_tuple(name: str, args: tuple[Any, ...], value: Any) -> tuple[Any, ...]:
+    hints = args if args and ... not in args else [args[0] if args else Any] * len(value)
+    if len(hints) != len(value):
+        raise BadRequest(f"invalid argument {name}: expected {len(hints)} items, not {len(value)}")
+    return tuple(convert_plain(f"{name}.{at}", hints[at], each) for at, each in enumerate(value))
 
 
 def _convert_union(name: str, hint: Any, value: Any) -> Any:

@@ -81,12 +81,16 @@ def test_a_wrong_value_is_named(hint, value, text):
     assert text in caught.value.text
 
 
-@pytest.mark.parametrize(
-    ("hint", "value"), [(date | None, "2026-01-02"), (tuple[int, int], [1, 2]), (set[int], [1])]
-)
+@pytest.mark.parametrize(("hint", "value"), [(date | None, "2026-01-02"), (set[int], [1])])
 def test_a_conversion_to_a_class_names_the_package(hint, value):
     with pytest.raises(NeedsPydantic, match="pip install pydantic"):
         convert_plain("x", hint, value)
+
+
+def test_a_tuple_is_converted_and_its_length_is_checked():
+    assert convert_plain("x", tuple[int, tuple[str, ...]], [1, ["a", "b"]]) == (1, ("a", "b"))
+    with pytest.raises(BadRequest, match="expected 2 items, not 1"):
+        convert_plain("x", tuple[int, int], [1])
 
 
 def test_a_json_call_needs_pydantic_only_for_a_class():
