@@ -40,6 +40,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "msgpack": (
         "tq/protocol/",
         "tq/model/payloads.py",
+        "tq/app/values/bounded.py",
+        "tq/app/values/exception_writer.py",
         "tq/app/values/failures.py",
         "tq/admin/offline.py",
         "tq/broker/offline/__main__.py",
@@ -81,7 +83,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     ),
     "pydantic_ai": ("tq/integrations/pydantic_ai/",),
     "pydantic_core": ("tq/broker/api/rest/",),
-    "pytest": ("tq/testing/__init__.py", "tq/testing/namespaces.py"),
+    "pytest": ("tq/testing/__init__.py", "tq/testing/namespaces.py", "tq/testing/stubs.py"),
     "prometheus_client": (
         "tq/telemetry/metrics_server.py",
         "tq/broker/metrics/",

@@ -156,8 +156,12 @@ class AppUnderTest:
         specs = app.declared_workflows
         for definition in app.definitions:
             if definition.cron is not None:
-                with suppress(BadRequest):  # only a worker can submit its runs
+                try:
                     specs.append(declared_spec(definition))
+                except BadRequest as error:  # only a worker can submit its runs
+                    warnings.warn(
+                        f"the schedule {definition.name!r} was not started: {error.text}", stacklevel=2
+                    )
         specs = [spec for spec in specs if (id(app), spec.name) not in self._declared]
         self._declared.update((id(app), spec.name) for spec in specs)
         if specs:
@@ -275,6 +279,7 @@ class AppUnderTest:
         """Run `function` in place of a task, given as its function or name, until the test ends.
 
         The task keeps its options, and may be external. The function gets its arguments, and may be async.
+        A failed assertion in it fails the test, and a mock's unset return value counts as None.
         """
         if not callable(function):
             raise TypeError(f"the stub is {function!r:.80}; it must be a function")
@@ -384,7 +389,7 @@ class AppUnderTest:
         earlier = len(self._failures)
 
         def must_raise() -> bool:
-            return raise_on_failure and len(self._failures) > earlier
+            return self._stubs.has_failed or (raise_on_failure and len(self._failures) > earlier)
 
         async with self._turns.for_drain(), AsyncExitStack() as hooks:
             claimer = Claimer(self._compensated_failures)
@@ -393,14 +398,16 @@ class AppUnderTest:
             try:
                 with outside_steps():
                     ran = await self._run_all(drain, hooks, must_raise)
-                    for _ in timers if drain.kept else ():
+                    for _ in timers if drain.kept and not must_raise() else ():
                         ran += await self._run_all(drain, hooks, must_raise)
-                        if not drain.kept:
+                        if not drain.kept or must_raise():
                             break
             finally:
                 await drain.kept.close()
                 await claimer.close()
-        if must_raise():  # only now, because a worker's hooks never see a task's error
+        # Only now, because a worker's hooks never see a task's error. A task that waits may swallow it.
+        self._stubs.raise_failure(is_final=RUNNING.get(None) is None)
+        if must_raise():
             raise self._failures[earlier]
         return ran
 
@@ -423,6 +430,7 @@ class AppUnderTest:
         return self._assert_any(task, args, kwargs, status="completed")
 
     def _check_stubs(self) -> None:
+        self._stubs.raise_failure(is_final=True)
         self._stubs.check_names(lambda: [each.task_type for each in self.tasks()])
 
     def close(self) -> None:

@@ -1,7 +1,9 @@
 """The functions that `tq_app.stub` runs in place of tasks."""
 
 import inspect
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import wraps
 from typing import Any
@@ -19,6 +21,20 @@ class Stubs:
         self._replacements: dict[tuple[Definition, int], Definition] = {}
         self._unknown = App()
         """Has the stubs of the names that no App of the test declares."""
+        self._failures: list[BaseException] = []
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether an assertion in a stub has failed, and the test has not been told."""
+        return bool(self._failures)
+
+    def raise_failure(self, *, is_final: bool) -> None:
+        """Raise the first failed assertion of a stub, if any. is_final: the test itself gets it."""
+        if self._failures:
+            failure = self._failures[0]
+            if is_final:
+                self._failures.clear()
+            raise failure
 
     def add(self, name: str, function: Callable[..., Any]) -> None:
         self._functions[name] = function
@@ -32,7 +48,7 @@ class Stubs:
         for name, function in self._functions.items():
             app, definition = known.get(name) or (self._unknown, self._definition_of_unknown(name))
             if (key := (definition, id(function))) not in self._replacements:
-                self._replacements[key] = _with_function(definition, function)
+                self._replacements[key] = _with_function(definition, function, self._failures)
             for each in (definition.name, *definition.aliases):
                 registry[each] = app, self._replacements[key]
         return registry
@@ -54,16 +70,44 @@ class Stubs:
         return self._unknown.registry()[name]
 
 
-def _with_function(definition: Definition, function: Callable[..., Any]) -> Definition:
+def _with_function(
+    definition: Definition, function: Callable[..., Any], failures: list[BaseException]
+) -> Definition:
     """The stub gets the task's signature and annotations, by which its arguments are decoded."""
     is_coroutine = inspect.iscoroutinefunction(function)
 
+    async def finish(running: Awaitable[object]) -> object:
+        with _noting_assertions(failures):
+            return _unless_unset(await running)
+
     async def call_async(*args: object, **kwargs: object) -> object:
-        return await function(*args, **kwargs)
+        return await finish(function(*args, **kwargs))
 
     def call(*args: object, **kwargs: object) -> object:
-        return function(*args, **kwargs)
+        with _noting_assertions(failures):
+            result = function(*args, **kwargs)
+        return finish(result) if inspect.iscoroutine(result) else _unless_unset(result)
 
     stub: Any = wraps(definition.function)(call_async if is_coroutine else call)
     stub.__signature__ = definition.signature
     return replace(definition, function=stub, is_coroutine=is_coroutine, is_external=False)
+
+
+@contextmanager
+def _noting_assertions(failures: list[BaseException]) -> Iterator[None]:
+    """Keep a failed assertion for the test, since the task would only be retried."""
+    import pytest  # deferred: only the fixture runs stubs
+
+    kinds = (AssertionError, pytest.fail.Exception)
+    try:
+        yield
+    except BaseException as error:
+        if isinstance(error, kinds) or (isinstance(error, BaseExceptionGroup) and error.subgroup(kinds)):
+            failures.append(error)
+        raise
+
+
+def _unless_unset(result: object) -> object:
+    """Return None in place of the mock that a mock returns by default."""
+    is_mock = isinstance(result, getattr(sys.modules.get("unittest.mock"), "NonCallableMock", ()))
+    return None if is_mock and vars(result).get("_mock_new_name") == "()" else result
