@@ -43,6 +43,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         if app.conf.get("redis_backend_use_ssl") and not endpoint.settings["tls"]:
             raise ImproperlyConfigured("tq does not read redis_backend_use_ssl; add ?tls=1 to result_backend")
         self.client = endpoint.client
+        # Otherwise Celery makes a backend for each thread or greenlet, and each polls until the process ends.
+        self.thread_safe = app.conf.get("result_backend_thread_safe", True)
         self._failure_expires = self.prepare_expires(app.conf.get("result_failure_expires"))
         self.result_consumer = ResultConsumer(
             self, app, self.accept, self._pending_results, self._pending_messages
