@@ -287,3 +287,51 @@ async def transactions() -> None:
     assert_type(await django_once.astep("record", Page, "url"), Page)
     once.step("record", record, "1")  # type: ignore[arg-type]
     django_once.step("record", Page, 1)  # type: ignore[arg-type]
+
+
+@app.task
+def first[Item](items: list[Item]) -> Item:
+    return items[0]
+
+
+@app.task(queue="other")
+async def last[Item](items: list[Item]) -> Item:
+    return items[-1]
+
+
+@app.task(queue="other")
+def second[Item](items: list[Item]) -> Item:
+    return items[1]
+
+
+def generic_tasks() -> None:
+    second.send([1, 2])
+    first.send([1])
+    first.options(delay=1).send(["a"])
+    last.send([1])
+    identity.send(1)
+    _ = first.s([1]) | double.s()
+    first([1])
+
+
+async def complete_calls(flow: Workflow[int]) -> None:
+    ctx = current()
+    assert_type(ctx.call("count", count.s("a")), int)
+    assert_type(await ctx.acall("flow", flow), int)
+    assert_type(ctx.call("chain", count.s("a") | label.s("n"), compensate=count.s()), str)
+    assert_type(ctx.call("group", group(count.s("a"))), list[int])
+    ctx.compensate("undo", label.si(1, "n"))
+    ctx.call("count", count.s())  # type: ignore[arg-type]
+    await ctx.acall("label", label.s("n"))  # type: ignore[arg-type]
+    ctx.compensate("undo", count.s())  # type: ignore[arg-type]
+    ctx.send("count", count.s())  # type: ignore[arg-type]
+
+
+def progress_reports() -> None:
+    ctx = current()
+    ctx.progress(0.3, "rows")
+    ctx.progress(text="loading")
+    ctx.progress(3, 10)
+    ctx.progress(3, 10, "rows")
+    ctx.progress(3, 10, text="rows")
+    ctx.progress(0.3, label="rows")  # type: ignore[call-overload]

@@ -96,6 +96,11 @@ async def test_prefetch_0_leases_only_the_slots():
     handlers.app.middleware(
         lambda call, context: prefetched.append(context._running.delivery.is_prefetched) or call()
     )
+
+    @handlers.app.middleware
+    async def unchanged(call, context):
+        return await call()
+
     async with serving(handlers, prefetch=0) as (client, _):
         await client.wait_for_results(await client.submit_tasks([Task("thread")] * 300), 60)
     assert prefetched == [False] * 300

@@ -142,11 +142,11 @@ def test_app_path_spellings(project, path):
 
 
 def test_repeated_queues_add_up_and_likely_mistakes_warn(project):
-    project.write(PING + "@app.middleware\nasync def timed(call, ctx): return await call()")
+    project.write(PING + "import signal\nsignal.signal(signal.SIGTERM, print)")
     worker = project.start("--queues", "mail default")
     assert worker.wait_for_event("ready")["queues"] == [project.queue, "mail default"]
     assert "commas" in worker.wait_for_event("suspect_queue")["message"]
-    assert worker.wait_for_event("middleware_skipped")["task_types"] == ["jobs.ping"]
+    assert "on_shutdown" in worker.wait_for_event("signal_handler_replaced")["message"]
 
 
 def test_gevent_patching_is_named(project):
