@@ -14,6 +14,7 @@ _AUTHORITY = re.compile(r"[^/?#]*")
 _WEB_PORT = re.compile(r"[^:]*:\d{1,5}(?:/|\?[^@]*=)")
 """`host:8080/users/@me` is no user with a password."""
 _OTHER_PORT = re.compile(r"[^:]*:\d{1,5}[/?;][^@]*=")
+_HOST_AND_PROPERTY = re.compile(r"[\w.-]+(?::\d{1,5})?;\w+=", re.ASCII)
 _HOST_AND_PATH = re.compile(
     r"[\w.:\[\]-]+(?:/.*/$|/$|[/?;].*=)|(?:localhost|[\w-]+[.:][\w.:-]+|\[[\w:.]+\][:\d]*)/", re.ASCII
 )
@@ -49,6 +50,8 @@ def _without_user(before: str, rest: str) -> str:
     if "@" not in word:
         found = _WITH_SPACES.match(rest)
         return rest if found is None else MASK + rest[found.end() :]
+    if _HOST_AND_PROPERTY.match(word):
+        return rest
     authority = _start(_AUTHORITY, word)
     if "@" not in authority:
         is_web = before[-5:].lower().endswith(("http", "https", "ws", "wss"))

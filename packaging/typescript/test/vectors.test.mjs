@@ -8,10 +8,11 @@ import { Keys } from "../dist/sending/keys.js";
 import { FrameReader } from "../dist/transport/frames.js";
 import { unpackCall } from "../dist/values/calls.js";
 import { pack } from "../dist/values/pack.js";
-import { unpack } from "../dist/values/unpack.js";
+import { restoredException, unpack } from "../dist/values/unpack.js";
 import { describe } from "../dist/working/error-text.js";
 import { deriveId, deriveKey } from "../dist/working/idempotency.js";
 import { maskUrls } from "../dist/working/masked-urls.js";
+import { packException } from "../dist/working/saved-exception.js";
 
 const BAD_REQUEST = { name: "BadRequest" };
 
@@ -49,6 +50,29 @@ for (const { text, masked = text } of vectors("masked_urls")) {
     assert.ok(describe(new Error("failed", { cause: new Error(text) })).includes(masked));
   });
 }
+
+test("a property of a failed task's error is whole, or reading it gives the cause", () => {
+  const url = "https://ann:SECRET@pay.example/c?session=SECRET";
+  const thrown = Object.assign(new Error(url), {
+    url,
+    rows: "x".repeat(20_000),
+    token: "SECRET",
+    status: 422,
+  });
+  const saved = Buffer.from(packException(thrown));
+  // The broker gives other readers the map without its first entry.
+  assert.equal(saved.subarray(0, 9).toString("latin1"), "\x84\xa7secrets");
+  const shown = Buffer.concat([Buffer.from([0x83]), saved.subarray(saved.indexOf("\xa7classes", "latin1"))]);
+
+  assert.equal(restoredException(saved).url, url);
+  assert.ok(!shown.includes("SECRET"));
+  assert.throws(() => restoredException(shown).url, /only a calling task/);
+  for (const error of [saved, shown].map(restoredException)) {
+    assert.equal(error.status, 422);
+    assert.throws(() => error.rows, /too large/);
+    assert.throws(() => error.token, /credential/);
+  }
+});
 
 for (const unit of ["a", "/", "?", "=", "=)", ":", "1", "://", "://a:", "://a:b/", "/?a=", "@", " "]) {
   test(`a megabyte of "${unit}" is masked in linear time`, () => {

@@ -122,7 +122,7 @@ def test_bad_result_or_payload_fails_once(app, tq_app) -> None:
 
 
 def test_likely_mistakes_are_logged(app, tq_app, caplog) -> None:
-    other = app.task("other", timeout=None)(lambda: None)
+    other = app.task("other")(lambda: None)
     done = other.send()
 
     @app.task("poll")
@@ -133,7 +133,7 @@ def test_likely_mistakes_are_logged(app, tq_app, caplog) -> None:
     poll.options(unique_key="k").send()
     tq_app.drain()
 
-    for text in ("timeout=None", "tq.Snooze", "holds a worker slot"):
+    for text in ("tq.Snooze", "holds a worker slot"):
         assert caplog.text.count(text) == 1, text
 
 

@@ -17,7 +17,7 @@ from tq.app.values.failures import pack_failure, typed
 from tq.app.values.serialization import STANDARD_TYPES
 from tq.errors import TaskNotFound
 from tq.model.limits import EXCEPTION_BYTES_MAX
-from tq.model.payloads import readable_payload
+from tq.model.payloads import readable_payload, without_secrets
 
 
 class PaymentError(Exception):
@@ -244,7 +244,7 @@ def test_no_code_of_the_class_runs():
     assert calls == []
 
 
-def test_the_exceptions_own_attributes_win_except_those_that_identify_the_failure():
+def test_the_exceptions_own_attributes_win_and_tqs_have_other_names():
     @dataclass(frozen=True)
     class ApiError(Exception):
         status: int
@@ -253,7 +253,8 @@ def test_the_exceptions_own_attributes_win_except_those_that_identify_the_failur
 
     failure = rebuilt(ApiError(404, "body", "theirs"))
 
-    assert (failure.status, failure.text, failure.task_id, failure.cause) == (404, "text", "id", "error")
+    assert (failure.status, failure.text, failure.task_id, failure.cause) == (404, "body", "id", "error")
+    assert (failure.task_status, failure.task_text, str(failure)) == ("dead_letter", "text", "text")
     assert failure.__cause__.text == "body" and failure in {failure}
     copy = pickle.loads(pickle.dumps(failure))  # noqa: S301
     assert (type(copy), copy.status) == (TaskFailed, "dead_letter")
@@ -301,14 +302,15 @@ def test_a_failure_is_true_although_its_exception_is_empty():
         future.result()
 
 
-def test_urls_are_masked_at_any_depth():
+def test_readers_get_no_secret_of_a_url_at_any_depth():
     url = "postgres://ann:hunter2@db/shop"
     error = ConnectionError(url)
     error.settings, error.client = {"urls": [url]}, type("Client", (), {"__str__": lambda self: url})()
+    error.stderr, error.inner, error.port = url.encode(), [KeyError(url)], 5432
     error.__cause__ = ValueError(error.client)
 
-    assert b"hunter2" not in pack_failure(error, STANDARD_TYPES, None)
-    assert rebuilt(error).settings["urls"][0].endswith("@db/shop")
+    assert b"hunter2" not in without_secrets(pack_failure(error, STANDARD_TYPES, None))
+    assert rebuilt(error).settings == {"urls": [url]}
 
 
 @pytest.mark.parametrize("count", [1, 30, 3_000])

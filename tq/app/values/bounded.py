@@ -34,7 +34,7 @@ class BoundedPacker:
         types: ValueTypes,
         bytes_max: int,
         *,
-        check_text: Callable[[str | bytes | None], None],
+        check_text: Callable[[str | bytes | None], object],
         save_exception: Callable[[BaseException, int], object],
     ) -> None:
         """Prepare to serialize. What the callbacks raise ends it.

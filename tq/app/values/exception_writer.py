@@ -6,6 +6,7 @@ An attribute is saved whole or not at all. Small values come first, then large o
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import is_dataclass
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -16,7 +17,7 @@ from tq.app.control import HANDLED_ATTRIBUTE, is_failure
 from tq.app.values.bounded import BoundedPacker, TooLarge, Unserializable
 from tq.app.values.classes import ValueTypes
 from tq.app.values.exception_names import saved_name, types_of
-from tq.app.values.failure_classes import ARGS, LOST_ATTRIBUTE, allocate, attributes_of, defines, untyped
+from tq.app.values.failure_classes import ARGS, LOST_ATTRIBUTE, allocate, attributes_of, untyped
 from tq.app.values.saved_responses import (
     HEADERS_CHARS_MAX,
     HEADERS_FIELDS,
@@ -32,7 +33,7 @@ DEPTH_MAX = 8
 TEXT_CHARS_MAX = 1_000
 """An argument that cannot be saved is replaced by text of at most this length."""
 SMALL_BYTES_MAX = 256
-"""Values up to this size are saved before any larger one."""
+"""Values up to this size are saved first, then those of four times the size, and so on."""
 WORK_FACTOR = 8
 """With the values that turn out not to fit, a writer serializes at most this multiple of its size."""
 
@@ -123,7 +124,7 @@ class ExceptionWriter:
         record: Record = {"type": saved_name(type(error)), "args": [], "attributes": {}, "lost": {}}
         if not isinstance(error, Exception):
             record["is_base"] = True
-        self._work_left -= _RECORD_BYTES
+        self._work_left -= SMALL_BYTES_MAX
         with self._inside(error):
             args, attributes = self._state(error, record, bytes_max // _ENTRY_BYTES)
             self._add_values(record, error, args, attributes, bytes_max, may_shrink=may_shrink)
@@ -199,7 +200,7 @@ class ExceptionWriter:
         record["args"] = [None] * len(args)
         pending: dict[Any, object] = {**attributes, **dict(enumerate(args))}
         causes: dict[Any, str] = {}
-        for size_max in (SMALL_BYTES_MAX, bytes_max):
+        for size_max in _sizes_to_try(bytes_max) if may_shrink else (bytes_max,):
             for key, value in list(pending.items()):
                 save = partial(self._argument if type(key) is int else self._attribute, record, error, key)
                 try:
@@ -363,9 +364,26 @@ class ExceptionWriter:
         except TooLarge:
             return _placeholder(value)
         except Unserializable:
-            if defines(type(value), "__len__") and defines(type(value), "__iter__"):
+            if _may_be_large(value):
                 return _placeholder(value)
         return self._text(value)
+
+
+def _sizes_to_try(bytes_max: int) -> Iterator[int]:
+    size = SMALL_BYTES_MAX
+    while size < bytes_max:
+        yield size
+        size *= 4
+    yield bytes_max
+
+
+def _may_be_large(value: Any) -> bool:
+    if issubclass(type(value), list | tuple | dict | set | frozenset) or is_dataclass(type(value)):
+        return True
+    try:
+        return len(value) > TEXT_CHARS_MAX
+    except Exception:  # noqa: BLE001  most have no length, and `__len__` may raise anything
+        return False
 
 
 def _too_large(error: BaseException, bytes_max: int) -> object:

@@ -92,7 +92,7 @@ class ExceptionReader:
 
     def read(self, record: Record, types: ValueTypes) -> BaseException:
         """Return the exception of a saved form. Raises BadRequest if its class is not loaded."""
-        cls = find_class(record["type"], types)
+        cls: Any = find_class(record["type"], types)
         if not (issubclass(cls, Exception) or record.get("is_base")):
             cls = old_data.as_exception(cls)
         types = types_of(cls, types)
@@ -129,9 +129,10 @@ class ExceptionReader:
             error = BaseExceptionGroup.__new__(cls, *args)  # type: ignore[arg-type]
         elif "details" in record:
             value = partial(self._value, "input", types=types, lost={})
-            error = _validation_error(cls, value, *record["details"], contexts=record.get("contexts", ()))
+            title, lines = record["details"]
+            error = _validation_error(cls, value, title, lines, record.get("contexts", ()))
         else:
-            return allocate(cls, args)
+            error = allocate(cls, args)
         ARGS.__set__(error, args)
         return error
 

@@ -40,6 +40,8 @@ _OWN_MEANING = (TimeoutError, TqError, Snooze, RetryLater, StopIteration, StopAs
 
 def pack_failure(error: BaseException, types: ValueTypes, encryption: Encryption | None) -> bytes:
     """Return the `SettleItem.exception` for what has left a task. It is empty if there is nothing to save."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
     error = untyped(error)
     for bytes_max in RECORD_BYTES_MAX:
         with suppress(Exception):  # it is too large, or a property has raised; the task's error must stand
@@ -145,7 +147,8 @@ def _with_exception(failure: TaskFailed, original: BaseException, defined: list[
 
 def _copy_as_failure(original: BaseException) -> TaskFailed | None:
     """Copy an exception to a TaskFailed of its class, or of the nearest base that allows a subclass."""
-    for base in type(original).__mro__:
+    bases: tuple[Any, ...] = type(original).__mro__
+    for base in bases:
         if issubclass(base, Exception) and STAND_IN not in vars(base):
             with suppress(TypeError):
                 both: TaskFailed = copy_as(failure_class(base), original)

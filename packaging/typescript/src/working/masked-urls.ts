@@ -4,6 +4,7 @@ const WORD = /^[^\s"]*/;
 const AUTHORITY = /^[^/?#]*/;
 const WEB_PORT = /^[^:]*:\d{1,5}(?:\/|\?[^@]*=)/;
 const OTHER_PORT = /^[^:]*:\d{1,5}[/?;][^@]*=/;
+const HOST_AND_PROPERTY = /^[\w.-]+(?::\d{1,5})?;\w+=/;
 const HOST_AND_PATH =
   /^[\w.:[\]-]+(?:\/.*\/$|\/$|[/?;].*=)|^(?:localhost|[\w-]+[.:][\w.:-]+|\[[\w:.]+\][:\d]*)\//;
 const WITH_SPACES =
@@ -22,6 +23,7 @@ export function maskUrls(text: string): string {
 function withoutUser(before: string, rest: string): string {
   const word = WORD.exec(rest)?.[0] ?? "";
   if (!word.includes("@")) return rest.replace(WITH_SPACES, "***");
+  if (HOST_AND_PROPERTY.test(word)) return rest;
   const authority = AUTHORITY.exec(word)?.[0] ?? "";
   if (!authority.includes("@")) {
     const port = /(http|ws)s?$/i.test(before.slice(-5)) ? WEB_PORT : OTHER_PORT;

@@ -56,7 +56,8 @@ function propertiesOf(error: Error) {
     const packed = pack(value, key, Infinity);
     const bytes = 2 * Buffer.byteLength(key) + packed.length + PROPERTY_BYTES;
     if (bytes > bytesLeft) lost.set(key, TOO_LARGE);
-    else if (changed.includes(key) && hasText(value, (text) => text.includes(":***@"))) lost.set(key, NOT_SAVED);
+    else if (changed.includes(key) && hasText(value, (text) => text.includes(":***@")))
+      lost.set(key, NOT_SAVED);
     else {
       const isSecret = hasText(value, (text) => maskUrls(text) !== text);
       (isSecret ? secrets : attributes)[key] = ["value", packed];

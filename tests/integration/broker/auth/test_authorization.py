@@ -23,7 +23,16 @@ from tq.broker.service import Caller, NullPeer, Service
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable, PermissionDenied, RateLimited, TqError
 from tq.messages import Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
-from tq.messages.workflows import StepRef, SubmitWorkflow, WorkflowNode
+from tq.messages.workflows import (
+    FAILED,
+    STEP,
+    ListSteps,
+    Step,
+    StepPage,
+    StepRef,
+    SubmitWorkflow,
+    WorkflowNode,
+)
 from tq.model.ids import new_id
 from tq.model.task import TaskSpec
 from tq.protocol.connection import Connection, Role
@@ -70,6 +79,25 @@ def test_only_a_worker_may_add_a_child_to_a_running_task(is_compensation: bool) 
     )
     answer = call(service, caller(None, Permission.SUBMIT_TASKS, Permission.READ_TASKS), request)
     assert isinstance(answer, TqError) and "lacks the work_tasks permission" in answer.text
+
+
+@pytest.mark.parametrize("saved", [b"\x91\xa0postgres://u:secret@db/x", b"\x91\xa0declined"])
+@pytest.mark.parametrize("permission", [Permission.READ_TASKS, Permission.WORK_TASKS])
+async def test_only_a_worker_gets_a_saved_exception_that_has_a_secret(
+    saved: bytes, permission: Permission
+) -> None:
+    service, backend = make_service()
+    page = StepPage((Step(STEP, "connect", 1, FAILED, value=saved),), 1)
+    backend.handle = lambda peer, request, on_reply: on_reply(page)
+
+    answer = call(
+        service, caller(None, Permission.READ_TASKS, permission), ListSteps(new_id(), for_replay=True)
+    )
+
+    if b"secret" in saved and permission is Permission.READ_TASKS:
+        assert isinstance(answer, PermissionDenied) and "lacks the work_tasks permission" in answer.text
+    else:
+        assert answer == page
 
 
 def test_a_request_beyond_the_rate_never_reaches_the_backend() -> None:

@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import msgpack
 import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
@@ -243,6 +244,18 @@ def test_a_tolerated_member_gives_its_exception(broker):
     broker.send(group(3, call(4), tolerates_failures=True))
     fail(broker, 4)
     assert broker.result(3)[0][1]["exception"] == b"saved"
+
+
+@pytest.mark.parametrize(("version", "is_hidden"), [(8, False), (9, True)])
+def test_a_groups_result_has_no_secrets_of_an_exception(version, is_hidden):
+    public = {"classes": [], "text": "", "record": {}}
+    whole = {"secrets": {"url": "secret"}} | public
+    broker = Workflows(version=version)
+    broker.send(group(3, call(4), tolerates_failures=True))
+
+    broker.settle(4, cause=Cause.FATAL, error="Declined", exception=msgpack.packb(whole))
+
+    assert msgpack.unpackb(broker.result(3)[0][1]["exception"]) == (public if is_hidden else whole)
 
 
 def test_only_a_dead_letter_keeps_its_exception_until_a_retry_or_a_purge():
