@@ -49,6 +49,7 @@ _RANGES_MS = {name: (option.shortest_ms, option.high) for name, option in OPTION
 _RANGES_MS["retry"] = 0, DELAY_MS_MAX  # of each delay in a list
 _RULES = tuple((rule.option.position, rule) for rule in RULES)
 _new_tuple = tuple.__new__
+NO_TIMEOUT = 'timeout is None, but every attempt has one; leave it out for the default, or pass up to "30d"'
 
 
 class SendOptions(TypedDict, total=False):
@@ -58,7 +59,7 @@ class SendOptions(TypedDict, total=False):
     queue: str | None
     schedule_at: Timestamp | None
     delay: Duration | None
-    timeout: Duration | None
+    timeout: Duration
     max_retries: int | None
     retry: RetryLike | None
     dependencies: Sequence[str | UUID]
@@ -164,6 +165,8 @@ def task_spec(
     if priority is None:
         omitted |= OMITS_PRIORITY
     if (timeout := options.get("timeout")) is None:
+        if "timeout" in options:
+            raise BadRequest(NO_TIMEOUT)
         omitted |= OMITS_TIMEOUT
     policy = None if (retry := options.get("retry")) is None else _checked_policy(retry, task_type)
     if (max_retries := options.get("max_retries")) is None:

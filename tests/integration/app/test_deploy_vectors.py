@@ -115,7 +115,7 @@ def run_vector(tq_app, vector, mode):
     tq_app.drain()
     calls[:] = vector["calls"]
     if vector["code"] == "changed":
-        serve(vector.get("parameters"), timeout=vector.get("timeout"))
+        serve(vector.get("parameters"), **({"timeout": vector["timeout"]} if "timeout" in vector else {}))
     handle.signal("go")
     if handle.status() == "failed":
         tq_app.client.run_now(handle.id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -210,6 +210,7 @@ def submit(
     start_at, delay = values.start(schedule_at) if schedule_at else (None, None)
     content = values.payload(text=payload, file=payload_file, source=source)
     check_payload(content)
+    timeout: dict[str, Any] = {} if timeout_seconds is None else {"timeout": timeout_seconds}
     with values.usage_errors():
         task = Task(
             task_type,
@@ -219,11 +220,11 @@ def submit(
             queue=queue,
             schedule_at=start_at,
             delay=delay,
-            timeout=timeout_seconds,
             max_retries=max_retries,
             dependencies=depends_on or (),
             unique_key=unique_key,
             result_ttl=result_ttl,
+            **timeout,
         )
     _explain_options(context, start_at)
     with connected_for_write(options) as client:

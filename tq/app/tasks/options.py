@@ -7,10 +7,10 @@ from datetime import datetime
 from typing import Any, Literal, Protocol, TypeAlias, TypedDict, cast, get_args
 from uuid import UUID
 
-from tq.app.hints import OPTION_HINTS, warn_once
+from tq.app.hints import OPTION_HINTS
 from tq.app.tasks.named_ids import NamedId
 from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flow_spec
-from tq.client.task import PriorityLike, RetryLike, task_spec, without_omissions
+from tq.client.task import NO_TIMEOUT, PriorityLike, RetryLike, task_spec, without_omissions
 from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.model.limits import WARM_MS_MAX
@@ -80,7 +80,7 @@ class _SharedOptions(TypedDict, total=False):
     queue: str
     priority: int | Literal["high", "normal", "low", "HIGH", "NORMAL", "LOW"]
     max_retries: int
-    timeout: Duration | None
+    timeout: Duration
     retry: RetryLike | None
     unique_ttl: Duration | None
     result_ttl: Duration | None
@@ -268,13 +268,13 @@ def warm_ms_of(keep_warm: Duration | None) -> int | None:
 
 
 def check_options(options: Mapping[str, object], listed: Collection[str] = OPTION_NAMES) -> None:
-    """Raise BadRequest for an unknown option, and warn about a misleading one. The error offers `listed`."""
+    """Raise BadRequest for an unknown option, or a timeout of None. The error offers `listed`."""
     if unknown := sorted(options.keys() - OPTION_NAMES):
         hints = "".join(f" ({name}: {OPTION_HINTS[name]})" for name in unknown if name in OPTION_HINTS)
         valid = ", ".join(sorted(listed))
         raise BadRequest(f"{', '.join(unknown)}: no such option{hints}; valid options: {valid}")
     if options.get("timeout", 0) is None:
-        warn_once('timeout=None means the default of 300 s; the longest timeout is "30d"')
+        raise BadRequest(NO_TIMEOUT)
 
 
 def keywords_of(decorator: Callable[..., object], shared: type[TaskDefaults]) -> set[str]:
