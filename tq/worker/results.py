@@ -81,6 +81,10 @@ class OffloadError(Exception):
     """Carries an OffloadFailed about the task's own arguments or result. `retry_on` does not apply."""
 
 
+class NeedsOtherCode(Exception):
+    """The task's arguments have a field that this worker's class lacks, so the task is parked."""
+
+
 def failed_steps_of(context: RunningTask) -> tuple[str, ...]:
     """Return the `SettleItem.failed_steps` of an attempt that runs in this process."""
     return context.failed_steps()
@@ -161,6 +165,10 @@ def result_from_exception(error: BaseException, definition: Definition | None = 
     if isinstance(error, OffloadError):
         sentry.report_exception(failure := error.args[0])
         return result_of_transfer(failure.text, failure._reason, is_lost=isinstance(failure, ObjectLost))
+    if isinstance(error, NeedsOtherCode):
+        text = truncate_error(str(error))
+        reason = text[:PARK_REASON_CHARS_MAX]
+        return AttemptResult(SNOOZED, error=text, delay_ms=UNPARKED_DELAY_MS, park_reason=reason)
     meaning, member, delay_ms, pause, is_unexpected = decide(error, definition)
     if meaning is Meaning.SNOOZE:
         return AttemptResult(SNOOZED, delay_ms=delay_ms, pause=pause)

@@ -1,5 +1,6 @@
 """Values and failures arrive whole between tasks, and readers of a task see no secret of an exception."""
 
+from dataclasses import make_dataclass
 from functools import wraps
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -10,7 +11,9 @@ from tests.unit.app.values import errors_of_a_library as library
 from tq import (
     App,
     BadRequest,
+    Client,
     Encryption,
+    Task,
     TaskFailed,
     current,
     group,
@@ -114,6 +117,47 @@ def test_a_list_stays_one_if_a_decorator_shifts_the_positions(tq_app, app):
     task = app.task(wraps(place)(lambda *args: place((0, 0), *args)))
 
     assert tq_app.finish(task.send([1, 2])) == "list"
+
+
+def release(app, is_batch, *fields):
+    cls = make_dataclass("Pay", fields, module=__name__)
+
+    def pay(order):
+        return repr(order)
+
+    async def pay_all(orders):
+        return list(map(repr, orders))
+
+    pay.__annotations__ = {"order": cls}
+    pay_all.__annotations__ = {"orders": list[cls]}
+    own = App("nowhere.invalid:1", encryption=app.encryption)
+    return cls, own.batch(name="pay")(pay_all) if is_batch else own.task(name="pay")(pay)
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_an_older_worker_parks_a_task_with_a_newer_field(tq_app, app, is_batch):
+    Pay, newer = release(app, is_batch, "cents", "currency")  # noqa: N806
+    _, older = release(app, is_batch, "cents")
+    handle = newer.send(Pay(5, "JPY"))
+
+    tq_app.serve(older._app)
+    with pytest.raises(TaskFailed, match=r"parked.*'currency'.*removed on purpose"):
+        tq_app.finish(handle)
+    tq_app.serve(newer._app)
+    assert tq_app.finish(handle) == "Pay(cents=5, currency='JPY')"
+
+
+def test_a_timeout_of_none_is_refused(tq_app):
+    task = App().task(name="task")(lambda: None)
+    client: Client = tq_app.client
+    for send in (
+        lambda: App().task(timeout=None)(confirm),
+        lambda: task.options(timeout=None),
+        lambda: Task("task", timeout=None),
+        lambda: client.submit_task("task", b"", timeout=None),
+    ):
+        with pytest.raises(BadRequest, match="timeout is None"):
+            send()
 
 
 async def test_a_worker_refuses_middleware_that_skips_a_kind_of_task():

@@ -29,7 +29,7 @@ from tq.app.resources.users import begin_use
 from tq.app.running import RUNNING, RunningTask
 from tq.app.values.encryption import MissingKey
 from tq.app.values.object_store import OffloadFailed, in_thread
-from tq.app.values.serialization import is_unknown_class
+from tq.app.values.serialization import is_unknown_class, is_unknown_field
 from tq.app.values.stored import from_stored, needs_download
 from tq.errors import BadRequest
 from tq.messages import Delivery
@@ -51,6 +51,7 @@ from tq.worker.results import (
     UNPARKED_DELAY_MS,
     AttemptResult,
     LargeResult,
+    NeedsOtherCode,
     OffloadError,
     result_from_exception,
     result_from_value,
@@ -263,8 +264,8 @@ def _suspended(context: RunningTask) -> AttemptResult | None:
 
 
 def _has_not_begun(error: BaseException, result: AttemptResult) -> bool:
-    """Whether the store failed before the handler was called, which says nothing about the code."""
-    return isinstance(error, OffloadError) and bool(result.park_reason)
+    """Whether the task is parked before its handler was called, which says nothing about its steps."""
+    return isinstance(error, OffloadError | NeedsOtherCode) and bool(result.park_reason)
 
 
 def _steps_of(context: RunningTask, *, has_raised: bool = False) -> Steps | None:
@@ -402,6 +403,8 @@ def _undecodable(definition: Definition, error: BadRequest | OffloadFailed) -> E
         return OffloadError(error)
     is_temporary = isinstance(error, MissingKey) or is_unknown_class(error)  # another worker may have it
     text = f"{definition.name}: {error.text}"
+    if is_unknown_field(error):
+        return NeedsOtherCode(text)
     return RetryLater(text) if is_temporary else mark_final(Fatal(text))
 
 
