@@ -2,6 +2,7 @@
 
 from dataclasses import make_dataclass
 from functools import wraps
+from subprocess import CalledProcessError
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -75,6 +76,18 @@ def test_the_worker_warns_of_an_attribute_that_is_lost(tq_app, app, caplog):
 
     assert raised.value.code is library.Reason.STOLEN
     assert f"'{name}' was too large" in caplog.text
+
+
+def test_a_caller_passes_on_the_failure_of_a_command_whose_output_is_lost(tq_app, app):
+    @app.task(max_retries=0)
+    def convert():
+        raise CalledProcessError(3, "convert", stderr=b"x" * 24_000)
+
+    caller = app.task(name="caller")(lambda: current().call("convert", convert.s()))
+
+    with pytest.raises(CalledProcessError) as raised:
+        tq_app.finish(caller.send())
+    assert raised.value.returncode == 3
 
 
 def test_an_exception_group_gives_a_plain_failure(tq_app, app):

@@ -97,6 +97,8 @@ class ExceptionReader:
             cls = old_data.as_exception(cls)
         types = types_of(cls, types)
         lost = dict(record.get("lost", {}))
+        if issubclass(cls, SyntaxError):  # printing a traceback reads these, and accepts None
+            lost = {name: cause for name, cause in lost.items() if name not in ("text", "msg", "filename")}
         args = tuple(self._value("args", item, types, lost) for item in record["args"])
         # A subclass is the last resort, because `type(error)` must be what it was.
         if any(name != "args" and defines(cls, name) for name in lost):

@@ -70,12 +70,20 @@ class Hooked:
         self.euros = self.cents / 100
 
 
+@dataclass
+class Checked:
+    cents: int
+
+    def __post_init__(self):
+        assert self.cents > 0
+
+
 class Row(NamedTuple):
     cents: int
     plain: int = 2
 
 
-CLASSES = pytest.mark.parametrize("cls", [PydanticRecord, Model, AttrsRecord, Record, Hooked, Row])
+CLASSES = pytest.mark.parametrize("cls", [PydanticRecord, Model, AttrsRecord, Record, Hooked, Checked, Row])
 
 
 @CLASSES

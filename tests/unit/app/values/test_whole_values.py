@@ -277,6 +277,10 @@ def test_what_libraries_compute_from_their_attributes_can_be_read(read):
     assert str(read(sqlalchemy_error()).orig) == "no such table: missing"
 
 
+def test_a_syntax_error_that_has_lost_its_line_can_be_printed():
+    assert traceback.format_exception(awaited(raised(compile, f"a {URL!r}", "file", "exec")))
+
+
 def test_pydantics_error_is_the_cause():
     assert called(invalid_order()).__cause__.errors() == invalid_order().errors()
     assert replayed(invalid_order()).errors() == invalid_order().errors()

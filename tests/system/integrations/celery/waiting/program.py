@@ -44,7 +44,8 @@ SPARE_LOOP_REFERENCES = 100
 
 # With tq as the broker, Celery's greenlet asks about ended tasks, and a fork must not copy a request.
 app = Celery(backend=URL, broker="memory://" if URL.startswith("redis") or COMMAND == "fork" else URL)
-app.conf.result_backend_thread_safe = STYLE != "own-backends"
+if STYLE == "own-backends" or URL.startswith("redis"):  # tq shares its backend by default
+    app.conf.result_backend_thread_safe = STYLE != "own-backends"
 writer = Celery(backend=URL, broker="memory://", set_as_current=False)
 
 
