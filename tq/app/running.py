@@ -38,6 +38,8 @@ class Warmth(Protocol):
     duration_ms: int
     is_declared: bool
     """The task has `keep_warm`."""
+    has_real_clock: bool
+    """A short sleep can pass in the worker. Under `tq_app`, only the broker's timers move the clock."""
     is_waiting: bool
     """The run is in a warm wait, so its timeout has stopped."""
 

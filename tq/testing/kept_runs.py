@@ -29,7 +29,7 @@ class KeptRun:
     """Implements `Warmth` for one run."""
 
     duration_ms = sys.maxsize
-    is_declared = False
+    is_declared = has_real_clock = False
 
     def __init__(self, context: RunningTask, definition: Definition, block: Block) -> None:
         self.context = context

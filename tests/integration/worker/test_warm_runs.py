@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 import weakref
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -706,3 +707,24 @@ async def test_a_background_task_publishes_during_a_warm_wait(world):
 
     assert await handle.aread("stage", DEADLINE_S) == "waiting"
     assert await world.is_warm(handle)
+
+
+@both_forms
+async def test_short_sleeps_pass_in_the_worker_between_warm_waits(world, monkeypatch):
+    monkeypatch.setattr("tq.app.steps.primitives.warm_waits.UNHELD_MS", MINUTE_MS)
+
+    async def sleeper(ctx, call):
+        await call(ctx, "sleep", "held", 0.02)
+        began_s = time.monotonic()
+        await call(ctx, "sleep", "short", 0.02)
+        await call(ctx, "step", "measure", lambda: slept_s.append(time.monotonic() - began_s))
+        await call(ctx, "sleep", "long", "2m")
+
+    slept_s = []
+    handle = await world.start(sleeper)
+    await async_wait_until(lambda: slept_s)
+    await world.until_warm(handle)
+
+    sleeps = [step for step in await world.client.list_steps(handle.id) if step.due_ms]
+    assert [step.due_ms - step.created_ms for step in sleeps] == [20, 0, 2 * MINUTE_MS]
+    assert slept_s[0] >= 0.019

@@ -126,6 +126,8 @@ class WarmRuns:
 class WarmRun:
     """Implements `Warmth` for one attempt."""
 
+    has_real_clock = True
+
     def __init__(self, runs: WarmRuns, context: RunningTask, executor: str, declared_ms: int | None) -> None:
         self.executor = executor
         self.duration_ms = declared_ms or LONG_HISTORY_WARM_MS

@@ -1,5 +1,6 @@
 """Sleeps and signals, and what they have in common with calls."""
 
+import time
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace
@@ -320,8 +321,13 @@ class Waits:
         is_updated = saved is not None and key.kind == SIGNAL
         is_open_ended = saved is None or (is_updated and not saved.due_ms)
         timeout_ms = deadlines.timeout_ms(key, deadline, self._context.clock) if is_open_ended else NO_TIMEOUT
+        wakes_s = 0.0
         if saved is None:
             await self.begin_new(op, StepFingerprint(flags))
+            may_be_short = key.kind == SLEEP and self._context.warmth is not None
+            if may_be_short and await self.warm.may_sleep_here(op, timeout_ms):
+                wakes_s = time.monotonic() + timeout_ms / 1000
+                timeout_ms = 0
         ref = await self.new_ref(op) if saved is None else self._replay.ref(key)
         opening = AwaitStep(ref, key.kind, timeout_ms, rejection, signals=signals, closes=closes)
         op.cancellation = opening
@@ -333,6 +339,8 @@ class Waits:
         self._replay.unread_signals = step.unread_signals
         if saved is None:
             self._replay.on_saved(ref)
+            if (left_s := wakes_s - time.monotonic()) > 0:
+                await op.pause(left_s)
             step = await self.stay_warm(op, step)
         if step.state != WAITING:
             await self.let_branches_begin(op)

@@ -18,6 +18,10 @@ from tq.messages.workflows import SLEEP, WAITING, HoldWait, Step
 SLOW_REPLAY_MS = 50
 """A shorter replay is not worth a warning."""
 WARNED_TYPES_MAX = 1_000
+SHORT_SLEEP_MS = 20
+"""If the worker is lost during such a sleep, the broker notices that only after the sleep's end."""
+UNHELD_MS = 100
+"""For this long after a warm wait, short sleeps need no hold. The next one lets the run give way again."""
 
 _NEVER_WARM = 'it has kind="process" or keep_warm=0'
 _UNSUITABLE = (
@@ -39,6 +43,12 @@ class WarmWaits:
         self._replay = replay
         self._in_progress = in_progress
         self._why_cold = _UNSUITABLE
+        self._sleeps_here_until_ms = 0
+
+    async def may_sleep_here(self, op: Operation, duration_ms: int) -> bool:
+        """Whether a sleep can be saved as over and pass in the worker meanwhile, which spares a commit."""
+        is_short = 0 < duration_ms <= SHORT_SLEEP_MS and op.monotonic_ms() < self._sleeps_here_until_ms
+        return is_short and op.is_alone and len(self._in_progress.runners) == 1 and await op.may_stay_warm()
 
     async def wait_alone(self, op: Operation, opened: Step) -> Step:
         """Return the outcome of a wait that the task's function has just opened, or else `opened`."""
@@ -65,6 +75,8 @@ class WarmWaits:
         if step is None or step.state == WAITING:
             return opened
         self._replay.unread_signals = step.unread_signals
+        if warmth.has_real_clock:
+            self._sleeps_here_until_ms = op.monotonic_ms() + UNHELD_MS
         return step
 
     async def wait_for_any(self, op: Operation) -> bool:
