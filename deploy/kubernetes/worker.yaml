@@ -4,6 +4,8 @@ metadata:
   name: tq-worker
 spec:
   # `replicas` is left to the autoscaler, so that applying this file does not reset it.
+  # A new worker is ready until it has failed tasks. This is time to be held, and for the probe to notice.
+  minReadySeconds: 60
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 25%}
   selector:
@@ -53,7 +55,7 @@ spec:
             periodSeconds: 30
             timeoutSeconds: 10
             failureThreshold: 22
-          # Holds back a rollout whose workers cannot register. Thirty seconds of failures outlast a failover.
+          # Holds back a rollout whose workers cannot register, or are held. Thirty seconds outlast a failover.
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 3

@@ -12,6 +12,7 @@ from tq.messages import (
     SETTLED_OK,
     Abort,
     Deliver,
+    Held,
     Prefetch,
     Push,
     Register,
@@ -65,6 +66,8 @@ class Worker:
 
     task_type = TASK_TYPE
     code = ""
+    is_broken = False
+    """It fails every task at once."""
     parking_types: tuple[str, ...] = ()
 
     def __init__(self, name: str, world: World, nodes: Sequence[SimNode], history: History) -> None:
@@ -210,12 +213,18 @@ class Worker:
                 else:
                     self._start(lease)
             self._fill_slots()
+        elif isinstance(push, Held):
+            self._history.counts["workers held" if push.reason else "workers returned"] += 1
         elif isinstance(push, Abort):
             for task_id, token, _ in push.items:
                 self._running.discard((task_id, token))
 
     def _start(self, lease: Lease) -> None:
         self._running.add(lease)
+        if self.is_broken:
+            item = SettleItem(*lease, int(Cause.ERROR), error="no database", delay_ms=0)
+            self._world.after(RUN_SECONDS[0], partial(self._finish, lease, item))
+            return
         seconds = self._rng.uniform(*RUN_SECONDS)
         self._world.after(seconds, partial(self._finish, lease))
         if lease in self._with_breaker:

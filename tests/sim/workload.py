@@ -1,6 +1,7 @@
 """Clients and workers of one run."""
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 
 from tests.sim.called_off import CallingOffClients
@@ -16,6 +17,8 @@ from tests.sim.workers import Worker
 from tests.sim.world import World
 
 BEGIN_SECONDS = 1.5
+BROKEN_SHARE, BROKEN_SECONDS = 0.25, 6.0
+"""This share of the workers fails every task for up to so long after it starts."""
 
 
 class Workload:
@@ -39,6 +42,7 @@ class Workload:
         self.namespaces = NamespaceClients(world, nodes, self.history, rate) if rate else None
         self._workers: list[Worker] = []
         self._hired = 0
+        self._breakage = world.stream("broken workers")
         self._count = options.workers
 
     def start(self) -> None:
@@ -59,4 +63,8 @@ class Workload:
         self._hired += 1
         worker = Worker(f"w{self._hired}", self._world, self._nodes, self.history)
         self._workers.append(worker)
+        if self._breakage.random() < BROKEN_SHARE:
+            worker.is_broken = True
+            repair = partial(setattr, worker, "is_broken", False)
+            self._world.after(self._breakage.uniform(BEGIN_SECONDS, BROKEN_SECONDS), repair)
         worker.start()

@@ -31,8 +31,8 @@ class BrokerEvent(NamedTuple):
 
     task_update: task_id, task_type, queue, status, worker_id, attempt, error. One per task and log entry,
     with the final status.
-    worker_update: worker_id, session_id, change (registered, disconnected, capacity, draining, gone, lost),
-    status, capacity, host, pid.
+    worker_update: worker_id, session_id, change (registered, disconnected, capacity, draining, held,
+    returned, gone, lost), status, capacity, host, pid.
     stats: as in the REST API.
     """
 

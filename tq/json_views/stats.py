@@ -24,6 +24,7 @@ from tq.messages import (
     Failure,
     Failures,
     GroupMessage,
+    HeldWorker,
     Latency,
     Queues,
     QueueStats,
@@ -87,6 +88,13 @@ RUNNING_TASK = View[RunningTask](
     Field("worker_id", TEXT),
     Field("running_ms", INTEGER),
 )
+HELD_WORKER = View[HeldWorker](
+    "HeldWorkerShown",
+    Field("worker_id", TEXT),
+    Field("task_types", array(TEXT)),
+    Field("error", TEXT),
+    description="A worker that fails these task types while others do not, and its commonest error.",
+)
 STATS = View[Stats](
     "StatsShown",
     Field("pending_count", INTEGER),
@@ -120,6 +128,7 @@ STATS = View[Stats](
     Field("closed_limits", array(TEXT), description="The first few limits with such a key.", default=[]),
     Field("parked_count", INTEGER, description="Tasks that wait for code that can replay them.", default=0),
     Field("exhausted_count", INTEGER, description="Tasks that are parked until a retry.", default=0),
+    Field("held_workers", array(HELD_WORKER), description="The first 100 by name.", default=[]),
 )
 QUEUE_DEPTH = View[QueueStats](
     "QueueDepth", Field("queue", TEXT), Field("pending", INTEGER), Field("paused", BOOLEAN)

@@ -46,3 +46,12 @@ class Drain(NamedTuple):
     """An operator is draining this worker. Finish or release its tasks, deregister and exit."""
 
     reason: LongText = ""
+
+
+class Held(NamedTuple):
+    """This worker fails what the others complete, so it gets only probes and should report itself unready.
+
+    reason: empty once it has returned. `Register` clears the hold, and this push follows if it still applies.
+    """
+
+    reason: LongText = ""

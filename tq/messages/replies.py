@@ -116,6 +116,14 @@ class RunningTask(NamedTuple):
     running_ms: int
 
 
+class HeldWorker(NamedTuple):
+    """A worker that fails these task types while others do not, and its commonest error."""
+
+    worker_id: str
+    task_types: tuple[str, ...]
+    error: LongText
+
+
 class Stats(NamedTuple):
     """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes.
 
@@ -126,6 +134,7 @@ class Stats(NamedTuple):
     closed_limits: the names of the first few such limits.
     parked_count: the tasks that are parked until other code runs them. They also count under their status.
     exhausted_count: the tasks that are parked until a retry. They also count as blocked.
+    held_workers: the first 100 by name.
     """
 
     pending_count: int
@@ -156,14 +165,16 @@ class Stats(NamedTuple):
     closed_limits: Annotated[tuple[str, ...], Since(3)] = ()
     parked_count: Annotated[int, Since(5)] = 0
     exhausted_count: Annotated[int, Since(6)] = 0
+    held_workers: Annotated[tuple[HeldWorker, ...], Since(10)] = ()
 
 
 class WorkerView(NamedTuple):
-    """A worker. `status` is active, draining (capacity 0) or disconnected (in its grace period).
+    """A worker. `status` is active, held, draining (capacity 0) or disconnected (in its grace period).
 
     needs_slots: tasks wait for its fixed number of slots while its CPU is idle.
     completed, failed: its attempts since it or the broker started. Snoozes and requeued tasks are neither.
     batch_items, batches: how many of `task_ids` its batch handlers hold, and the slots that those fill.
+    held_types, held_error: the task types of which it gets only probes, and its commonest error.
     """
 
     worker_id: str
@@ -186,6 +197,8 @@ class WorkerView(NamedTuple):
     failed: Annotated[int, Since(3)] = 0
     batch_items: Annotated[int, Since(3)] = 0
     batches: Annotated[int, Since(3)] = 0
+    held_types: Annotated[tuple[str, ...], Since(10)] = ()
+    held_error: Annotated[LongText, Since(10)] = ""
 
     @property
     def busy_slots(self) -> int:

@@ -395,7 +395,8 @@ class Claim(NamedTuple):
 class SettleItem(NamedTuple):
     """The outcome of one attempt.
 
-    cause: a `tq.Cause`. DONE carries `result`; the others carry `error`, including any traceback.
+    cause: a `tq.Cause`. DONE carries `result`; the others carry `error`, including any traceback. A DONE with
+    an `error` completes the task but counts against the worker: its framework retries with a new task.
     delay_ms: for ERROR, RELEASED and SNOOZED, the delay before the next attempt. -1 uses the retry policy, or
     no delay for RELEASED.
     pause: for ERROR and SNOOZED, the name of one of the task's limits, or `PAUSE_ALL`. No task of its
@@ -410,7 +411,8 @@ class SettleItem(NamedTuple):
     task, and to a caller that does not catch its failure.
     exception: for ERROR and FATAL, what the attempt raised, which the broker does not read. If the task
     becomes a dead letter, its caller and `TaskView.exception` get it.
-    awaits_retry: for RELEASED, the delay is at least that of the task's next retry.
+    awaits_retry: for RELEASED, the delay is at least that of the task's next retry. For ERROR, the task's
+    code asked for the retry, so the failure does not count against the worker.
     """
 
     task_id: Uuid

@@ -535,7 +535,7 @@ class GetStatsRequest(_message.Message):
     def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
 class Stats(_message.Message):
-    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots", "longest_running", "paused_keys", "broken_keys", "closed_limits", "parked_count", "exhausted_count")
+    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots", "longest_running", "paused_keys", "broken_keys", "closed_limits", "parked_count", "exhausted_count", "held_workers")
     PENDING_COUNT_FIELD_NUMBER: _ClassVar[int]
     IN_PROGRESS_COUNT_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -562,6 +562,7 @@ class Stats(_message.Message):
     CLOSED_LIMITS_FIELD_NUMBER: _ClassVar[int]
     PARKED_COUNT_FIELD_NUMBER: _ClassVar[int]
     EXHAUSTED_COUNT_FIELD_NUMBER: _ClassVar[int]
+    HELD_WORKERS_FIELD_NUMBER: _ClassVar[int]
     pending_count: int
     in_progress_count: int
     scheduled_count: int
@@ -588,7 +589,18 @@ class Stats(_message.Message):
     closed_limits: _containers.RepeatedScalarFieldContainer[str]
     parked_count: int
     exhausted_count: int
-    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ..., longest_running: _Optional[_Union[RunningTask, _Mapping]] = ..., paused_keys: _Optional[int] = ..., broken_keys: _Optional[int] = ..., closed_limits: _Optional[_Iterable[str]] = ..., parked_count: _Optional[int] = ..., exhausted_count: _Optional[int] = ...) -> None: ...
+    held_workers: _containers.RepeatedCompositeFieldContainer[HeldWorker]
+    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ..., longest_running: _Optional[_Union[RunningTask, _Mapping]] = ..., paused_keys: _Optional[int] = ..., broken_keys: _Optional[int] = ..., closed_limits: _Optional[_Iterable[str]] = ..., parked_count: _Optional[int] = ..., exhausted_count: _Optional[int] = ..., held_workers: _Optional[_Iterable[_Union[HeldWorker, _Mapping]]] = ...) -> None: ...
+
+class HeldWorker(_message.Message):
+    __slots__ = ("worker_id", "task_types", "error")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    TASK_TYPES_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    worker_id: str
+    task_types: _containers.RepeatedScalarFieldContainer[str]
+    error: str
+    def __init__(self, worker_id: _Optional[str] = ..., task_types: _Optional[_Iterable[str]] = ..., error: _Optional[str] = ...) -> None: ...
 
 class RunningTask(_message.Message):
     __slots__ = ("task_id", "task_type", "worker_id", "running_ms")

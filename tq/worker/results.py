@@ -186,7 +186,14 @@ def result_from_exception(error: BaseException, definition: Definition | None = 
     note_exception(type(raised), partial(traceback_frames, text))
     exception = b"" if definition is None else pack_failure(error, definition.types, definition.encryption)
     if meaning is Meaning.RETRY:
-        return AttemptResult(ERROR, error=text, delay_ms=delay_ms, pause=pause, exception=exception)
+        return AttemptResult(
+            ERROR,
+            error=text,
+            delay_ms=delay_ms,
+            pause=pause,
+            exception=exception,
+            awaits_retry=not is_unexpected,
+        )
     # The broker refuses a pause with this cause.
     return AttemptResult(
         FATAL, error=text, is_unintended=not is_intended(error, definition), exception=exception

@@ -129,18 +129,29 @@ class Session:
             self._prefetch.wait_for_confirmation(key)
 
     def settle(
-        self, key: LeaseKey, cause: int, text: str = "", delay_ms: int = -1, *, backlog: int = 0
+        self,
+        key: LeaseKey,
+        cause: int,
+        text: str = "",
+        delay_ms: int = -1,
+        *,
+        backlog: int = 0,
+        retried_error: str = "",
+        is_unintended: bool = False,
     ) -> None:
         """Report how a task ended. `text` is the result if the cause is DONE, and otherwise the error.
 
         delay_ms: the time until the next attempt; -1 uses the retry policy.
         backlog: how many of your tasks are waiting to start. With a backlog, the session sends results in
         batches.
+        retried_error: with DONE, the failure for which your framework has sent the task again.
+        is_unintended: with FATAL, the task's code did not ask to end. Both count towards holding the worker.
         """
         if cause == DONE:
-            self._outbox.append((key, AttemptResult(DONE, text.encode("utf-8", "replace"))))
+            self._outbox.append((key, AttemptResult(DONE, text.encode("utf-8", "replace"), retried_error)))
         else:
-            self._outbox.append((key, AttemptResult(int(cause), error=text, delay_ms=delay_ms)))
+            result = AttemptResult(int(cause), error=text, delay_ms=delay_ms, is_unintended=is_unintended)
+            self._outbox.append((key, result))
         if len(self._outbox) >= backlog:
             self._call(self._flush)
         elif not self._is_lingering:

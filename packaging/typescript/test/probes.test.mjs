@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { connect, createServer } from "node:net";
 import { test } from "node:test";
 
-import { App } from "tq-sdk";
+import { App, RetryLater } from "tq-sdk";
 
 import { gate, until } from "./serving.mjs";
 
@@ -34,6 +34,33 @@ test("a worker is ready while it is connected and not draining, and alive until 
   release.open();
   await working;
   await assert.rejects(status("/livez"));
+});
+
+test("a worker that fails what another completes is unready until its probes succeed", async (t) => {
+  const [queue, listening] = [randomUUID(), gate()];
+  const info = ({ event, port }) => event === "probes_listening" && listening.open(port);
+  let [fault, failures] = [new RetryLater("not yet"), 0];
+  const [healthy, broken] = [0, 1].map(() => new App({ logger: { info, warn() {}, error() {} } }));
+  const options = { queue, retry: { strategy: "fixed", base: "1ms" } };
+  const query = healthy.task("query", options, () => "rows");
+  broken.task("query", options, () => {
+    if (!fault) return "rows";
+    failures++;
+    throw fault;
+  });
+  void healthy.work({ signals: false, workerId: "healthy" });
+  void broken.work({ signals: false, probes: { port: 0, host } });
+  t.after(() => [healthy, broken].forEach((app) => app.drain()));
+  const port = await listening;
+  const status = async () => (await fetch(`http://127.0.0.1:${port}/readyz`)).status;
+  const run = async () => (await query.send()).result();
+
+  while (failures < 12) await run().catch(() => {});
+  assert.equal(await status(), 200);
+  fault = new Error("the database refused");
+  while ((await status()) === 200) assert.equal(await run(), "rows");
+  fault = undefined;
+  while ((await status()) === 503) assert.equal(await run(), "rows");
 });
 
 test("a worker without a broker is alive and not ready", async (t) => {

@@ -43,6 +43,8 @@ from tq.messages import (
     GroupDeadLetters,
     GroupMessage,
     Heartbeat,
+    Held,
+    HeldWorker,
     HoldWait,
     Import,
     KvKey,
@@ -263,6 +265,7 @@ deliveries = st.builds(
 pushes = st.one_of(
     st.builds(Deliver, batches(deliveries), st.booleans()),
     st.builds(StackWanted, ids, tokens),
+    st.builds(Held, texts),
     st.builds(Recall, listed(st.tuples(ids, tokens))),
     st.builds(Abort, listed(st.tuples(ids, tokens, texts))),
     st.builds(TaskEnded, batches(views)),
@@ -343,6 +346,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[Deploy, ...]": listed(st.builds(Deploy, numbers, lines, flags)),
     "Annotated[tuple[Deploy, ...], Since(3)]": listed(st.builds(Deploy, numbers, lines, flags)),
     "tuple[ReleaseView, ...]": listed(st.builds(ReleaseView, lines, *[numbers] * 3, flags, numbers, numbers)),
+    "Annotated[tuple[HeldWorker, ...], Since(10)]": listed(
+        st.builds(HeldWorker, lines, listed(lines), texts)
+    ),
     "Annotated[RunningTask | None, Since(3)]": st.none() | st.builds(RunningTask, ids, lines, lines, numbers),
     "Annotated[tuple[SearchMatch, ...], Since(3)]": listed(st.builds(SearchMatch, lines, texts, numbers)),
     "Annotated[tuple[IntOrUnset, ...], Since(3)]": listed(sizes),
@@ -467,6 +473,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             flags,
             lines,
             *[numbers] * 4,
+            listed(lines),
+            texts,
         )
     ),
     "tuple[Member, ...]": listed(

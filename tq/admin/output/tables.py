@@ -1,6 +1,6 @@
 """Table views of broker replies."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from textwrap import indent
 from typing import Any
 
@@ -18,7 +18,7 @@ from tq.admin.output.humanize import (
     size,
 )
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName, View
-from tq.admin.output.warnings import slots_advice
+from tq.admin.output.warnings import describe_held, slots_advice
 from tq.json_views import cause_name, iso_timestamp
 from tq.json_views.tasks import readable_task_result
 from tq.messages import (
@@ -26,6 +26,7 @@ from tq.messages import (
     Cluster,
     DeadLetters,
     Health,
+    HeldWorker,
     QueueStats,
     SearchMatch,
     SearchPage,
@@ -78,6 +79,7 @@ STYLES = {
     "cancelled": "dim",
     "expired": "dim",
     "active": "green",
+    "held": "red",
     "draining": "yellow",
     "disconnected": "red",
     "healthy": "green",
@@ -272,7 +274,12 @@ def of_workers(workers: Workers, now_ms: int) -> View:
     if not rows:
         return [Styled("no worker is connected")]
     grid = Grid(headers, rows, optional=(">CONNECTED", ">PID", "HOST", ">MEMORY", ">HEARTBEAT"))
-    return [grid, *_slots_advice(sum(worker.needs_slots for worker in workers.workers))]
+    held = [HeldWorker(each.worker_id, each.held_types, each.held_error) for each in workers.workers]
+    return [grid, *_held(held), *_slots_advice(sum(worker.needs_slots for worker in workers.workers))]
+
+
+def _held(workers: Iterable[HeldWorker]) -> list[Styled]:
+    return [Styled(describe_held(each), "red") for each in workers if each.task_types]
 
 
 def _slots_advice(count: int) -> list[Styled]:
@@ -307,7 +314,7 @@ def of_stats(stats: Stats) -> View:
         ]
     )
     queues: View = [_queues(stats.queues), *_omitted(stats)] if stats.queues else []
-    return [facts, *queues, *_slots_advice(stats.workers_needing_slots)]
+    return [facts, *queues, *_held(stats.held_workers), *_slots_advice(stats.workers_needing_slots)]
 
 
 def _longest_running(stats: Stats) -> str:

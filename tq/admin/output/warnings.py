@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from tq.admin.output.humanize import duration, number
-from tq.messages import Stats
+from tq.messages import HeldWorker, Stats
 
 OLD_MS = 60_000
 SHOWN_MAX = 8
@@ -11,6 +11,7 @@ SHOWN_MAX = 8
 
 
 def warnings_of(stats: Stats) -> Iterator[str]:
+    yield from _capped(list(map(describe_held, stats.held_workers)), "held workers")
     if stats.worker_count:
         unserved = [f"{name} on queue {queue.queue}" for queue in stats.queues for name in queue.unserved]
         yield from _capped([f"no connected worker serves {each}" for each in unserved], "unserved types")
@@ -35,6 +36,13 @@ def warnings_of(stats: Stats) -> Iterator[str]:
         yield f"the oldest pending task has waited for {duration(stats.oldest_pending_age_ms)}"
     if (root_causes := stats.dead_letter_count - stats.propagated_count) > 0:
         yield f"{_count(root_causes, 'dead letter')} to review; see `tq-admin dead-letters`"
+
+
+def describe_held(worker: HeldWorker) -> str:
+    return (
+        f"worker {worker.worker_id} is held, because it fails {', '.join(worker.task_types)}"
+        f" and others do not: {worker.error}; repair or restart it"
+    )
 
 
 def slots_advice(count: int) -> str:

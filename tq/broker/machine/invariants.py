@@ -8,6 +8,8 @@ from tq.broker.machine.flow.invariants import check_flow
 from tq.broker.machine.flow.keys import QUEUE, TYPE, KeyId
 from tq.broker.machine.flow.selection import has_work
 from tq.broker.machine.isolation import count_leases
+from tq.broker.machine.outliers.table import OutlierTable
+from tq.broker.machine.outliers.tracking import offering_sessions
 from tq.broker.machine.parked_tasks import BacklogKey, Entry, backlog_key
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ALONE, ISOLATED, RESERVED, LiveTask
@@ -40,6 +42,7 @@ def check_invariants(state: MachineState) -> None:
         _check_group(state, group)
     _check_isolation(state)
     _check_abandoned(state)
+    _check_outliers(state)
     _check_parked(state)
     _check_exhausted(state)
     _check_dependents(state)
@@ -181,6 +184,25 @@ def _check_abandoned(state: MachineState) -> None:
     assert dict(state.flow.abandoned) == counts, "abandoned attempts are counted by key"
 
 
+def _check_outliers(state: MachineState) -> None:
+    table, rebuilt = state.outliers, OutlierTable()
+    for number, records in table.records.items():
+        queue_type = state.queue_types_by_number[number]
+        for session_id, record in records.items():
+            assert state.sessions[session_id].group.serves(queue_type), "a record is of a served queue type"
+            rebuilt.restore(number, session_id, *record)
+        if any(each.is_held for each in records.values()):
+            offering = offering_sessions(state, queue_type)
+            assert not all(table.get(number, each.session_id).is_held for each in offering), (
+                "the last workers of a queue type are not held"
+            )
+    for name in ("failing", "by_session", "held", "changed", "unjudged"):
+        assert getattr(table, name) == getattr(rebuilt, name), (
+            f"the outliers' {name} follows from the records"
+        )
+    assert list(table.probes) == list(rebuilt.probes), "every held record has one timer"
+
+
 def _check_parked(state: MachineState) -> None:
     listed: dict[int, list[Entry]] = {}
     backlogs: dict[BacklogKey, list[Entry]] = {}
@@ -235,7 +257,8 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
         assert (group in queue_type.groups) == group.serves(queue_type), "queue types know their groups"
     _check_candidates(state, group)
     if has_work(group) and not group.is_awake:
-        task_types = {source.queue_type.task_type for source in group.candidates.eligible()}
+        queue_types = [source.queue_type for source in group.candidates.eligible()]
+        task_types = {each.task_type for each in queue_types if each.number not in state.outliers.failing}
         for position, session in group.members.items():
             assert not (group.free | group.prefetching) >> position & 1 or all(
                 session.is_full_of(each, state.live_tasks) for each in task_types

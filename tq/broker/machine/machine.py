@@ -146,6 +146,8 @@ class Machine:
             timers = alarm if timers is None else min(timers, alarm)
         if (first := state.abandoned.first()) is not None:
             timers = first[0] if timers is None else min(timers, first[0])
+        if state.outliers.held and (probe_ms := state.outliers.next_probe_ms(state.clock_ms)) is not None:
+            timers = probe_ms if timers is None else min(timers, probe_ms)
         if timers is None or deadlines is None:
             return deadlines if timers is None else timers
         return min(timers, deadlines)

@@ -29,7 +29,7 @@ RESUMED_MAX = 500
 class Takers(NamedTuple):
     """The sessions with slots that serve a queue type, as seen by tasks that some codes cannot replay.
 
-    groups: each group that has sessions of other code, with the mask of their positions.
+    groups: each group that has sessions of other code, with the positions of those that are not held.
     is_mixed: there are also sessions of those codes.
     """
 
@@ -166,8 +166,15 @@ def _find_takers(state: MachineState, queue_type: ReadyQueue, codes: tuple[str, 
             else:
                 positions |= mask
         if positions:
-            groups.append((group, positions))
+            groups.append((group, positions & ~_held_positions(state, group, queue_type)))
     return Takers(sorted(groups, key=lambda each: each[0].key), is_mixed)
+
+
+def _held_positions(state: MachineState, group: ConsumerGroup, queue_type: ReadyQueue) -> int:
+    held = [
+        state.sessions[each] for each, numbers in state.outliers.held.items() if queue_type.number in numbers
+    ]
+    return sum(1 << session.position for session in held if session.group is group)
 
 
 def _positions_by_code(state: MachineState, group: ConsumerGroup) -> dict[str, int]:

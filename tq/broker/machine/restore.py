@@ -15,6 +15,7 @@ from tq.broker.machine.handlers.history import HISTORY_PREFIX
 from tq.broker.machine.handlers.staging import STAGED_PREFIX
 from tq.broker.machine.handlers.submit import link_dependencies
 from tq.broker.machine.isolation import join_process
+from tq.broker.machine.outliers.table import OUTLIER_PREFIX
 from tq.broker.machine.records import (
     ISOLATED,
     RESERVED,
@@ -68,6 +69,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         restore_reference(state, *record)
     elif table is Table.META and key.startswith(KEPT_PREFIX):
         restore_kept(state, *record)
+    elif table is Table.META and key.startswith(OUTLIER_PREFIX):
+        state.outliers.restore(*record)
     elif table is Table.META and key.startswith(STAGED_PREFIX):
         state.staged[record[0]] = record[1]
     elif table is Table.META and key.startswith(HISTORY_PREFIX):
@@ -156,6 +159,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
         session.parks_on_deploys, exceptions, session.queue_order, session.next_queue = record[24:28]
         session.deploy_exceptions = dict.fromkeys(exceptions)
     session.type_limits = dict(record[28]) if len(record) > 28 else {}
+    session.is_away = len(record) > 29 and record[29]
     for task_id, token, until_ms, keys in record[21] if len(record) > 21 else ():
         abandoned.add(state, session, (task_id, token), until_ms, tuple(map(tuple, keys)))
     for task_id, seq, *fields in record[18] if len(record) > 18 else ():
@@ -249,6 +253,7 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield from sorted(state.staged.items())
     yield from sorted(state.references.items())
     yield from sorted((seq, sorted(slots.items())) for seq, slots in state.kept.items())
+    yield from sorted((number, sorted(each.items())) for number, each in state.outliers.records.items())
     yield from state.declared.values()
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())

@@ -13,6 +13,8 @@ from tq.broker.machine.flow.costs import find_reserver, find_shortfall
 from tq.broker.machine.flow.selection import Selector, has_work
 from tq.broker.machine.handlers.prefetch import mark_suspect
 from tq.broker.machine.old_data import BOUNDED_LEASING_VERSION
+from tq.broker.machine.outliers import tracking
+from tq.broker.machine.outliers.placement import Placement
 from tq.broker.machine.records import ALONE, ISOLATED, PREFETCHED, RESERVED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
@@ -32,6 +34,7 @@ def assign_tasks(state: MachineState) -> None:
     are filled before any session prefetches.
     """
     leased: dict[bytes, list[LiveTask]] = {}
+    placement = _review_outliers(state) if state.outliers.failing else None
     if state.isolated_tasks:
         isolation.review_reservations(state)
     if state.undelivered:
@@ -47,21 +50,30 @@ def assign_tasks(state: MachineState) -> None:
         running_max = state.lease_limit
         if state.version >= BOUNDED_LEASING_VERSION:
             running_max = min(running_max, state.totals[IN_PROGRESS] + ENTRY_LEASES_MAX)
-        overdue_max = _serve_all(state, leased, TICK_TASKS_MAX, running_max)
+        overdue_max = _serve_all(state, leased, placement, TICK_TASKS_MAX, running_max)
         # An expired task may have owned an ordered key, for which a group that was already served waits.
         if flow.keys and overdue_max < TICK_TASKS_MAX:
-            _serve_all(state, leased, overdue_max, running_max)
+            _serve_all(state, leased, placement, overdue_max, running_max)
     if flow.changed:
         flow.write_rows()
+    if state.outliers.changed:
+        tracking.write_rows(state)
     for session_id, tasks in leased.items():
         state.effects.append(DeliverTasks(session_id, tuple(tasks)))
+
+
+def _review_outliers(state: MachineState) -> Placement:
+    tracking.judge_all(state)
+    placement = Placement(state)
+    placement.wake_groups()
+    return placement
 
 
 def has_unfilled_slots(state: MachineState) -> bool:
     """Whether the last entry stopped at one of its bounds while it could still have filled a slot."""
     if state.version < BOUNDED_LEASING_VERSION or state.totals[IN_PROGRESS] >= state.lease_limit:
         return False
-    return any(group.free and has_work(group) for group in state.woken)
+    return any(group.free and group not in state.awaiting_slot and has_work(group) for group in state.woken)
 
 
 def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
@@ -78,7 +90,11 @@ def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> 
 
 
 def _serve_all(
-    state: MachineState, leased: dict[bytes, list[LiveTask]], overdue_max: int, running_max: int
+    state: MachineState,
+    leased: dict[bytes, list[LiveTask]],
+    placement: Placement | None,
+    overdue_max: int,
+    running_max: int,
 ) -> int:
     """Serve the woken groups, and return what is left of `overdue_max`."""
     flow = state.flow
@@ -99,8 +115,10 @@ def _serve_all(
         for group in groups:
             is_plain = not (flow.ready or flow.caps or (group.choosers and _has_choice(state, group)))
             overdue_max -= (_serve if is_plain else _serve_keyed)(
-                state, group, leased, overdue_max, running_max, mode
+                state, group, leased, placement, overdue_max, running_max, mode
             )
+            if placement is not None:
+                placement.put_back()
     return overdue_max
 
 
@@ -115,6 +133,7 @@ def _serve(
     state: MachineState,
     group: ConsumerGroup,
     leased: dict[bytes, list[LiveTask]],
+    placement: Placement | None,
     overdue_max: int,
     running_max: int,
     mode: int,
@@ -132,8 +151,11 @@ def _serve(
             break
         queue_type = source.queue_type
         session = group.next_of(positions, position)
-        if session.type_limits and session.is_full_of(queue_type.task_type, state.live_tasks):
-            return overdue + _serve_keyed(state, group, leased, overdue_max - overdue, running_max, mode)
+        if (session.type_limits and session.is_full_of(queue_type.task_type, state.live_tasks)) or (
+            placement is not None and placement.has_a_say(session, queue_type.peek())
+        ):
+            left = overdue_max - overdue
+            return overdue + _serve_keyed(state, group, leased, placement, left, running_max, mode)
         task = queue_type.pop()
         if task.extras is not None and _is_overdue(state, task):
             queue_type.requeue(task, task.policy.priority)
@@ -146,15 +168,14 @@ def _serve(
         is_suspect = task.extras is not None and task.extras.is_suspect
         is_isolated = task.attempts > 1 and isolation.must_run_alone(state, task)
         if (is_suspect or is_isolated) and mode == PREFETCHED:
-            # It waits for a free slot, and nothing overtakes it.
+            _await_slot(state, group)  # and nothing overtakes it
             queue_type.requeue(task, task.policy.priority)
-            group.wake()
             break
         position = session.position
         is_diverted = task.extras is not None and parking.needs_other_session(state, task, session)
         if not (is_diverted or (is_isolated and session.has_free_slot())):
             _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
-        elif not is_diverted and (host := _choose_host(state, task, group, session)) is not None:
+        elif not is_diverted and (host := _choose_host(state, task, session, placement)) is not None:
             _lease_alone(state, task, host, leased)
         elif overdue == overdue_max:
             queue_type.requeue(task, task.policy.priority)
@@ -173,6 +194,7 @@ def _serve_keyed(
     state: MachineState,
     group: ConsumerGroup,
     leased: dict[bytes, list[LiveTask]],
+    placement: Placement | None,
     overdue_max: int,
     running_max: int,
     mode: int,
@@ -184,7 +206,7 @@ def _serve_keyed(
     """
     flow, overdue = state.flow, 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
-    selector = Selector(state, group)
+    selector = Selector(state, group, placement, mode)
     while positions := (group.prefetching if mode else group.free) & ~selector.full:
         if state.totals[IN_PROGRESS] >= running_max:
             group.wake()
@@ -194,11 +216,15 @@ def _serve_keyed(
         if source is None:
             continue
         task = chosen = source.peek()
-        if flow.reservations and mode == STARTED and task.extras is not None:
-            task, session = find_reserver(state, task, task.extras) or (task, session)
+        asked = session
+        if mode == STARTED and (flow.reservations or placement):
+            task, session = _substitute(state, task, session, placement)
         extras = task.extras
         needs_check = extras is not None and (extras.expires_at_ms or extras.costs or flow.resizes)
         put_off = _find_obstacle(state, task, mode) if needs_check else None
+        if placement is not None and put_off is None and placement.must_wait(session, task):
+            selector.full |= (not placement.pass_over(task)) << asked.position
+            continue
         is_isolated = task.attempts > 1 and isolation.must_run_alone(state, task)
         is_suspect = extras is not None and extras.is_suspect
         # It waits for a free slot, and nothing overtakes it.
@@ -208,7 +234,7 @@ def _serve_keyed(
             is_diverted = parking.needs_other_session(state, task, session)
             put_off = partial(_dequeue_and_divert, state, task, leased) if is_diverted else None
         if is_isolated and put_off is None and mode == STARTED and session.has_free_slot():
-            host = _choose_host(state, task, session.group, session)
+            host = _choose_host(state, task, session, placement)
             put_off = None if host else partial(_dequeue_for_turn, state, task)
         if put_off is not None:
             if overdue == overdue_max:
@@ -218,20 +244,39 @@ def _serve_keyed(
             put_off()
             continue
         if needs_slot:
-            group.wake()
+            _await_slot(state, group)
             break
         if source.category == PLAIN:
             source.queue_type.pop()
         flow.start(task)
         if task is chosen:
-            selector.record(session, source)
-            position = session.position
+            selector.record(asked, source)
+            position = asked.position
+        if placement is not None:
+            placement.note_lease(session, task)
         if host is None:
             _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
         else:
             _lease_alone(state, task, host, leased)
     selector.close()
     return overdue
+
+
+def _await_slot(state: MachineState, group: ConsumerGroup) -> None:
+    """Keep the group awake. Any free slot that it has was refused, so a tick would change nothing."""
+    if not group.is_awake:
+        state.awaiting_slot.append(group)
+    group.wake()
+
+
+def _substitute(
+    state: MachineState, task: LiveTask, session: Session, placement: Placement | None
+) -> tuple[LiveTask, Session]:
+    """Let a task that has reserved a rate go first, and give a retry to a worker with a better record."""
+    found = find_reserver(state, task, task.extras) if state.flow.reservations and task.extras else None
+    if found is not None and (placement is None or not placement.is_held(found[1], found[0])):
+        task, session = found
+    return task, session if placement is None else placement.choose_session(session, task)
 
 
 def _find_obstacle(state: MachineState, task: LiveTask, mode: int) -> Callable[[], None] | None:
@@ -250,19 +295,19 @@ def _await_turn(state: MachineState, task: LiveTask) -> None:
 
 
 def _dequeue_for_turn(state: MachineState, task: LiveTask) -> None:
-    if task.seq in task.policy.queue_type.keyed:
-        state.flow.dequeue(task)
-    else:
-        task.policy.queue_type.pop()
+    state.take_front(task)
     _await_turn(state, task)
 
 
 def _choose_host(
-    state: MachineState, task: LiveTask, group: ConsumerGroup, session: Session
+    state: MachineState, task: LiveTask, session: Session, placement: Placement | None
 ) -> Session | None:
     """Choose where a task runs alone. `session` has a free slot, and is no worse for it than any other."""
-    host = isolation.choose_session(state, group)
-    return session if host is not None and parking.needs_other_session(state, task, host) else host
+    host = isolation.choose_session(state, session.group)
+    if host is None:
+        return None
+    is_failing = placement is not None and (placement.is_held(host, task) or placement.must_wait(host, task))
+    return session if is_failing or parking.needs_other_session(state, task, host) else host
 
 
 def _divert(state: MachineState, task: LiveTask, leased: dict[bytes, list[LiveTask]]) -> None:

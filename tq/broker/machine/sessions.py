@@ -141,6 +141,7 @@ class Session:
     unreported: (task id, token) -> seq and row of revoked attempts; see `late_reports`.
     is_draining: it gets no more leases, even after registering again.
     is_exiting: its worker has said that it drains; see `drain_kills`.
+    is_away: it had slots when its worker disconnected, and may return within the grace period.
     parking_types, dead_letter_types, parks_on_deploys, deploy_exceptions: see `OpenSession`.
     queue_order: a `QueueOrder`. next_queue: the position in `queues` of the one whose turn is next.
     type_limits: see `SetCapacity`. held_types: its leases by task type, or None until they are counted again.
@@ -160,6 +161,7 @@ class Session:
         "held",
         "held_types",
         "host",
+        "is_away",
         "is_draining",
         "is_exiting",
         "is_isolating",
@@ -205,6 +207,7 @@ class Session:
         self.balances: dict[str, int] = {}
         self.shared_turn = 0
         self.is_draining = self.is_exiting = False
+        self.is_away = False
         self.runs_batches = False
         self.release = self.code = ""
         self.parking_types: dict[str, None] = {}
@@ -223,6 +226,11 @@ class Session:
     def slots(self) -> int:
         """The capacity that it contributes to its group."""
         return 0 if self.is_draining else self.capacity
+
+    @property
+    def offers_slots(self) -> bool:
+        """Whether tasks can wait for this session. A failover, which disconnects all, changes nothing."""
+        return (self.capacity > 0 or self.is_away) and not (self.is_draining or self.is_exiting)
 
     @property
     def process(self) -> ProcessKey:
@@ -337,6 +345,7 @@ class Session:
             (self.parking_types, (tuple(self.parking_types), tuple(self.dead_letter_types))),
             (any(choices), choices),
             (self.type_limits, (sorted(self.type_limits.items()),)),
+            (self.is_away, (self.is_away,)),
         ]
         while additions and not additions[-1][0]:
             additions.pop()

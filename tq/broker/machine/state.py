@@ -18,6 +18,7 @@ from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.old_data import LEASE_LIMIT_ROW_VERSION, META_ROW_VERSION
+from tq.broker.machine.outliers.table import OutlierTable
 from tq.broker.machine.parked_tasks import ListedTasks, ParkedTasks
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
@@ -196,6 +197,7 @@ class MachineState:
         self.workflows = WorkflowTable(archive.kv_row)
         self.parked = ParkedTasks()
         self.exhausted = ListedTasks()
+        self.outliers = OutlierTable()
         # (until_ms, session id, task id, token) of the sessions' abandoned attempts.
         self.abandoned: SortedSet[tuple[int, bytes, bytes, int]] = SortedSet()
         self.timers = Timers()
@@ -252,6 +254,7 @@ class MachineState:
         self.changed_counts: dict[int, ReadyQueue] = {}
         self.changed_sessions: dict[bytes, Session] = {}
         self.undelivered: dict[bytes, list[bytes]] = {}
+        self.awaiting_slot: list[ConsumerGroup] = []
         # Filled on demand by `parking`, once the entry's commands are applied.
         self.positions_by_code: dict[ConsumerGroup, dict[str, int]] = {}
 
@@ -381,6 +384,17 @@ class MachineState:
     def requeue(self, task: LiveTask) -> None:
         """Make a task whose lease was released pending again, at its original position."""
         self.transition(task, PENDING)
+        self.reinsert(task)
+
+    def take_front(self, task: LiveTask) -> None:
+        """Dequeue a task that the scheduler has chosen. It stays pending."""
+        if task.seq in task.policy.queue_type.keyed:
+            self.flow.dequeue(task)
+        else:
+            task.policy.queue_type.pop()
+
+    def reinsert(self, task: LiveTask) -> None:
+        """Queue a pending task at the position of its order."""
         if task.extras is None or task.extras.flow is None:
             task.policy.queue_type.requeue(task, task.policy.priority)
         else:

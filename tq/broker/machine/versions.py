@@ -38,6 +38,8 @@ OLDEST_SIGNAL_VERSION = 9
 """A wait kept its signal when new code added the name of an older one."""
 HIDDEN_SECRETS_VERSION = 9
 """A group's result had all of a failed member's saved exception, also the part that only workers get."""
+HELD_WORKERS_VERSION = 9
+"""A worker got tasks and their retries however many it failed."""
 
 
 def require_supported(version: int) -> None:

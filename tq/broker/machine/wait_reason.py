@@ -7,6 +7,7 @@ from itertools import islice
 from tq.broker.machine import isolation, parking
 from tq.broker.machine.exhaustion import FATAL_PREFIX
 from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, FAIRNESS, NO_CLOSURE, Closure, Key
+from tq.broker.machine.outliers.placement import Placement
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import (
     ALONE,
@@ -48,6 +49,7 @@ SIGNALS_SHOWN_MAX = 5
 GROUPS_COMPARED_MAX = 16
 """Groups of workers that are searched for a name like that of an unserved type."""
 SPELLINGS_REMEMBERED_MAX = 256
+FAILING_COMPARED_MAX = 16
 
 
 def wait_reason(state: MachineState, task: LiveTask) -> str:
@@ -193,6 +195,8 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
             f"waiting for a free slot; {reserved} of {_pluralize(workers, 'worker')} that can run it"
             " may start nothing until a task that crashed before has run alone"
         )
+    if reason := _why_kept_from_failing(state, task):
+        return reason
     if limit := _reached_type_limit(state, queue_type):
         return (
             f"waiting for a free slot; a worker runs at most {limit} of this type at once: until one has"
@@ -204,6 +208,18 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
         f" pending: {_pluralize(queue_type.counts[PENDING], 'task')} of this type;"
         " to run more at once, add workers or raise their concurrency"
     )
+
+
+def _why_kept_from_failing(state: MachineState, task: LiveTask) -> str:
+    failing = state.outliers.failing.get(task.policy.queue_type.number, ())
+    placement = Placement(state)
+    for session_id in islice(failing, FAILING_COMPARED_MAX):
+        session = state.sessions[session_id]
+        if placement.is_held(session, task):
+            return f"waiting for a free slot; worker {session.worker_id} is held, because it fails this type"
+        if session.can_lease() and placement.must_wait(session, task):
+            return f"waiting for a free slot on another worker than {session.worker_id}, which is failing"
+    return ""
 
 
 def _reached_type_limit(state: MachineState, queue_type: ReadyQueue) -> int:

@@ -42,13 +42,13 @@ def _merge(ordinary: WorkerView | None, handlers: list[SessionRow]) -> WorkerVie
     first = views[0]
     # The ordinary session offers fewer slots, or none, while it makes way for a batch.
     slots = max(ordinary.capacity if ordinary else 0, *map(_count_slots, handlers))
-    is_active = any(view.status == "active" for view in views)
+    statuses = {view.status for view in views}
     task_ids = tuple(chain.from_iterable(view.task_ids for view in views))
     items = sum(len(row.view.task_ids) for row in handlers)
     batches = sum(-(-len(row.view.task_ids) // _batch_size(row)) for row in handlers)
     free = max(slots - (len(task_ids) - items), 0)
     return first._replace(
-        status="active" if is_active else first.status,
+        status=next((each for each in ("held", "active") if each in statuses), first.status),
         capacity=slots if any(view.capacity for view in views) else 0,
         task_types=tuple(dict.fromkeys(chain.from_iterable(view.task_types for view in views))),
         task_ids=task_ids,
@@ -56,6 +56,8 @@ def _merge(ordinary: WorkerView | None, handlers: list[SessionRow]) -> WorkerVie
         failed=sum(view.failed for view in views),
         batch_items=items,
         batches=min(batches, free),
+        held_types=tuple(chain.from_iterable(view.held_types for view in views)),
+        held_error=next((view.held_error for view in views if view.held_error), ""),
     )
 
 

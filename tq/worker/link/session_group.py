@@ -20,6 +20,10 @@ class SessionGroup:
         return all(each.is_registered for each in self.connections)
 
     @property
+    def is_held(self) -> bool:
+        return any(each.is_held for each in self.connections)
+
+    @property
     def unsettled(self) -> int:
         return sum(each.count for each in self.results)
 

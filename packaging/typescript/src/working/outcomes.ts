@@ -126,7 +126,8 @@ export function settlementOf(error: unknown): Settlement {
   if (members.some(isIntended)) return { cause: Cause.FATAL, error: describe(error) };
   if (members.some(isFinal)) return unintended(describe(error));
   if (members.every((each) => each instanceof Snooze)) return { cause: Cause.SNOOZED, ...delay };
-  return { cause: Cause.ERROR, error: describe(error), ...delay };
+  const awaitsRetry = requests.length === members.length;
+  return { cause: Cause.ERROR, error: describe(error), ...delay, awaitsRetry };
 }
 
 /** @internal */

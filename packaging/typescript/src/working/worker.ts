@@ -73,6 +73,7 @@ export class Worker implements AttemptOwner {
   drainBeganMs = Infinity;
   isSignalled = false;
   #failure: TooManyAbandoned | undefined;
+  #isHeld = false;
   #offered = 0;
   #isSettling = false;
   #heartbeat: NodeJS.Timeout | undefined;
@@ -113,7 +114,10 @@ export class Worker implements AttemptOwner {
     this.hasRelease = release !== "";
     this.exhaustion = new Exhaustion(program);
     if (options.probes !== undefined)
-      this.#probes = new Probes(options.probes, () => this.client.isConnected && !this.isDraining);
+      this.#probes = new Probes(
+        options.probes,
+        () => this.client.isConnected && !this.isDraining && !this.#isHeld,
+      );
     this.#identity = {
       sessionId: newId(),
       workerId: options.workerId ?? `${hostname()}-${process.pid}`,
@@ -132,6 +136,7 @@ export class Worker implements AttemptOwner {
       pushes: {
         Deliver: ({ tasks }) => tasks.forEach((task) => this.#accept(task)),
         Abort: (push) => this.#abort(push),
+        Held: ({ reason }) => this.#noteHold(reason),
         Drain: ({ reason }) => this.drain(reason || "an operator asked for it"),
       },
     });
@@ -236,6 +241,7 @@ export class Worker implements AttemptOwner {
       delivery.token,
     ]);
     const definitions = [...this.program.definitions];
+    this.#isHeld = false;
     // A registration has no limits for types, so the rest of the capacity follows with them.
     this.#offered = Math.min(this.#capacity(), this.#slots ? SLOTS_MIN : Infinity);
     const { lost, limitsTypes } = await connection.request("Register", {
@@ -288,6 +294,12 @@ export class Worker implements AttemptOwner {
     for (const [name, reason] of rejected)
       this.program.log("error", "schedule_rejected", `the schedule ${show(name)} does not run: ${reason}`);
     setTimeout(() => void this.#declareSchedules(connection), REDECLARE_MS).unref();
+  }
+
+  #noteHold(reason = ""): void {
+    this.#isHeld = reason !== "";
+    if (reason) this.program.log("error", "held", `the broker holds this worker, because ${reason}`);
+    else this.program.log("info", "returned", "the broker no longer holds this worker");
   }
 
   #beat(): void {

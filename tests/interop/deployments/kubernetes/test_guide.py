@@ -25,6 +25,7 @@ PAGE = "kubernetes.md"
 BROKERS = ("tq-0", "tq-1", "tq-2")
 TQ_IMAGE = "localhost/tq:local"
 SHOP_IMAGE = "localhost/shop:local"
+BROKEN_IMAGE = "localhost/shop:broken"
 LAST_CHECKOUT = ("tq", "deploy", "pyproject.toml", "constraints.txt", "README.md", "LICENSE", ".dockerignore")
 SETTLE_S = 300
 NAME_THE_NODE = "- {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}"
@@ -47,7 +48,8 @@ def cluster(last_checkout):
             for image in (TQ_IMAGE, SHOP_IMAGE):
                 names.append(image.replace(":local", f":{tag}"))
                 buildah("tag", image, names[-1])
-        images = kubernetes.archive_of(buildah, names)
+        buildah.build(APPLICATION / "Dockerfile.broken", APPLICATION, BROKEN_IMAGE)
+        images = kubernetes.archive_of(buildah, [*names, BROKEN_IMAGE])
         with kubernetes.cluster(Path(directory, "cluster"), images) as started:
             yield started
 
@@ -171,6 +173,26 @@ def test_a_rollout_of_brokers_and_workers_costs_nothing(cluster, shop):
         await_all_pods(cluster)
 
     assert not before & uids(cluster, "app.kubernetes.io/name=tq")
+    assert cost == NOTHING
+
+
+def test_a_bad_image_stops_its_rollout_and_costs_nothing(cluster, shop):
+    selector = "app.kubernetes.io/component=worker"
+    before = uids(cluster, selector)
+
+    with counting(shop, "a rollout of a bad image") as cost:
+        cluster.run(f"kubectl set image deployment/tq-worker worker={BROKEN_IMAGE}")
+        # Twice minReadySeconds, after which an old pod would have made way.
+        has_rolled = cluster.succeeds("kubectl rollout status deployment/tq-worker --timeout 2m")
+        (new,) = (pod for pod in pods(cluster, selector) if pod["metadata"]["uid"] not in before)
+        log = cluster.run(f"kubectl logs {new['metadata']['name']}")
+        cluster.run("kubectl rollout undo deployment/tq-worker")
+        await_all_pods(cluster)
+
+    assert not has_rolled
+    assert not new["status"]["containerStatuses"][0]["ready"]
+    assert "the broker holds this worker" in log
+    assert uids(cluster, selector) == before
     assert cost == NOTHING
 
 

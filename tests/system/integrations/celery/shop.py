@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import threading
+import time
 from pathlib import Path
 
 from celery import Celery, chord
@@ -31,7 +32,28 @@ def make_app(url, queue="celery", backend=None):
 
     add_quick_tasks(app, task)
     add_blocking_tasks(app, task)
+    add_queries(task)
     return app
+
+
+def add_queries(task):
+    def fetch():
+        if Path(os.environ.get("SHOP_FAULT", "no such file")).exists():
+            raise ConnectionError("the database refused")
+        time.sleep(0.05)
+        return "rows"
+
+    @task()
+    def query():
+        return fetch()
+
+    @task(autoretry_for=(ConnectionError,), default_retry_delay=0.2)
+    def query_with_retries():
+        return fetch()
+
+    @task(throws=(ConnectionError,))
+    def query_that_throws():
+        return fetch()
 
 
 def add_quick_tasks(app, task):

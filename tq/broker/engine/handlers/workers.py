@@ -20,8 +20,10 @@ from tq.broker.engine.reporting.publisher import (
     DISCONNECTED,
     DRAINING,
     GONE,
+    HELD,
     LOST,
     REGISTERED,
+    RETURNED,
     EventPublisher,
 )
 from tq.broker.engine.workflows.continuing import any_continues
@@ -37,7 +39,9 @@ from tq.broker.machine.commands import (
     SettleTasks,
     UpdatePrefetch,
 )
+from tq.broker.machine.effects import ApplyResult, NotifyHeld
 from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
+from tq.broker.machine.outliers.tracking import describe_hold
 from tq.broker.machine.parking import PARKED_WEIGHT
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
@@ -56,6 +60,7 @@ from tq.messages import (
     DrainWorker,
     Extend,
     Heartbeat,
+    Held,
     Prefetch,
     Register,
     Registered,
@@ -123,6 +128,18 @@ class WorkerHandlers(Component):
             DrainWorker: self.drain,
         }
 
+    def on_effects(self, outcome: ApplyResult) -> None:
+        for effect in outcome.effects:
+            if isinstance(effect, NotifyHeld):
+                is_held = effect.session_id in self._state.outliers.held
+                self._publisher.publish_worker_update(effect.session_id, HELD if is_held else RETURNED)
+                self._tell_hold(effect.session_id)
+
+    def _tell_hold(self, session_id: bytes) -> None:
+        task_types, error = describe_hold(self._state, session_id)
+        reason = f"it fails {', '.join(task_types)}, unlike other workers: {error}" if task_types else ""
+        self._registry.push(session_id, Held(reason))
+
     def register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
         self._registering[request.session_id] += 1
         self._arriving[peer] += 1
@@ -153,6 +170,8 @@ class WorkerHandlers(Component):
                 if is_gone:
                     self.disconnected(peer)
             on_reply(reply)
+            if request.session_id in self._state.outliers.held:
+                self._tell_hold(request.session_id)
 
         is_new = request.session_id not in self._state.sessions
         self._open_session(request, _open_session_command(request), is_new, registered)
@@ -375,7 +394,7 @@ class WorkerHandlers(Component):
         and leave the worker without slots, so it is skipped.
         """
         if session_id not in self._registering:
-            self._proposer.add(ChangeCapacity(session_id, 0), ignore_reply)
+            self._proposer.add(ChangeCapacity(session_id, 0, is_away=True), ignore_reply)
 
     def _close(self, session_id: bytes, cause: Cause, on_reply: ReplyCallback) -> None:
         def closed(reply: Reply | TqError) -> None:

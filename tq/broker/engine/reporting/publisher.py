@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from tq.broker.engine.component import Component
+from tq.broker.engine.reporting.statistics import connected_status
 from tq.broker.events import EventBus, Fields
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
@@ -23,6 +24,8 @@ REGISTERED, DISCONNECTED, CAPACITY, DRAINING, GONE, LOST = (
     "lost",
 )
 """The `change` values of a worker_update. GONE is a clean shutdown; LOST is a session that timed out."""
+HELD, RETURNED = "held", "returned"
+"""The changes of a worker that fails what the others complete."""
 
 
 class EventPublisher(Component):
@@ -63,7 +66,7 @@ class EventPublisher(Component):
         if change in (GONE, LOST) or not self._registry.is_connected(session_id):
             status = "disconnected"
         else:
-            status = "active" if session.slots else "draining"
+            status = connected_status(self._state, session)
         fields: Fields = {
             "worker_id": session.worker_id,
             "session_id": to_text(session_id),

@@ -12,13 +12,24 @@ from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.keys import QUEUE, TYPE
 from tq.broker.machine.flow.selection import has_work
+from tq.broker.machine.outliers.tracking import describe_hold
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.worker_list import SessionRow, list_workers
-from tq.messages import Queues, QueueStats, QueueView, RunningTask, Stats, TypeStats, Workers, WorkerView
+from tq.messages import (
+    HeldWorker,
+    Queues,
+    QueueStats,
+    QueueView,
+    RunningTask,
+    Stats,
+    TypeStats,
+    Workers,
+    WorkerView,
+)
 from tq.messages.flow import BROKEN, PAUSED
 from tq.model.task import (
     BLOCKED,
@@ -38,6 +49,7 @@ TYPES_SHOWN_MAX = 100
 """Task types listed per queue."""
 CLOSED_KEYS_NAMED_MAX = 5
 """Closed keys whose limits are named."""
+HELD_SHOWN_MAX = 100
 _UNKNOWN = (-1, -1)
 
 
@@ -110,7 +122,13 @@ def build_stats(
         closed_limits=tuple(dict.fromkeys(name for name, _, _ in closed)),
         parked_count=sum(state.parked.counts.values()),
         exhausted_count=sum(state.exhausted.counts.values()),
+        held_workers=_list_held(state),
     )
+
+
+def _list_held(state: MachineState) -> tuple[HeldWorker, ...]:
+    names = sorted((state.sessions[each].worker_id, each) for each in state.outliers.held)
+    return tuple(HeldWorker(name, *describe_hold(state, each)) for name, each in names[:HELD_SHOWN_MAX])
 
 
 def _with_warm_waits(counts: Sequence[int], warm_states: Iterable[int]) -> list[int]:
@@ -288,6 +306,12 @@ def build_worker_list(
     return list_workers(rows)
 
 
+def connected_status(state: MachineState, session: Session) -> str:
+    if not session.slots:
+        return "draining"
+    return "held" if session.session_id in state.outliers.held else "active"
+
+
 def _worker_view(
     state: MachineState, registry: WorkerRegistry, session: Session, outcomes: Outcomes
 ) -> WorkerView:
@@ -295,7 +319,8 @@ def _worker_view(
     if presence is None or presence.peer is None:
         status = "disconnected"
     else:
-        status = "active" if session.slots else "draining"
+        status = connected_status(state, session)
+    held_types, held_error = describe_hold(state, session.session_id)
     return WorkerView(
         worker_id=session.worker_id,
         session_id=session.session_id,
@@ -315,4 +340,6 @@ def _worker_view(
         release=session.release,
         completed=outcomes.completed,
         failed=outcomes.failed,
+        held_types=held_types,
+        held_error=held_error,
     )

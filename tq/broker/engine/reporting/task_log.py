@@ -7,7 +7,7 @@ disconnects are warnings. Exception text is never logged, because it may quote t
 from collections.abc import Callable
 
 from tq.broker.engine.reporting.counters import SLOW_MS
-from tq.broker.engine.reporting.publisher import CAPACITY, DISCONNECTED, LOST
+from tq.broker.engine.reporting.publisher import CAPACITY, DISCONNECTED, HELD, LOST
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.exhaustion import exhaustion_of
 from tq.broker.machine.records import LiveTask
@@ -26,10 +26,12 @@ _WORKER_MESSAGES = {
     "registered": "registered",
     "disconnected": "disconnected; it keeps its tasks for the grace period",
     "draining": "is draining",
+    "held": "is held, because it fails what other workers complete; see `tq-admin workers`",
+    "returned": "is no longer held",
     "gone": "shut down",
     "lost": "was lost; requeuing its tasks",
 }
-_WORKER_LEVELS: dict[str, ThrottledLevel] = {LOST: "error", DISCONNECTED: "warning"}
+_WORKER_LEVELS: dict[str, ThrottledLevel] = {LOST: "error", DISCONNECTED: "warning", HELD: "error"}
 
 
 class TaskLogger:

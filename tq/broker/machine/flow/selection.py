@@ -5,6 +5,7 @@ from heapq import heapify, heappop, heapreplace
 from tq.broker.machine.candidates import FAIR, Candidates, SomeSources, Source
 from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.old_data import LAZY_ROTATION_VERSION
+from tq.broker.machine.outliers.placement import Placement
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.messages import QueueOrder
@@ -18,8 +19,12 @@ def has_work(group: ConsumerGroup) -> bool:
 class Selector:
     """Chooses the tasks of one group during one entry. Call `close` at the end."""
 
-    def __init__(self, state: MachineState, group: ConsumerGroup) -> None:
+    def __init__(
+        self, state: MachineState, group: ConsumerGroup, placement: Placement | None, mode: int
+    ) -> None:
         self._state = state
+        self._placement = placement
+        self._mode = mode
         self._group = group
         self.full = 0
         """A bit mask of the positions of the sessions for which `choose` has found no task."""
@@ -33,20 +38,23 @@ class Selector:
         """That of the chosen queue among its session's."""
 
     def choose(self, session: Session) -> Source | None:
-        """Pick the session's next task among the types of which it is not full. None also updates `full`."""
-        candidates, tasks = self._group.candidates, self._state.live_tasks
+        """Pick the session's next task among the sources that it may take from. None also updates `full`."""
+        candidates = self._group.candidates
         source = self._choose_among(candidates, session)
         if source is None:
             self.full = -1
-        elif session.type_limits and session.is_full_of(source.queue_type.task_type, tasks):
-            others = [
-                s for s in candidates.eligible() if not session.is_full_of(s.queue_type.task_type, tasks)
-            ]
+        elif (session.type_limits or self._placement) and self._excludes(session, source):
+            others = [each for each in candidates.eligible() if not self._excludes(session, each)]
             self._top_priority = -1  # `_top_queues` is shared with sessions that have other limits
             source = self._choose_among(SomeSources(others), session) if others else None
             self._top_priority = -1
             self.full |= (source is None) << session.position
         return source
+
+    def _excludes(self, session: Session, source: Source) -> bool:
+        if session.type_limits and session.is_full_of(source.queue_type.task_type, self._state.live_tasks):
+            return True
+        return self._placement is not None and self._placement.refuses(session, source.peek(), self._mode)
 
     def _choose_among(self, candidates: Candidates | SomeSources, session: Session) -> Source | None:
         """Pick a queue, and then a task by priority and turn. Tasks without a fairness key share one turn."""

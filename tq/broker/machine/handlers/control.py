@@ -23,6 +23,7 @@ from tq.broker.machine.old_data import (
     RUN_SUSPENDED_VERSION,
     STOPPING_LEASE_VERSION,
 )
+from tq.broker.machine.outliers.tracking import forget_queue_type
 from tq.broker.machine.records import LiveTask, extras_from_record
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
 from tq.broker.machine.versions import CANCELLED_WAIT_VERSION, KEPT_TASKS_VERSION
@@ -237,6 +238,7 @@ def free_queue_types(state: MachineState, command: FreeQueueTypes) -> Done:
         queue_type = state.queue_types_by_number.get(number)
         if queue_type is None or any(queue_type.counts):
             continue
+        forget_queue_type(state, number)
         state.remove_queue_type(queue_type)
         state.changed_counts.pop(number, None)
         state.write(Table.KIND, number, None)

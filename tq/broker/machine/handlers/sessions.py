@@ -32,10 +32,11 @@ from tq.broker.machine.old_data import (
     RESUMED_STOPPING_VERSION,
     SESSION_RELEASE_VERSION,
 )
+from tq.broker.machine.outliers.tracking import forget_unserved
 from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import TYPE_LIMITS_VERSION
+from tq.broker.machine.versions import HELD_WORKERS_VERSION, TYPE_LIMITS_VERSION
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.messages import Done, Drained, Registered
@@ -73,6 +74,8 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
         state.undelivered[session.session_id] = missed
     session.credit = session.prefetch = 0
     session.type_limits = {}
+    session.is_away = False
+    forget_unserved(state, session)
     confirm_started(state, session, command.holds)
     session.update_availability()
     state.changed_sessions[session.session_id] = session
@@ -156,6 +159,7 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
     for lease in list(session.abandoned):
         abandoned.free_keys(state, session, lease)
     del state.sessions[command.session_id]
+    forget_unserved(state, session)
     state.opened_or_closed.append(session)
     state.isolated_tasks.pop(command.session_id, None)
     isolation.leave_process(state, session)
@@ -222,8 +226,12 @@ def change_capacity(state: MachineState, command: ChangeCapacity) -> Done | Leas
         return LeaseLost(NO_SESSION)
     if not session.capacity:
         state.parked.review()
+    offered_slots = session.offers_slots
     _note_draining(state, session, command.is_draining)
     session.resize(command.capacity)
+    session.is_away = command.is_away and offered_slots and state.version >= HELD_WORKERS_VERSION
+    if session.offers_slots != offered_slots:
+        state.outliers.review_held()
     session.type_limits = dict(command.type_limits) if state.version >= TYPE_LIMITS_VERSION else {}
     session.update_availability()
     state.changed_sessions[session.session_id] = session
@@ -244,6 +252,7 @@ def drain_sessions(state: MachineState, command: DrainSessions) -> Drained | Wor
         session.update_availability()
         state.changed_sessions[session.session_id] = session
         state.effects.append(NotifyDrain(session.session_id))
+    state.outliers.review_held()
     return Drained(tuple(session.session_id for session in found))
 
 

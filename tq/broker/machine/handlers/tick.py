@@ -4,7 +4,7 @@ from tq.broker.machine import abandoned, isolation, parking
 from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
 from tq.broker.machine.finalize import expired_reason, finish_task, resolve_deferred
 from tq.broker.machine.handlers.prefetch import mark_suspect, requeue_unstarted
-from tq.broker.machine.handlers.settle import resolve_attempt
+from tq.broker.machine.handlers.settle import note_outcome, resolve_attempt
 from tq.broker.machine.late_reports import await_report
 from tq.broker.machine.old_data import CALL_TIMEOUTS_VERSION
 from tq.broker.machine.records import PREFETCHED, RESERVED, LiveTask
@@ -13,7 +13,7 @@ from tq.broker.machine.timers import DUE
 from tq.broker.machine.workflows.calls import time_out_calls
 from tq.broker.machine.workflows.scheduled import expire_run, is_run
 from tq.broker.tables import Table
-from tq.messages import Done
+from tq.messages import Done, SettleItem
 from tq.model.task import EXPIRED, Cause
 
 
@@ -78,6 +78,7 @@ def _time_out(state: MachineState, task: LiveTask) -> None:
         f"still running {task.policy.timeout_ms / 1000:g} s after it started,"
         f" and worker {lease.worker_id} did not end it"
     )
+    note_outcome(state, task, lease, SettleItem(task.task_id, lease.token, Cause.TIMEOUT, error=text))
     resolve_attempt(state, task, lease, cause=Cause.TIMEOUT, error=text)
     await_report(state, lease)
 

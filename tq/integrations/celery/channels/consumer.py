@@ -137,7 +137,15 @@ class QueueConsumer:
             return
         self._handed_out.discard(lease.key)
         backlog = len(state.reserved_requests) - len(state.active_requests)
-        self._session.settle(lease.key, outcome.cause, outcome.text, delay_ms, backlog=backlog)
+        self._session.settle(
+            lease.key,
+            outcome.cause,
+            outcome.text,
+            delay_ms,
+            backlog=backlog,
+            retried_error=outcome.retried_error,
+            is_unintended=outcome.is_unintended,
+        )
         if lease.has_start_record:
             self._started_early.discard(lease.key)
             self._start_records.on_end(lease.delivery, outcome)
@@ -174,7 +182,7 @@ class QueueConsumer:
 
     def _requeue_from_inbox(self, key: LeaseKey) -> None:
         if self._in_inbox.pop(key, None) is not None:
-            self._session.settle(key, *REQUEUED)
+            self._session.settle(key, REQUEUED.cause, REQUEUED.text)
 
     def _deliver(self, key: LeaseKey) -> None:
         if (delivery := self._in_inbox.pop(key, None)) is None or self._is_closed:

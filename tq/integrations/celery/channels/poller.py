@@ -193,5 +193,5 @@ class QueuePoller:
         return answers[0]
 
     def _requeue(self, delivery: Delivery) -> None:
-        self._session.settle((delivery.task_id, delivery.token), *REQUEUED)
+        self._session.settle((delivery.task_id, delivery.token), REQUEUED.cause, REQUEUED.text)
         self._has_requeued = True

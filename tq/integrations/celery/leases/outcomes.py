@@ -20,6 +20,15 @@ class Outcome(NamedTuple):
 
     cause: int
     text: str = ""
+    retried_error: str = ""
+    """The exception for which Celery has sent the task again. It counts against the worker."""
+    is_expected: bool = False
+    """The task lists its error in `throws`, or has raised `Reject`."""
+
+    @property
+    def is_unintended(self) -> bool:
+        """Celery retries only the exceptions that a task names, so a final failure is rarely by choice."""
+        return self.cause == Cause.FATAL and self != REJECTED and not self.is_expected
 
 
 ACKNOWLEDGED = Outcome(Cause.DONE)
@@ -33,17 +42,20 @@ def failure(error: BaseException, traceback: str = "") -> Outcome:
     return Outcome(Cause.FATAL, truncate_error(text.strip()))
 
 
-def outcome_of(exception_info: Any) -> Outcome:
+def outcome_of(exception_info: Any, throws: tuple[type[BaseException], ...]) -> Outcome:
     """Convert the ExceptionInfo of a task that raised."""
     error = exception_info.exception
     error = get_pickled_exception(error.exc if isinstance(error, ExceptionWithTraceback) else error)
     if isinstance(error, Retry):
-        return Outcome(Cause.DONE, truncate_error(_text(error)))
+        is_failure = error.exc is not None and not isinstance(error.exc, throws)
+        return Outcome(
+            Cause.DONE, truncate_error(_text(error)), failure(error.exc).text if is_failure else ""
+        )
     if isinstance(error, Ignore):
         return Outcome(Cause.DONE, truncate_error(f"Ignored: {_text(error)}".removesuffix(": ")))
     if isinstance(error, Reject) and error.requeue:
         return REQUEUED
-    return failure(error, exception_info.traceback)
+    return failure(error, exception_info.traceback)._replace(is_expected=isinstance(error, (Reject, *throws)))
 
 
 def stored_outcome(meta: dict[str, Any], result_chars_max: int) -> Outcome:

@@ -128,10 +128,12 @@ class RequestTracker:
         try:
             return self._base.on_success(self._request, result, **kwargs)
         finally:
-            self.finish(outcome_of(value) if has_failed else Outcome(Cause.DONE, value or ""))
+            throws = tuple(self._request.task.throws)
+            self.finish(outcome_of(value, throws) if has_failed else Outcome(Cause.DONE, value or ""))
 
     def on_failure(self, exception_info: Any, *args: Any, **kwargs: Any) -> Any:
-        request, outcome = self._request, outcome_of(exception_info)
+        request = self._request
+        outcome = outcome_of(exception_info, tuple(request.task.throws))
         self._lease.begin_ending()
 
         def send_event(kind: str, **fields: Any) -> None:

@@ -45,7 +45,8 @@ def ready_count(client: Client, queue: str) -> int:
 
 def consumer_counts(client: Client) -> Counter[str]:
     """Count, by queue, the workers that are connected and take tasks."""
-    return Counter(queue for each in client.workers() if each.status == "active" for queue in each.queues)
+    workers = [each for each in client.workers() if each.status in ("active", "held")]
+    return Counter(queue for each in workers for queue in each.queues)
 
 
 def digest(celery_id: str) -> str:

@@ -22,7 +22,7 @@ from tq.app.framework.running import running_task
 from tq.errors import Outcome as ErrorOutcome
 from tq.integrations.celery.leases.lease import Lease
 from tq.integrations.celery.leases.message import Message
-from tq.integrations.celery.leases.outcomes import ACKNOWLEDGED, REJECTED, REQUEUED, Outcome, failure
+from tq.integrations.celery.leases.outcomes import ACKNOWLEDGED, REQUEUED, Outcome, failure
 from tq.integrations.celery.leases.requests import DELIVERING, RequestTracker, track_requests
 from tq.integrations.celery.leases.start_records import LOST, StartRecords
 from tq.integrations.celery.messages import envelope as envelopes
@@ -273,7 +273,5 @@ def _may_store_in_background(request: Any) -> bool:
 
 def _result(outcome: Outcome) -> AttemptResult:
     if outcome.cause == Cause.DONE:
-        return AttemptResult(int(Cause.DONE), outcome.text.encode("utf-8", "replace"))
-    # Celery retries only the exceptions that a task names, so only a rejection says that it meant to end.
-    is_unintended = outcome.cause == Cause.FATAL and outcome != REJECTED
-    return AttemptResult(int(outcome.cause), error=outcome.text, is_unintended=is_unintended)
+        return AttemptResult(int(Cause.DONE), outcome.text.encode("utf-8", "replace"), outcome.retried_error)
+    return AttemptResult(int(outcome.cause), error=outcome.text, is_unintended=outcome.is_unintended)

@@ -19,6 +19,8 @@ app = tq.App()
 
 
 def work(key, seconds):
+    if "SHOP_HAS_BUG" in os.environ:
+        raise ModuleNotFoundError("No module named 'payments'")
     report("start", key=key, seconds=seconds)
     time.sleep(seconds)
     report("end", key=key)

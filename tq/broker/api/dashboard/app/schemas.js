@@ -221,6 +221,14 @@
  */
 
 /**
+ * A worker that fails these task types while others do not, and its commonest error.
+ * @typedef {object} HeldWorkerShown
+ * @property {string} worker_id
+ * @property {Array<string>} task_types
+ * @property {string} error
+ */
+
+/**
  * @typedef {object} KeyShown
  * @property {'concurrency'|'rate'|'breaker'|'fairness'|'queue'|'type'} role
  * @property {string} name
@@ -613,6 +621,7 @@
  * @property {Array<string>} [closed_limits] The first few limits with such a key. Default: `[]`.
  * @property {number} [parked_count] Tasks that wait for code that can replay them. Default: `0`.
  * @property {number} [exhausted_count] Tasks that are parked until a retry. Default: `0`.
+ * @property {Array<HeldWorkerShown>} [held_workers] The first 100 by name. Default: `[]`.
  */
 
 /**
@@ -845,7 +854,7 @@
  * @property {string} host
  * @property {number} pid
  * @property {string} version
- * @property {'active'|'draining'|'disconnected'} status
+ * @property {'active'|'held'|'draining'|'disconnected'} status
  * @property {number} capacity
  * @property {Array<string>} queues
  * @property {Array<string>} task_types
@@ -861,6 +870,8 @@
  * @property {number} [failed] Default: `0`.
  * @property {number|null} [error_rate]
  * @property {number} [busy_slots] Its tasks, with each batch counted as one. Default: `0`.
+ * @property {Array<string>} [held_types] The task types of which it gets only probes. Default: `[]`.
+ * @property {string|null} [held_error] Its commonest error, if it is held.
  */
 
 /**

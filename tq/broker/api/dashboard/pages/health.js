@@ -4,6 +4,7 @@ import { h } from '../app/dom.js';
 import { duration, pluralize, escapeName, rootCauses } from '../app/format.js';
 import { icon } from '../components/icon.js';
 import { releaseWarnings } from './releases.js';
+import { heldWorker } from './held_worker.js';
 import { slotsAdvice } from './slots_advice.js';
 import { unserved } from './unserved.js';
 
@@ -137,6 +138,7 @@ function warningsFor(stats, workers) {
   const left = workers === 0 ? null : unserved(stats.queues);
   const needingSlots = stats.workers_needing_slots ?? 0;
   return [
+    ...(stats.held_workers ?? []).map(heldWorker),
     ...(waiting && workers === 0
       ? [
           `${pluralize(stats.pending_count, 'task is pending', 'tasks are pending')} and no worker is connected.`,

@@ -16,6 +16,7 @@ import { errorRate, percent } from './error_rate.js';
 import { failureTable } from './failures.js';
 import { names, releaseLink, taskLink, typeName } from './links.js';
 import { releaseSection } from './releases.js';
+import { heldWorker } from './held_worker.js';
 import { slotsAdvice } from './slots_advice.js';
 import { taskTable } from './task_table.js';
 
@@ -82,6 +83,7 @@ function draw(view, data) {
       h('h1', null, 'Workers'),
       h('p', { class: 'faint' }, `${pluralize(data.workers.length, 'worker')}, ${pluralize(slots, 'slot')}`),
     ),
+    h('div', { key: 'held' }, data.workers.flatMap(heldNotice)),
     needingSlots > 0
       ? notice('warn', 'slots', ...slotsAdvice(needingSlots))
       : h('span', { key: 'no-advice' }),
@@ -105,6 +107,12 @@ function draw(view, data) {
     }),
     releaseSection(data.releases, view.shared.stats, 'last week'),
   ];
+}
+
+/** @param {Worker} worker */
+function heldNotice({ worker_id, session_id, held_types: task_types = [], held_error: error }) {
+  if (task_types.length === 0) return [];
+  return [notice('warn', session_id, ...heldWorker({ worker_id, task_types, error: error ?? '' }))];
 }
 
 /** @param {View} view @param {Worker[]} all @returns {import('../components/table.js').Column<Worker>[]} */
@@ -220,7 +228,7 @@ function tasksBeside(ids) {
 
 /** @param {View} view @param {Worker} worker */
 function drainButton(view, worker) {
-  const isOver = worker.status !== 'active';
+  const isOver = worker.status !== 'active' && worker.status !== 'held';
   return h(
     'button',
     {

@@ -1,0 +1,355 @@
+"""A worker that fails what the others complete is held, and costs no task."""
+
+import random
+from itertools import pairwise
+
+import pytest
+
+from tests.unit.broker.machine.fleet import REFUSED, Fleet, broken, takes
+from tests.unit.broker.machine.harness import describe_result
+from tests.unit.broker.machine.scenario import open_command, task_id
+from tq.broker.machine.commands import (
+    ChangeCapacity,
+    DeleteTasks,
+    DrainSessions,
+    FreeQueueTypes,
+)
+from tq.broker.machine.outliers import placement, tracking
+from tq.model.retry import FIXED, RetryPolicy
+from tq.model.task import PENDING, Cause, FlowSpec
+
+AT_ONCE = RetryPolicy(FIXED, 1, jitter_permille=0)
+HOUR_MS = 3_600_000
+RESENT = {"error": "ConnectionError: refused"}
+UNINTENDED = {"cause": int(Cause.FATAL), "error": "KeyError", "is_unintended": True}
+
+
+def with_one_held(healthy_ms=500, handler=broken, total=400, **fields):
+    it = Fleet()
+    it.node.check_each = total < 100
+    it.add("good", takes(healthy_ms), 1)
+    it.add("bad", handler, 2)
+    it.send(total, **fields)
+    it.run(200)
+    assert it.held == ["bad"]
+    return it
+
+
+@pytest.mark.parametrize(
+    ("total", "ms", "healthy", "slots", "lost_before"),
+    [(900, 500, 2, 4, 600), (600, 2_000, 1, 8, 400), (1_500, 1_000, 9, 2, 700)],
+)
+@pytest.mark.parametrize("version", [8, 9])
+def test_a_backlog_survives_a_worker_that_fails_at_once(version, total, ms, healthy, slots, lost_before):
+    it = Fleet(version=version, is_checked=False)
+    for number in range(healthy):
+        it.add(f"good{number}", takes(ms), slots)
+    it.add("bad", lambda task: (50, REFUSED), 100, prefetch=100)
+    it.send(total)
+    it.run()
+
+    if version == 8:
+        assert it.ends[1] > lost_before // 2
+    else:
+        assert (it.ends, it.held, it.holds) == ((total, 0), ["bad"], {"bad": 1})
+        assert it.elapsed_ms <= 1.1 * total * ms / (healthy * slots)
+
+
+@pytest.mark.parametrize("flow", [None, FlowSpec(fair_key="a"), FlowSpec(9, "a", "api")])
+@pytest.mark.parametrize("total", [2, 3, 12])
+@pytest.mark.parametrize(
+    "fields",
+    [REFUSED, {"cause": int(Cause.TIMEOUT)}, {"cause": int(Cause.CRASH)}],
+    ids=["error", "late", "crash"],
+)
+def test_no_task_is_lost_although_the_healthy_worker_completes_none_for_minutes(fields, total, flow):
+    it = Fleet()
+    it.add("good", takes(100_000), 1)
+    it.send(1, flow=flow)
+    it.add("bad", lambda task: (5, fields))
+    it.send(total - 1, max_retries=1, retry=AT_ONCE, flow=flow)
+    it.node.check_each = False
+    it.run()
+
+    assert it.ends == (total, 0)
+
+
+def test_a_last_attempt_keeps_its_place_while_the_tasks_behind_it_start():
+    it = Fleet()
+    it.add("good", takes(60_000), 1)
+    it.send()
+    it.add("flaky", broken, 1)
+    (number,) = it.send(max_retries=1, retry=AT_ONCE)
+    it.run(100)
+    assert it.state(number) == PENDING
+    assert it.wait_reason(number) == "waiting for a free slot on another worker than flaky, which is failing"
+
+    it.handlers["flaky"] = takes(10)
+    it.send()
+    assert it.state(number) == PENDING
+    it.run(25)
+    assert it.ends == (2, 0)
+
+
+def test_the_look_behind_last_attempts_is_bounded(monkeypatch):
+    monkeypatch.setattr(placement, "PASSED_MAX", 2)
+    it = Fleet()
+    it.add("good", takes(60_000), 1)
+    it.send()
+    it.add("flaky", broken)
+    it.send(3, max_retries=1, retry=AT_ONCE)
+    it.run(100)
+    it.send()
+
+    assert it.runs["flaky"] == 3
+
+
+def test_a_retry_goes_to_a_free_worker_on_another_host():
+    for offset in range(8):
+        it = Fleet()
+        for name in "abcd":
+            it.add(name, broken, host="lost its database")
+        for _ in range(offset):
+            it.wait(1)
+        it.send()
+        it.add("good", takes(10))
+        it.run()
+
+        assert (it.ends, it.runs.total()) == ((1, 0), 2)
+
+
+def test_a_held_worker_gets_one_probe_at_a_time_at_growing_intervals_and_returns():
+    it, times = with_one_held(healthy_ms=10_000), []
+    assert "worker bad is held" in it.wait_reason(300)
+
+    def probed(task):
+        times.append(it.now_ms)
+        assert len(it.machine.state.sessions[b"bad"].held) == 1
+        return 3_000, REFUSED
+
+    it.handlers["bad"] = probed
+    it.run(300_000)
+    assert [(b - a) // 1000 - 3 for a, b in pairwise(times)] == [2, 4, 8, 16, 32, 60, 60, 60]
+
+    it.handlers["bad"] = takes(1_000)
+    it.run(63_000)
+    assert (it.held, it.holds, len(it.machine.state.sessions[b"bad"].held)) == ([], {"bad": 2}, 2)
+
+
+@pytest.mark.parametrize("handler", [broken, lambda task: (5, UNINTENDED)], ids=["no retries", "fatal"])
+def test_a_task_that_a_failure_would_end_is_no_probe(handler):
+    it = with_one_held(handler=handler, max_retries=0 if handler is broken else 3)
+    it.run()
+
+    assert it.runs.total() == 400
+    assert it.ends[1] == it.runs["bad"] <= 12
+
+
+def test_a_framework_that_sends_retries_itself_gets_only_first_attempts_as_probes():
+    it = with_one_held(handler=lambda task: (5, RESENT), total=8, healthy_ms=200, max_retries=0)
+    it.send(20, max_retries=0, metadata={"first": "1"})
+    before = it.runs["bad"]
+    it.run()
+    assert it.runs["bad"] == before
+
+    it.handlers["bad"] = takes(10)
+    it.send(8, max_retries=0)
+    it.run()
+    assert it.held == []
+
+
+def test_a_task_that_a_framework_has_sent_again_avoids_the_worker_that_failed():
+    it = Fleet()
+    it.add("good", takes(60_000), 1)
+    it.send()
+    it.add("bad", lambda task: (5, RESENT))
+    it.send(max_retries=0)
+    it.run(100)
+    it.send(2, max_retries=0, metadata={"first": "1"})
+    it.run(5_000)
+
+    assert it.runs == {"good": 1, "bad": 1}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"cause": int(Cause.FATAL), "error": "no_retry_on"},
+        {"cause": int(Cause.SNOOZED), "delay_ms": 50},
+        {"cause": int(Cause.SNOOZED), "delay_ms": 50, "park_reason": "other code"},
+        REFUSED | {"awaits_retry": True},
+        REFUSED | {"delay_ms": 50},
+    ],
+)
+def test_an_expected_failure_holds_nobody(fields):
+    it = Fleet()
+    it.add("good", takes(HOUR_MS), 1)
+    it.add("other", lambda task: (5, fields))
+    it.send(30)
+    it.run(100)
+
+    assert it.runs["other"] >= 29
+    assert not it.machine.state.outliers.records
+
+
+def test_a_general_outage_uses_the_declared_retries_and_work_goes_on_at_once():
+    it = Fleet(is_checked=False)
+    for name, slots in (("a", 1), ("b", 4), ("c", 20)):
+        it.add(name, broken, slots)
+    it.send(200)
+    it.run()
+    assert (it.ends, it.runs.total(), it.held) == ((0, 200), 800, [])
+    assert it.elapsed_ms < 40_000
+
+    it.handlers = dict.fromkeys(it.handlers, takes(100))
+    before_ms = it.now_ms
+    it.send(250)
+    it.run()
+    assert it.now_ms - before_ms == 1_000
+
+
+def test_the_worker_that_stays_broken_after_an_outage_is_held_while_the_others_first_tasks_run():
+    it = Fleet(is_checked=False)
+    it.add("good", broken, 1)
+    it.add("bad", broken, 1)
+    it.send(400)
+    it.run(100)
+    it.handlers["good"] = takes(120_000)
+    it.run(100_000)
+
+    assert (it.held, it.ends) == (["bad"], (0, 0))
+
+
+@pytest.mark.parametrize("share", [0.1, 0.3, 0.5, 0.7])
+def test_bad_input_costs_no_throughput(share):
+    rng, it = random.Random(1), Fleet(is_checked=False)
+    for name in "abc":
+        it.add(name, lambda task: (10, REFUSED if rng.random() < share else {}), 1)
+    it.send(400, max_retries=1, retry=AT_ONCE)
+    it.run()
+
+    assert it.elapsed_ms <= it.runs.total() * 10 / 3 + 1_500
+
+
+def test_fast_failures_beside_slow_successes_hold_nobody():
+    it = Fleet()
+    it.add("good", takes(5_000), 1)
+    it.add(
+        "mixed", lambda task: (5, REFUSED) if task.task_id[-1] % 2 and task.attempts == 1 else (5_000, {}), 20
+    )
+    it.send(21)
+    it.run()
+
+    assert (it.ends, it.holds) == ((21, 0), {})
+
+
+def test_a_worker_that_fails_one_type_serves_the_others():
+    it = Fleet()
+    types = {"task_types": ("send", "other")}
+    it.add("good", takes(HOUR_MS), 1, **types)
+    it.add("bad", lambda task: (5, REFUSED if task.policy.queue_type.task_type == "send" else {}), **types)
+    it.send(20)
+    it.send(20, task_type="other")
+    it.run(200)
+
+    assert it.ends == (20, 0)
+    assert tracking.describe_hold(it.machine.state, b"bad") == (("send",), "ConnectionError: refused")
+
+
+@pytest.mark.parametrize(
+    "leave",
+    [
+        lambda it: it.close("good"),
+        lambda it: it.apply(DrainSessions("good")),
+        lambda it: it.apply(ChangeCapacity(b"good", 0)),
+        lambda it: it.apply(open_command("good", queues=("other",))),
+        lambda it: it.apply(open_command("bad", queues=("other",))),
+        lambda it: it.close("bad"),
+    ],
+)
+def test_the_last_worker_of_a_type_is_not_held(leave):
+    it = with_one_held(total=20)
+    leave(it)
+
+    assert it.held == []
+
+
+def test_a_hold_outlasts_a_failover_after_which_the_broken_worker_returns_first():
+    it = with_one_held(total=20)
+    it.apply(*[ChangeCapacity(name, 0, is_away=True) for name in (b"good", b"bad")])
+    it.node = it.node.restart()
+    it.apply(open_command("bad", 2))
+
+    assert (it.held, it.machine.state.sessions[b"bad"].held) == (["bad"], {})
+
+
+def test_a_worker_that_never_answers_is_held():
+    it = Fleet()
+    it.add("good", takes(10), 1)
+    it.add("hung", takes(HOUR_MS), 6)
+    it.send(7, timeout_ms=1_000)
+    it.run(60_000)
+
+    assert it.held == ["hung"]
+
+
+def test_a_parked_task_and_a_reserved_rate_pass_over_a_held_worker():
+    it = with_one_held(total=12, healthy_ms=HOUR_MS)
+    before = it.runs["bad"]
+    it.add("old", lambda task: (5, {"cause": int(Cause.SNOOZED), "park_reason": "changed"}), code="old")
+    it.run(500)
+
+    assert (it.runs["bad"], it.runs["old"] > 0) == (before, True)
+
+
+def test_records_end_with_their_queue_type_and_with_enough_successes(monkeypatch):
+    monkeypatch.setattr(tracking, "RECORDS_MAX", 1)
+    it = Fleet(is_checked=False)
+    it.add("only", broken, task_types=("send", "other"))
+    numbers = it.send(max_retries=0) + it.send(max_retries=0, task_type="other")
+    it.run()
+    assert list(it.machine.state.outliers.records) == [1]
+    it.apply(DeleteTasks(tuple(map(task_id, numbers))), FreeQueueTypes((1,)))
+    assert not it.machine.state.outliers.records
+
+    it.send(max_retries=0)
+    it.run()
+    it.handlers["only"] = takes(1)
+    it.send(100)
+    it.run()
+    assert not it.machine.state.outliers.records
+    assert not it.node.restart().machine.state.outliers.records
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_node_that_keeps_restarting_decides_like_its_peers(seed):
+    class Recording(Fleet):
+        def __init__(self, *, restarts):
+            self.restarts = restarts
+            self.entries = []
+            super().__init__(is_checked=False)
+
+        def apply(self, *commands):
+            if self.restarts:
+                self.node = self.node.restart()
+                self.node.check_each = False
+            self.entries.append(describe_result(super().apply(*commands)))
+
+    def story(it):
+        rng = random.Random(seed)
+        handlers = (broken, broken, takes(300), takes(4_000), lambda task: (9, {"cause": int(Cause.CRASH)}))
+        flows = (
+            None,
+            None,
+            FlowSpec(fair_key="a"),
+            FlowSpec(rate_count=20, rate_period_ms=1000, rate_cost_permille=3000),
+        )
+        for _ in range(10):
+            name, queues = rng.choice("abcd"), ("default", "other")[: rng.randint(1, 2)]
+            it.add(name, rng.choice(handlers), rng.randint(1, 3), prefetch=rng.randrange(3), queues=queues)
+            fields = {"max_retries": rng.randrange(3), "retry": AT_ONCE, "flow": rng.choice(flows)}
+            it.send(rng.randint(1, 8), queue=rng.choice(queues), **fields)
+            it.run(rng.choice((20, 1_500)))
+        return it.entries
+
+    assert story(Recording(restarts=False)) == story(Recording(restarts=True))

@@ -1,0 +1,131 @@
+"""Decides when a worker is held for one queue type, and when it returns. Every function is pure.
+
+1. A *peer* is another worker that offers slots for the queue type, is not held, and has failed fewer than
+   FAILURES_MIN attempts in a row. It need not have completed any, because its first may take hours.
+2. A worker is held while it has failed many more in a row than is usual for some peer: FAILURES_MIN, plus
+   twice that peer's own run of failures. So bad input, which every worker meets, raises the threshold.
+3. Without a peer nobody is held. That covers a general outage, and the last worker.
+4. A held worker is probed at intervals that double, and returns after SUCCESSES_MIN successes in a row.
+"""
+
+from typing import NamedTuple
+
+FAILURES_MIN = 5
+SUCCESSES_MIN = 2
+USUAL_FAILURES_MAX = 20
+"""A longer run of failures was an outage, and says nothing more about the input."""
+FORGOTTEN_SUCCESSES = 100
+"""After this many successes in a row a record is dropped, and successes cost nothing again."""
+PROBE_MS_MIN, PROBE_MS_MAX = 1_000, 60_000
+OUTLASTED_MS = 1_000
+"""An attempt is going well once it lasts this much longer than twice its worker's last failed one."""
+
+NEVER, UNDECLARED, BY_BROKER, BY_SENDER = range(4)
+"""Who retries a failure: nobody; the broker, had the task any retries; the broker; or a framework."""
+
+
+class Record(NamedTuple):
+    """The recent outcomes of one session for one queue type."""
+
+    failures: int = 0
+    """In a row. While the worker is held, a single success does not end the run."""
+    successes: int = 0
+    usual_failures: int = 0
+    """The longest run of failures that has ended in a success."""
+    retrier: int = NEVER
+    """The highest among the failures of this run."""
+    failed_ms: int = 0
+    failed_after_ms: int = 0
+    """How long the last failed attempt ran."""
+    error: str = ""
+    votes: int = 0
+    """The lead of `error` in a Boyer-Moore majority vote."""
+    probe_ms: int = 0
+    """When the next probe is due, or 0 if the worker is not held."""
+    probe_interval_ms: int = 0
+    probe_id: bytes = b""
+    """The task of the latest probe."""
+
+    @property
+    def is_held(self) -> bool:
+        return self.probe_ms > 0
+
+
+CLEAN = Record()
+
+
+class Failure(NamedTuple):
+    task_id: bytes
+    error: str
+    retrier: int
+    started_ms: int
+    ended_ms: int
+
+
+def after_failure(record: Record, failure: Failure) -> Record:
+    error = record.error if record.votes else failure.error
+    record = record._replace(
+        failures=record.failures + 1,
+        successes=0,
+        retrier=max(record.retrier, failure.retrier),
+        failed_ms=failure.ended_ms,
+        failed_after_ms=failure.ended_ms - failure.started_ms,
+        error=error,
+        votes=record.votes + (1 if error == failure.error else -1),
+    )
+    if failure.task_id != record.probe_id:
+        return record
+    interval_ms = min(2 * record.probe_interval_ms, PROBE_MS_MAX)
+    return record._replace(
+        probe_ms=failure.ended_ms + interval_ms, probe_interval_ms=interval_ms, probe_id=b""
+    )
+
+
+def after_success(record: Record, now_ms: int) -> Record:
+    successes = record.successes + 1
+    if record.probe_ms and successes < SUCCESSES_MIN:
+        return record._replace(successes=successes, probe_ms=min(record.probe_ms, now_ms))
+    if successes >= FORGOTTEN_SUCCESSES:
+        return CLEAN
+    return Record(0, successes, max(record.usual_failures, min(record.failures, USUAL_FAILURES_MAX)))
+
+
+def outlasting_start_ms(record: Record, now_ms: int) -> int:
+    """Return the latest start of an attempt that has outlasted the worker's failures, or -1 for none.
+
+    A worker that has such an attempt counts as having no failures. Otherwise one that has recovered from an
+    outage would be no peer until its first long task had ended.
+    """
+    start_ms = now_ms - 2 * record.failed_after_ms - OUTLASTED_MS
+    return start_ms if record.failed_ms <= start_ms else -1
+
+
+def threshold_set_by(record: Record, *, has_outlasted: bool) -> int | None:
+    """Return the failures in a row at which another worker is held, or None if this one is no peer."""
+    failures = 0 if has_outlasted else record.failures
+    if record.is_held or failures >= FAILURES_MIN:
+        return None
+    return FAILURES_MIN + 2 * max(failures, record.usual_failures)
+
+
+def judge(record: Record, threshold: int | None, undecided: int, now_ms: int) -> Record:
+    """Hold or return a worker that has just failed, or that is held.
+
+    threshold: the lowest that a peer sets, or None without a peer.
+    undecided: its attempts that began no later than its failed ones, and still run. Failures are often
+    faster than successes, so these may yet succeed.
+    """
+    if threshold is None:
+        # The failures of a general outage must not count against the worker that recovers last.
+        return _returned(record)._replace(failures=min(record.failures, FAILURES_MIN))
+    if record.retrier < BY_BROKER:
+        threshold += FAILURES_MIN  # no probe may be possible to correct a mistake
+    if record.is_held:
+        return record if record.failures >= threshold else _returned(record)
+    if record.failures < threshold + undecided:
+        return record
+    return record._replace(probe_ms=now_ms + PROBE_MS_MIN, probe_interval_ms=PROBE_MS_MIN)
+
+
+def _returned(record: Record) -> Record:
+    return record._replace(probe_ms=0, probe_interval_ms=0, probe_id=b"")

@@ -1,0 +1,82 @@
+"""Stores and indexes the records of the sessions that have failed lately. Other sessions have none."""
+
+from collections.abc import Hashable
+from typing import Any
+
+from tq.broker.machine.outliers.rule import CLEAN, Record
+from tq.broker.machine.sorted_set import SortedSet
+
+OUTLIER_PREFIX = "outlier/"
+"""Prefix of the META key of a record."""
+
+
+class OutlierTable:
+    """A queue type is named by its number, and a session by its id.
+
+    records: by queue type and session. failing: the sessions among those whose last outcome was a failure.
+    by_session, held: each session's queue types with a record, and those for which it is held.
+    probes: (when it is due, queue type, session) of each held record's next probe.
+    changed: the records that this entry must write.
+    unjudged: the queue types to judge in this entry, with the highest token that each session has failed.
+    """
+
+    __slots__ = ("by_session", "changed", "failing", "held", "probes", "records", "unjudged")
+
+    def __init__(self) -> None:
+        self.records: dict[int, dict[bytes, Record]] = {}
+        self.failing: dict[int, dict[bytes, None]] = {}
+        self.by_session: dict[bytes, dict[int, None]] = {}
+        self.held: dict[bytes, dict[int, None]] = {}
+        self.probes: SortedSet[tuple[int, int, bytes]] = SortedSet()
+        self.changed: dict[tuple[int, bytes], None] = {}
+        self.unjudged: dict[int, dict[bytes, int]] = {}
+
+    def get(self, number: int, session_id: bytes) -> Record:
+        records = self.records.get(number)
+        return CLEAN if records is None else records.get(session_id, CLEAN)
+
+    def put(self, number: int, session_id: bytes, record: Record) -> None:
+        """Replace a record. CLEAN deletes it."""
+        old = self.get(number, session_id)
+        if record != old:
+            self._index(number, session_id, old, record)
+            self.changed[number, session_id] = None
+
+    def restore(self, number: int, session_id: bytes, *fields: Any) -> None:
+        self._index(number, session_id, CLEAN, Record(*fields))
+
+    def review_held(self) -> None:
+        """Call when a session begins or ceases to offer slots."""
+        for _, number, _ in self.probes:
+            self.unjudged.setdefault(number, {})
+
+    def next_probe_ms(self, now_ms: int) -> int | None:
+        """Return the time of the first probe that is not due yet."""
+        following = self.probes.page((now_ms + 1, 0, b""), 1)
+        return following[0][0] if following else None
+
+    def _index(self, number: int, session_id: bytes, old: Record, new: Record) -> None:
+        if new is CLEAN:
+            _remove(self.records, number, session_id)
+            _remove(self.by_session, session_id, number)
+        else:
+            self.records.setdefault(number, {})[session_id] = new
+            self.by_session.setdefault(session_id, {})[number] = None
+        if new.failures:
+            self.failing.setdefault(number, {})[session_id] = None
+        elif old.failures:
+            _remove(self.failing, number, session_id)
+        if old.probe_ms:
+            self.probes.discard((old.probe_ms, number, session_id))
+            _remove(self.held, session_id, number)
+        if new.probe_ms:
+            self.probes.add((new.probe_ms, number, session_id))
+            self.held.setdefault(session_id, {})[number] = None
+
+
+def _remove[Outer: Hashable, Inner: Hashable](
+    index: dict[Outer, dict[Inner, Any]], outer: Outer, inner: Inner
+) -> None:
+    del index[outer][inner]
+    if not index[outer]:
+        del index[outer]
