@@ -10,7 +10,7 @@ from tests.support.paths import ROOT
 from tq import Client
 from tq.messages import ListSteps, ListTasks
 from tq.messages.workflows import FAILED
-from tq.model.limits import PAGE_TASKS_MAX, STEP_BYTES_MAX
+from tq.model.limits import PAGE_TASKS_MAX
 
 INSTALL = ("npm", "install", "--no-audit", "--no-fund", "--prefer-offline")
 SECRET = "fake0credential"
@@ -28,7 +28,7 @@ def test_a_replay_takes_the_same_branch_or_names_the_loss_and_no_credential_is_s
         }
         report = run(node(), "--test-reporter=tap", "errors.test.mjs", directory=project, env=env)
         tasks = client.call(ListTasks(limit=PAGE_TASKS_MAX)).tasks
-        pages = [client.call(ListSteps(task.task_id, value_bytes_max=STEP_BYTES_MAX)) for task in tasks]
+        pages = [client.call(ListSteps(task.task_id, for_replay=True)) for task in tasks]
 
     assert f"\n# pass {len(tasks)}\n# fail 0\n" in report
     failures = [step for page in pages for step in page.steps if step.state == FAILED]

@@ -15,6 +15,7 @@ from tq.broker.lifecycle import Fatal
 from tq.broker.node import Node
 from tq.clock import ManualClock
 from tq.config import load_broker
+from tq.messages.workflows import FAILED, STEP
 
 RECORDED_AT_MS = 1_790_000_000_000
 """The time in the recorded data. On a real clock, retention would delete its finished tasks."""
@@ -95,12 +96,24 @@ async def _read_stream(client: AsyncClient, task_id: bytes) -> tuple[messages.St
     return tuple(pages)
 
 
+async def _read_steps(client: AsyncClient, task_id: bytes) -> messages.StepPage:
+    """List a task's steps, with the saved exceptions that only a replay gets."""
+    page = await client.call(messages.ListSteps(task_id))
+    if not any(step.kind == STEP and step.state == FAILED for step in page.steps):
+        return page
+    replay = await client.call(messages.ListSteps(task_id, for_replay=True))
+    saved = {step[:3]: step.value for step in replay.steps if step.kind == STEP and step.state == FAILED}
+    return page._replace(
+        steps=tuple(step._replace(value=saved.get(step[:3], step.value)) for step in page.steps)
+    )
+
+
 async def _read_namespace(client: AsyncClient) -> dict[str, set[str]]:
     contents = {}
     for listed in (await client.call(messages.ListTasks(limit=1000))).tasks:
         task = await client.call(messages.GetTask(listed.task_id, with_payload=True))
         facts = _facts("", task._replace(state_reason=""))
-        steps = await client.call(messages.ListSteps(task.task_id))
+        steps = await _read_steps(client, task.task_id)
         tree = await client.call(messages.GetWorkflow(task.task_id))
         if steps.total or tree.parent_id or len(tree.nodes) > 1:
             nodes = tuple(node._replace(state_reason="") for node in tree.nodes)

@@ -66,7 +66,7 @@ def mismatches(app):
 def list_steps(client, task_id):
     steps = []
     while True:
-        page = client.call(ListSteps(ids.from_text(task_id), len(steps), value_bytes_max=1024**2))
+        page = client.call(ListSteps(ids.from_text(task_id), len(steps), for_replay=True))
         steps += page.steps
         if len(steps) >= page.total:
             return steps

@@ -124,7 +124,8 @@ class WorkflowReader(Component):
         return StepPage(tuple(steps), owner.listed_steps)
 
     def _step(self, seq: int, number: int, step: StepRecord, value_bytes_max: int) -> Step:
-        is_exception = step.kind == STEP and step.state == FAILED  # it may hold secrets, so it is for replays
+        # An exception may hold secrets, so only a replay gets it.
+        is_exception = step.kind == STEP and step.state == FAILED and step.value_bytes > 0
         is_shown = step.value_bytes <= value_bytes_max and not is_exception
         view = self._with_value(seq, number, step, False) if is_shown else step_view(step)
         if step.signals and step.state == WAITING:
