@@ -40,6 +40,24 @@ os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # as in the broker; its thread
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+REPLAYED = (
+    "tests/integration/testing/",
+    "_guide.py",
+    "example",
+    "test_step_inputs.py",
+    "test_input_reasons.py",
+)
+
+
+@pytest.fixture(autouse=True)
+def replay_checks(request):
+    """`tq_app` replays completed tasks only for users' programs. Other tests count a function's runs."""
+    if "tq_app" in request.fixturenames and not any(each in request.node.nodeid for each in REPLAYED):
+        request.getfixturevalue("monkeypatch").setattr(
+            "tq.testing.replay_checks.ReplayChecks.is_enabled", False
+        )
+
+
 COVERAGE_VARIABLE = "COVERAGE_PROCESS_START"
 COVERAGE_CONFIG = os.environ.get(COVERAGE_VARIABLE)
 MEASURED_CHILDREN = ("tests/system/integrations/celery/", "tests/system/integrations/django/")

@@ -177,6 +177,12 @@ def _function_rates() -> Iterator[Sampler]:
 
 
 @contextmanager
+def _large_step_rates() -> Iterator[Sampler]:
+    with lab() as running, workflows.serving(running.directory, running.address):
+        yield workflows.large_steps_per_second
+
+
+@contextmanager
 def _signal_rate() -> Iterator[Sampler]:
     with unbatched.serving(1):
         yield lambda: [unbatched.signal_rate(tasks=100, signals=4)]
@@ -281,6 +287,10 @@ MEASURES = {
     "functions": Measure(
         ("async tasks of three steps, per second", "the same with `def`", "tasks of one `ctx.acall`"),
         _function_rates,
+    ),
+    "large-steps": Measure(
+        ("steps of one task that get 1 MB of text, per second", "the same, of numbers", "the same, of rows"),
+        _large_step_rates,
     ),
     "signals": Measure(
         ("signals that wake one of 100 tasks, per second",), _signal_rate, samples_per_round=4

@@ -1,7 +1,7 @@
 """The groups and durable steps that `performance` and `release` time."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -54,6 +54,31 @@ def count_in_thread(steps: int) -> int:
 @app.task
 async def call_echo(number: int) -> int:
     return await tq.current().acall("echo", echo.s(number))
+
+
+LARGE_ARGUMENTS: dict[str, Sequence[object]] = {
+    "text": "x" * 1_000_000,
+    "numbers": list(range(200_000)),
+    "rows": [{"id": number, "text": "x" * 80} for number in range(10_000)],
+}
+"""Each takes about 1 MB when it is serialized."""
+
+
+@app.task
+async def pass_large(kind: str, steps: int) -> int:
+    ctx, value = tq.current(), LARGE_ARGUMENTS[kind][:]  # a copy belongs to this run
+    for _ in range(steps):
+        await ctx.astep("measure", len, value)
+    return steps
+
+
+def large_steps_per_second(steps: int = 200) -> list[float]:
+    """Time one task whose steps get an argument of 1 MB, for each kind of argument."""
+    rates = []
+    for kind in LARGE_ARGUMENTS:
+        started_s = time.perf_counter()
+        rates.append(pass_large.send(kind, steps).result(WAIT_S) / (time.perf_counter() - started_s))
+    return rates
 
 
 @contextmanager

@@ -40,6 +40,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "msgpack": (
         "tq/protocol/",
         "tq/model/payloads.py",
+        "tq/app/steps/inputs/edits.py",
+        "tq/app/steps/inputs/given.py",
         "tq/app/values/bounded.py",
         "tq/app/values/exception_writer.py",
         "tq/app/values/failures.py",

@@ -50,6 +50,7 @@ from tq.testing.kept_runs import Block, KeptRuns
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.real_time import with_real_time
+from tq.testing.replay_checks import ReplayChecks
 from tq.testing.reports import describe_call, describe_tasks, describe_value
 from tq.testing.stubs import Stubs
 from tq.testing.waits import DrainTurns
@@ -92,6 +93,7 @@ class AppUnderTest:
         self._running: set[int] = set()
         self._served: dict[str, Callable[..., object]] = {}
         self._stubs = Stubs()
+        self._replay_checks = ReplayChecks()
         self._deploys = 0
         self._deployed_ms: dict[int, int] = {}
         """When each App first ran, as if its worker had started then."""
@@ -185,11 +187,13 @@ class AppUnderTest:
 
     def client_of(self, app: AppConnection) -> Client:
         """Replaces `App.client`."""
+        self._replay_checks.before_request()
         self._connect(app)
         return self._client_with(app.encryption)
 
     def async_client_of(self, app: AppConnection) -> AsyncClient:
         """Replaces `App.async_client`, with one client per event loop."""
+        self._replay_checks.before_request()
         self._connect(app)
         clients = self._async_clients.setdefault(asyncio.get_running_loop(), {})
         if app.encryption not in clients:
@@ -238,6 +242,7 @@ class AppUnderTest:
         raise_on_failure: stop at the first failed attempt, even one that would be retried, and raise
         TaskFailed with its traceback.
 
+        A durable task that completes is replayed once, and AssertionError is raised if that would park it.
         Raises RuntimeError after 10,000 tasks, or inside a running event loop (use `adrain` there).
         """
         return self._drain_blocking(raise_on_failure=raise_on_failure)
@@ -409,6 +414,8 @@ class AppUnderTest:
         self._stubs.raise_failure(is_final=RUNNING.get(None) is None)
         if must_raise():
             raise self._failures[earlier]
+        if RUNNING.get(None) is None:
+            self._replay_checks.raise_failure()
         return ran
 
     # Inspecting tasks
@@ -527,9 +534,16 @@ class AppUnderTest:
         while splitter:
             part = splitter.take()
             result, failed_steps = await self._invoke(drain, app, definition, part)
+            self._replay_checks.note_run(part[0], self._deploys)
             outcomes = splitter.record(
                 *(unpack_results(result, len(part)) if definition.batch else ([result], result))
             )
+            if (
+                result.cause == Cause.DONE
+                and definition.batch is None
+                and not self._stubs.replaces(definition)
+            ):
+                await self._replay_checks.check(app, definition, part[0], self.client, drain.call_sync)
             stored = [(delivery, as_stored(own, definition)) for delivery, own in outcomes]
             await claimer.settle(stored, self._progress.take(part), failed_steps)
             if splitter:

@@ -53,6 +53,9 @@ class Stubs:
                 registry[each] = app, self._replacements[key]
         return registry
 
+    def replaces(self, definition: Definition) -> bool:
+        return definition.name in self._functions
+
     def check_names(self, sent: Callable[[], Iterable[str]]) -> None:
         """Raise LookupError for a stub that can replace nothing, because the real task has run instead."""
         if not self._functions:

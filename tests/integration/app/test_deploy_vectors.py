@@ -27,6 +27,7 @@ VECTORS = json.loads((ROOT / "tests/conformance/vectors/deploys.json").read_text
 EVENTS = ("replay_mismatch", "step_not_reached", "step_function_changed", "step_arguments_changed")
 EVENTS += ("step_value_changed", "task_arguments_changed", "task_options_changed", "answer_ignored")
 EVENTS += ("agent_prompt_changed", "send_repeated", "patch_answers_differ")
+EVENTS += ("compensation_changed", "step_change_lost")
 ERRORS = {
     "error": lambda: ValueError("a bug"),
     "fatal": Fatal,
@@ -151,6 +152,8 @@ def test_the_vectors_reach_each_row_of_the_table(tq_app, monkeypatch):
     others |= {Kind.REPEATED_SEND, Kind.SEND_AT_WAIT, Kind.MIXED_PATCH, Kind.UNREADABLE_SIGNAL}
     others |= {Kind.UNDONE_WORK, Kind.LOST_TIMER}
     others |= {Kind.UNFINISHED_BRANCH, Kind.LOST_VALUES, Kind.TIMEOUT_AFTER_SIGNAL}
+    # `test_step_inputs` and `test_input_reasons` have these.
+    others |= {Kind.OTHER_COMPENSATION, Kind.DIFFERING_VALUE_USED, Kind.LOST_CHANGE, Kind.RENAMED_STEP}
     assert set(Kind) - kinds == others
 
 

@@ -41,10 +41,6 @@ def added_sleep(ctx):
     ctx.sleep("pause", "1h")
 
 
-def other_function(ctx):
-    ctx.step("charge", pytest.fail)
-
-
 def removed_step(ctx):
     ctx.wait_for_signal("go")
 
@@ -64,7 +60,6 @@ MISMATCHES = [
     (typo, "before the saved step 'charge', this code raises NameError: name 'amout'"),
     (added_step, "starts step 'stock', which is new, before it reaches the saved step 'charge'"),
     (added_sleep, "starts sleep 'pause'"),
-    (other_function, "step 'charge' was saved by Effects"),
     (removed_step, "returns without reaching the saved step 'charge'"),
     (removed_wait, "starts step 'ship', which is new, before it reaches the saved signal 'go'"),
     (lambda ctx: None, "returns without reaching"),

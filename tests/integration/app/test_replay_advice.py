@@ -186,7 +186,7 @@ def test_unchanged_code_with_other_arguments_is_told_the_likely_cause(deploys, w
     deploys.wake()
 
     text = deploys.cause or warnings("step_arguments_changed")[0]
-    assert all(each in text for each in ("the code is unchanged", "the time or the order of a set"))
+    assert all(each in text for each in ("the code is unchanged", "sorted(...)"))
     assert replay == "lenient" or all(each in text for each in (line, "ctx.renamed('sizes', to='sizes')"))
 
 

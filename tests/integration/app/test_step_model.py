@@ -8,6 +8,7 @@ from tests.model.bugs import EXCLUSIONS, FORMS, HANG, Bug, BuggyExecution, Candi
 from tests.model.combinations import combine
 from tests.model.deploy_judge import judge_case
 from tests.model.execution import Case, Execution
+from tests.model.inputs.world import check as check_inputs
 from tests.model.interpreter import BETWEEN_STEPS, PLACES
 from tests.model.judge import judge
 from tests.model.programs import Generator, Program, Statement
@@ -42,6 +43,10 @@ def test_generated_programs_obey_the_rules(seeds, faults_max):
     for seed in seeds:
         finding = search.check(Generator(seed).program(), seed)
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
+
+
+def test_a_replay_has_the_effects_of_an_uninterrupted_run_or_is_parked():
+    assert list(filter(None, map(check_inputs, range(40)))) == []
 
 
 @pytest.mark.parametrize("seed", FOUND_SEEDS)

@@ -7,6 +7,7 @@ from tq.app.control import Misconfigured, is_final, mark_final, mark_unserializa
 from tq.app.middleware import AsyncCall, SyncCall
 from tq.app.outcomes import is_snooze
 from tq.app.session_writes import LEFT_OVER, has_writes, noting_writers
+from tq.app.steps.inputs.changes import watching_deps
 
 __all__ = [
     "AsyncCall",
@@ -24,6 +25,7 @@ __all__ = [
     "marked_outcome",
     "noting_writers",
     "running_task",
+    "watching_deps",
 ]
 
 

@@ -115,6 +115,10 @@ class Resource[T]:
             # By identity, because blocks in different threads may end in any order.
             del self._overrides[max(n for n, each in enumerate(self._overrides) if each is fake)]
 
+    def _open_values(self) -> list[object]:
+        with LOCK:
+            return [*self._overrides, *(live(each).yielded for each in TABLE.values(self._spec))]
+
     def __repr__(self) -> str:
         return f"<resource {self._spec.name}>"
 

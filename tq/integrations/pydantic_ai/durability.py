@@ -53,7 +53,6 @@ import tq
 from tq.app.framework.running import Misconfigured, mark_unserializable, running_task
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.approvals import PendingCalls, SignalWaiter
-from tq.integrations.pydantic_ai.changed_deps import DepsCheckingToolset
 from tq.integrations.pydantic_ai.errors import ask_again, classify
 from tq.integrations.pydantic_ai.missing_tools import ListingToolset, PlaceholderToolset
 from tq.integrations.pydantic_ai.outputs import save_output
@@ -61,6 +60,7 @@ from tq.integrations.pydantic_ai.saved_runs import SAVED_RUN, saved_run
 from tq.integrations.pydantic_ai.streaming import emit_text, warn_of_buffering
 from tq.integrations.pydantic_ai.tool_calls import CURRENT_CALL, ToolCall, tool_call
 from tq.integrations.pydantic_ai.tool_usage import CALL_USAGE, CallUsage, UsageToolset
+from tq.integrations.pydantic_ai.watched_deps import DepsWatchingToolset
 
 _MODEL_OPERATIONS = (ModelRequestId, ModelCompactMessagesId, ModelCancelSuspendedResponseId)
 
@@ -133,7 +133,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
             raise
         if not tq.in_task():
             return durable
-        return ListingToolset(toolset if durable is None else UsageToolset(DepsCheckingToolset(durable)))
+        return ListingToolset(toolset if durable is None else UsageToolset(DepsWatchingToolset(durable)))
 
     def _durable_placeholders(self, toolset: FunctionToolset[Any]) -> AbstractToolset[Any]:
         return UsageToolset(self._build_function_toolset(toolset))

@@ -10,8 +10,8 @@ from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
 
 import tq
+from tq.app.framework.running import watching_deps
 from tq.integrations.pydantic_ai import runs
-from tq.integrations.pydantic_ai.changed_deps import Snapshot, warn_of_changed_deps
 from tq.integrations.pydantic_ai.saved_runs import SavedRun
 from tq.integrations.pydantic_ai.tool_usage import CallUsage
 
@@ -40,7 +40,9 @@ async def save_output(
             vars(call_output_function)["__wrapped__"] = function  # tq can save the classes that it names
     with task.optional_steps():  # a deploy may change the type of the output
         try:
-            return call.finish(await task.astep(step, call_output_function))
+            with watching_deps(ctx.deps):
+                saved = await task.astep(step, call_output_function)
+            return call.finish(saved)
         except tq.TqError:
             if call.outcome is None and unsaved_step not in run.names:
                 raise
@@ -63,13 +65,11 @@ class _OutputCall:
     rejection: Exception | None = None
 
     async def run(self) -> dict[str, Any]:
-        deps, usage = Snapshot(self.ctx.deps), CallUsage(self.ctx.usage)
+        usage = CallUsage(self.ctx.usage)
         try:
             self.outcome = {"result": await self.process()}
         except (ModelRetry, ToolRetryError, ValidationError) as error:
             self.outcome, self.rejection = {"retry": str(error)}, error
-        if Snapshot(self.ctx.deps).contents != deps.contents:
-            warn_of_changed_deps(self.name)
         usage.total = self.ctx.usage
         return {**self.outcome, "usage": usage.dump()}
 

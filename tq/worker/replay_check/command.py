@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tq.app.app import App
+from tq.app.steps.deploys.checker import Listed
 from tq.app.tasks.definition import FALLBACK_NAME
 from tq.app.values.object_store import start_thread
 from tq.client.aio.client import AsyncClient
@@ -95,7 +96,9 @@ class _Checker:
     async def _check(self, history: History) -> None:
         definition = self._registry.find(history.delivery.task_type)
         if definition is None:
-            self.report.add(history.delivery, "this App has no such task; give its new name aliases=")
+            self.report.add(
+                history.delivery, [Listed("this App has no such task; give its new name aliases=")]
+            )
             return
         replay: asyncio.Future[str]
         remarks: list[Remarks] = []
@@ -107,9 +110,11 @@ class _Checker:
             )
         done, _ = await asyncio.wait([replay], timeout=REPLAY_SECONDS_MAX)
         late = f"the replay did not end within {REPLAY_SECONDS_MAX:g} s; does it wait outside a step?"
-        self.report.add(history.delivery, replay.result() if done else late)
-        if remarks and done and not replay.result():
-            warning, stopped_at = remarks[0]
+        first = replay.result() if done else late
+        mismatches = remarks[0].mismatches if remarks and done else [Listed(first)] if first else []
+        self.report.add(history.delivery, mismatches)
+        if remarks and not first:
+            warning, stopped_at = remarks[0][:2]
             if warning:
                 self.report.note_warning(history.delivery, warning)
             if stopped_at:

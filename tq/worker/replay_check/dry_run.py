@@ -7,12 +7,13 @@ steps inside it. The run ends as soon as it has caught up.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from tq.app.reporter import NullReporter
 from tq.app.running import RunningTask
 from tq.app.steps import StepApp
 from tq.app.steps.deploys.advice import WARNING_EVENTS
+from tq.app.steps.deploys.checker import Listed
 from tq.app.steps.exchanges import Exchange
 from tq.app.steps.keys import Key
 from tq.app.steps.runner import Steps
@@ -39,6 +40,7 @@ class History(NamedTuple):
     steps: Sequence[Step]
     depth: int
     failed_steps: tuple[str, ...] = ()
+    has_code_changed: bool = True
 
 
 class Remarks(NamedTuple):
@@ -46,10 +48,14 @@ class Remarks(NamedTuple):
 
     warning: the first that a worker would log about a task with `replay="lenient"`.
     stopped_at: the step that the check would have had to call before it could replay the others, if any.
+    mismatches: every reason for parking that the check has come to.
+    has_asked_broker: the code has used a handle, which the check cannot answer.
     """
 
     warning: str = ""
     stopped_at: str = ""
+    mismatches: Sequence[Listed] = ()
+    has_asked_broker: bool = False
 
 
 OnRemarks = Callable[[Remarks], None]
@@ -61,8 +67,7 @@ async def check_history(
     """Return why a worker would park this async task, or an empty string. Use an asyncio task for each."""
     context = _DryContext(history)
     result = await invoke_async(app, definition, context, history.delivery.payload)
-    _report_remarks(context, on_remarks)
-    return _mismatch(result)
+    return _conclude(context, result, on_remarks)
 
 
 def check_history_sync(
@@ -71,15 +76,21 @@ def check_history_sync(
     """`check_history` for any task, in a thread without an event loop. Use a copy of the context for each."""
     context = _DryContext(history)
     result = invoke_sync(app, definition, context, history.delivery.payload)
-    _report_remarks(context, on_remarks)
-    return _mismatch(result)
+    return _conclude(context, result, on_remarks)
 
 
-def _report_remarks(context: _DryContext, callback: OnRemarks | None) -> None:
-    if callback is not None and context.steps is not None:
-        checker = context.steps.checker
+def _conclude(context: _DryContext, result: AttemptResult, on_remarks: OnRemarks | None) -> str:
+    """Return the first mismatch. Once a step has been skipped, the last one may only follow from that."""
+    last = _mismatch(result)
+    if context.steps is None:
+        return last
+    checker = context.steps.checker
+    mismatches = [*checker.listed, *([Listed(last)] if last and not checker.has_skipped_step else ())]
+    if on_remarks is not None:
         warning = "" if checker.is_strict else context.logger.first_warning
-        callback(Remarks(warning, str(checker.stopped_early_at() or "")))
+        stopped_at = str(checker.stopped_early_at() or "")
+        on_remarks(Remarks(warning, stopped_at, mismatches, context.client.has_refused))
+    return mismatches[0].reason if mismatches else ""
 
 
 def _mismatch(result: AttemptResult) -> str:
@@ -89,13 +100,13 @@ def _mismatch(result: AttemptResult) -> str:
 
 
 class _DryContext(RunningTask):
-    __slots__ = ("_history", "_logger")
+    __slots__ = ("_logger", "client")
 
     def __init__(self, history: History) -> None:
         clock = SystemClock()
         delivery = history.delivery._replace(token=0, saved_steps=len(history.steps))
         super().__init__(delivery, NullReporter(), clock, clock.monotonic_ms())
-        self._history = history
+        self.client = _Client(history)
         self._logger = _SilentLogger("task", {})
 
     @property
@@ -103,7 +114,7 @@ class _DryContext(RunningTask):
         return self._logger
 
     def create_steps(self, new_steps: object, app: StepApp, types: ValueTypes) -> Steps:
-        offline: Any = _OfflineApp(app, self._history)
+        offline: Any = _OfflineApp(app, self.client)
         return Steps(self, offline, types, _NoStream, self.call, is_dry=True)
 
 
@@ -120,9 +131,9 @@ class _SilentLogger(TaskLogger):
 class _OfflineApp:
     """An App whose clients answer from a history."""
 
-    def __init__(self, app: StepApp, history: History) -> None:
+    def __init__(self, app: StepApp, client: _Client) -> None:
         self._app = app
-        self.client = _Client(history)
+        self.client = client
         self.async_client = _AsyncClient(self.client)
 
     def __getattr__(self, name: str) -> Any:
@@ -133,16 +144,15 @@ class _Client:
     """Accepts what a replay saves on its way, such as a late compensation, and keeps none of it."""
 
     def __init__(self, history: History) -> None:
+        self.has_refused = False
         self._history = history
         self._saved = {Key(*step[:3]): step for step in history.steps if step.is_awaited}
 
     def call(self, request: Request, **_: object) -> object:
         match request:
             case LoadSteps():
-                steps, depth, failed = self._history[1:]
-                return StepPage(
-                    tuple(steps), len(steps), depth, failed, has_code_changed=True, has_begun=True
-                )
+                steps, depth, failed, has_code_changed = self._history[1:]
+                return StepPage(tuple(steps), len(steps), depth, failed, has_code_changed, has_begun=True)
             case AwaitStep(step=ref, kind=kind):
                 return self._saved.get(key := Key(kind, ref.name, ref.occurrence)) or Step(*key, WAITING)
             case SaveStep(step=ref, value=value):
@@ -152,10 +162,9 @@ class _Client:
     def submit_workflow(self, *args: object, **options: object) -> str:
         return ids.to_text(bytes(ids.ID_BYTES))
 
-    def get_task(self, *args: object, **options: object) -> object:
+    def __getattr__(self, name: str) -> NoReturn:
+        self.has_refused = True
         raise Unsupported("a check has no broker")
-
-    get_workflow = get_task
 
 
 class _AsyncClient:

@@ -2,8 +2,10 @@
 
 import re
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from tq.app.steps.deploys.checker import Listed
 from tq.app.values.exceptions import summary
 from tq.messages import Delivery
 from tq.model import ids
@@ -17,14 +19,37 @@ _VARIABLE = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
 
 @dataclass
 class _Cause:
-    text: str
+    """One difference in the code. is_named_alike: its step has the same name in every task and turn."""
+
+    first: Listed
     count: int = 0
     examples: list[str] = field(default_factory=list)
+    is_named_alike: bool = True
+
+    @property
+    def text(self) -> str:
+        """The reason, with a declaration that fits every task."""
+        reason, _, subject, earlier = self.first
+        if self.is_named_alike:
+            return reason
+        own = f"ctx.renamed({earlier or subject!r}, to={subject!r}) before it"
+        old, meaning = ("old", " and `old` its earlier one") if earlier else ("name", "")
+        return reason.replace(
+            own, f"ctx.renamed({old}, to=name) before it, where `name` is its name{meaning}"
+        )
+
+
+def _cause_key(mismatch: Listed) -> str:
+    text = mismatch.reason
+    for name in filter(None, (mismatch.subject, mismatch.earlier)) if mismatch.line else ():
+        text = text.replace(repr(name), "")
+    return f"{mismatch.line} {_VARIABLE.sub('', text)}"
 
 
 class Report:
     def __init__(self) -> None:
         self._checked: Counter[str] = Counter()
+        self._parked: Counter[str] = Counter()
         self._causes: dict[str, dict[str, _Cause]] = {}
         self._first_warning: dict[str, str] = {}
         self._stopped_early: Counter[str] = Counter()
@@ -33,16 +58,21 @@ class Report:
 
     @property
     def mismatches(self) -> int:
-        return sum(cause.count for causes in self._causes.values() for cause in causes.values())
+        return self._parked.total()
 
-    def add(self, task: Delivery, mismatch: str) -> None:
+    def add(self, task: Delivery, mismatches: Sequence[Listed]) -> None:
         self._checked[task.task_type] += 1
-        if mismatch:
-            causes = self._causes.setdefault(task.task_type, {})
-            cause = causes.setdefault(_VARIABLE.sub("", mismatch), _Cause(mismatch))
-            cause.count += 1
-            if len(cause.examples) < EXAMPLES_MAX:
-                cause.examples.append(ids.to_text(task.task_id))
+        self._parked[task.task_type] += bool(mismatches)
+        counted: set[str] = set()
+        for mismatch in mismatches:
+            key = _cause_key(mismatch)
+            cause = self._causes.setdefault(task.task_type, {}).setdefault(key, _Cause(mismatch))
+            cause.is_named_alike &= mismatch.subject == cause.first.subject
+            if key not in counted:
+                counted.add(key)
+                cause.count += 1
+                if len(cause.examples) < EXAMPLES_MAX:
+                    cause.examples.append(ids.to_text(task.task_id))
 
     def note_warning(self, task: Delivery, warning: str) -> None:
         """Only the first of each task type is shown."""
@@ -71,7 +101,7 @@ class Report:
         lines = []
         for task_type in sorted(self._checked):
             causes = sorted(self._causes.get(task_type, {}).values(), key=lambda cause: -cause.count)
-            outcome = self._outcome(task_type, failed=sum(cause.count for cause in causes))
+            outcome = self._outcome(task_type, failed=self._parked[task_type])
             lines.append(f"{summary(task_type)}: {outcome}")
             for cause in causes[:CAUSES_MAX]:
                 lines += [

@@ -14,7 +14,6 @@ import tq
 from tests.support.logged import logged
 from tests.system.integrations.agents.support import call, scripted
 from tq.integrations.pydantic_ai import TqDurability
-from tq.integrations.pydantic_ai.changed_deps import VALUES_MAX
 
 
 class Cart(BaseModel):
@@ -48,6 +47,16 @@ def warnings_of(tq_app, event, agent, make_deps=Deps):
     return [line["message"] for line in log.lines(event)]
 
 
+def deps_of_runs(tq_app, agent, make_deps=Deps):
+    runs = []
+    warnings_of(tq_app, "", agent, lambda: runs.append(make_deps()) or runs[-1])
+    return runs
+
+
+def data_of(deps):
+    return (deps.sources, deps.carts) if isinstance(deps, Deps) else deps
+
+
 def agent_that_calls_twice(use, *capabilities):
     def lookup(ctx: RunContext) -> str:
         use(ctx.deps)
@@ -62,18 +71,18 @@ def agent_that_calls_twice(use, *capabilities):
     [
         (Deps, lambda deps: deps.sources.append("page")),
         (Deps, lambda deps: setattr(deps.carts["a"], "total", 5)),
-        (lambda: Deps([0] * VALUES_MAX * 2), lambda deps: deps.sources.append("page")),
-        (lambda: Deps([0] * VALUES_MAX * 2), lambda deps: setattr(deps.carts["a"], "total", 5)),
+        (lambda: Deps([0] * 3_000), lambda deps: deps.sources.append("page")),
+        (lambda: Deps([0] * 3_000), lambda deps: setattr(deps.carts["a"], "total", 5)),
         (SimpleNamespace, lambda deps: setattr(deps, "user", "a")),
         (lambda: {"calls": 0}, lambda deps: deps.update(calls=deps["calls"] + 1)),
         (set, lambda deps: deps.add("page")),
     ],
     ids=["list", "nested model", "long list", "beside a long list", "plain object", "dict", "set"],
 )
-def test_a_tool_that_changes_its_deps_is_named_once(tq_app, make_deps, change):
-    (warning,) = warnings_of(tq_app, "deps_changed", agent_that_calls_twice(change), make_deps)
+def test_a_replay_restores_what_a_tool_changes_in_its_deps(tq_app, make_deps, change):
+    first, replayed = deps_of_runs(tq_app, agent_that_calls_twice(change), make_deps)
 
-    assert "the tool 'lookup'" in warning
+    assert data_of(replayed) == data_of(first) != data_of(make_deps())
 
 
 @pytest.mark.parametrize(
@@ -87,25 +96,22 @@ def test_a_tool_that_changes_its_deps_is_named_once(tq_app, make_deps, change):
     ],
     ids=["no deps", "read", "cycle", "client", "private"],
 )
-def test_a_tool_that_only_uses_its_deps_gets_no_warning(tq_app, make_deps, use):
-    assert warnings_of(tq_app, "deps_changed", agent_that_calls_twice(use), make_deps) == []
+def test_a_tool_that_only_uses_its_deps_is_replayed(tq_app, make_deps, use):
+    assert len(deps_of_runs(tq_app, agent_that_calls_twice(use), make_deps)) == 2
 
 
 def test_a_hook_may_change_the_deps_because_a_replay_runs_it(tq_app):
-    runs = [Deps(), Deps()]
-
     async def keep(ctx, *, result, **_):
         ctx.deps.sources.append(result)
         return result
 
     agent = agent_that_calls_twice(repr, Hooks(after_tool_execute=keep))
 
-    assert warnings_of(tq_app, "deps_changed", agent, iter(runs).__next__) == []
-    assert [deps.sources for deps in runs] == [["found", "found"]] * 2
+    assert [deps.sources for deps in deps_of_runs(tq_app, agent)] == [["found", "found"]] * 2
 
 
 @pytest.mark.parametrize("do_tools_change", [False, True])
-def test_parallel_tools_are_reported_for_their_changes_and_not_for_a_hooks(tq_app, do_tools_change):
+def test_parallel_tools_and_their_hooks_change_the_deps_once(tq_app, do_tools_change):
     both_run, hook_has_run = asyncio.Barrier(2), asyncio.Event()
 
     async def lookup(ctx: RunContext, is_slow: bool = False) -> str:
@@ -125,7 +131,9 @@ def test_parallel_tools_are_reported_for_their_changes_and_not_for_a_hooks(tq_ap
     capabilities = [Hooks(after_tool_execute=keep), TqDurability()]
     agent = Agent(model, name="support", tools=[lookup], capabilities=capabilities)
 
-    assert len(warnings_of(tq_app, "deps_changed", agent)) == do_tools_change
+    first, replayed = deps_of_runs(tq_app, agent)
+
+    assert (replayed.sources, len(first.sources)) == (first.sources, 4 if do_tools_change else 2)
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,8 @@ _WARNINGS = {
     Kind.OTHER_ARGUMENTS: _Warning("step_arguments_changed", _DECLARE),
     Kind.OTHER_ARGUMENTS_OWN_NAME: _Warning("step_arguments_changed", "in a loop, name each item's step"),
     Kind.OTHER_ARGUMENTS_OF_HANDLER: _Warning("step_arguments_changed"),
+    Kind.OTHER_COMPENSATION: _Warning("compensation_changed", "read what varies in a step"),
+    Kind.LOST_CHANGE: _Warning("step_change_lost", "return the value from the step"),
     Kind.OTHER_PROMPT: _Warning("agent_prompt_changed", "in a loop, pass each item's id as run_id"),
     Kind.REPEATED_SEND: _Warning("send_repeated", "to do it once, use {subject}"),
     Kind.SEND_AT_WAIT: _Warning("send_repeated", "to do it once, use {subject}"),
@@ -43,10 +45,11 @@ WARNING_EVENTS = frozenset(each.event for each in _WARNINGS.values())
 _PATCH = "declare the change with `if ctx.patched(NAME):` or ctx.renamed(OLD, to=NEW), or roll back"
 _SKIPS_ON_PURPOSE = 'if the code is unchanged and skips finished work on purpose, use replay="lenient"'
 _SAME_STEP = "to keep the saved result, write ctx.renamed({subject!r}, to={subject!r}) before it"
-_ARGUMENTS = (
-    "compute what varies, such as the time or the order of a set, in the step's function; then, to keep the"
-    " saved result, write ctx.renamed({subject!r}, to={subject!r}) before it"
+_READ_IN_STEP = (
+    "get it with `ctx.step(NAME, FUNCTION) if ctx.patched(NAME) else FUNCTION()`, or loop over sorted(...)"
+    " instead of a set"
 )
+_FROM_STEP = "`tq-admin retry ID --from-step NAME`"
 _ROLL_BACK = "roll back, or deploy a fix"
 _REMEDIES = {
     Kind.NEW_STEP: _PATCH,
@@ -54,8 +57,21 @@ _REMEDIES = {
     Kind.UNREACHED_IN_STEP: _PATCH,
     Kind.UNREACHED_AT_END: _PATCH,
     Kind.OTHER_FUNCTION: _SAME_STEP,
-    Kind.OTHER_ARGUMENTS: _ARGUMENTS,
-    Kind.OTHER_ARGUMENTS_OWN_NAME: _ARGUMENTS,
+    Kind.RENAMED_STEP: "if it is renamed, write ctx.renamed({earlier!r}, to={subject!r}) before it",
+    Kind.OTHER_ARGUMENTS: _SAME_STEP,
+    Kind.OTHER_ARGUMENTS_OWN_NAME: _SAME_STEP,
+    Kind.OTHER_COMPENSATION: (
+        "read what varies in a step, under `if ctx.patched(NAME):`, and cancel this task, which runs the"
+        " saved compensation"
+    ),
+    Kind.DIFFERING_VALUE_USED: (
+        f"pass the earlier value under `if not ctx.patched(NAME):`, repeat the saved step with {_FROM_STEP},"
+        " or cancel the task"
+    ),
+    Kind.LOST_CHANGE: (
+        f"return the value from the step, and run {_FROM_STEP}; to go on without the change, write"
+        " ctx.renamed({subject!r}, to={subject!r}) before it"
+    ),
     Kind.OTHER_ARGUMENTS_OF_HANDLER: _SAME_STEP,
     Kind.OTHER_PROMPT: (
         'in a loop, pass each item\'s id as run_id; to keep the saved answers, give the task replay="lenient"'
@@ -81,19 +97,21 @@ _REMEDIES = {
 }
 """What resolves each difference that parks a task, where that is not _ROLL_BACK."""
 _NOT_ABOUT_CODE = (
+    *(Kind.DIFFERING_VALUE_USED, Kind.LOST_CHANGE),
     *(Kind.UNREADABLE_ARGUMENTS, Kind.UNREADABLE_SIGNAL, Kind.MISCONFIGURED, Kind.MIXED_PATCH),
     *(Kind.UNDONE_WORK, Kind.LOST_TIMER, Kind.UNFINISHED_BRANCH, Kind.LOST_VALUES, Kind.TIMEOUT_AFTER_SIGNAL),
 )
 _WITH_OWN_REMEDY = (
     *(Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER),
-    *(Kind.OTHER_PROMPT, Kind.REPEATED_SEND, Kind.SEND_AT_WAIT),
+    *(Kind.OTHER_PROMPT, Kind.REPEATED_SEND, Kind.SEND_AT_WAIT, Kind.OTHER_COMPENSATION),
 )
 """Their remedies also hold if nothing was deployed."""
+_ARGUMENTS = (Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME)
 _ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
 _VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
 _WAYS_OUT = (
-    "read it in a step, under `if ctx.patched(NAME):` for tasks in flight; run"
-    " `tq-admin retry ID --from-step NAME`, or cancel the task"
+    "read it in a step, under `if ctx.patched(NAME):` for tasks in flight, or loop over sorted(...); run"
+    f" {_FROM_STEP}, or cancel the task"
 )
 _WAYS_OUT_OF_ERROR = "the task goes on once the error stops; otherwise deploy a fix, or cancel the task"
 _TEXT_CHARS_MIN = 100
@@ -105,7 +123,7 @@ def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
     event, advice = _WARNINGS[difference.kind]
     cause = difference.cause
     if not cause and code is Code.SAME and difference.kind is Kind.OTHER_ARGUMENTS:
-        cause = f"the code is unchanged, so {_VARYING}"
+        cause = "the code is unchanged, so read what varies in a step, or loop over sorted(...)"
     return event, _joined(difference.text, advice.format(subject=difference.subject), cause)
 
 
@@ -114,14 +132,21 @@ def reason_of(difference: Difference, code: Code, line: str, *, is_dry: bool) ->
 
     is_dry: the run is a check, which only assumes that the code has changed.
     """
-    remedy = _REMEDIES.get(difference.kind, _ROLL_BACK).format(subject=difference.subject)
-    if is_dry and remedy == _PATCH:
+    remedy = _REMEDIES.get(difference.kind, _ROLL_BACK).format(
+        subject=difference.subject, earlier=difference.earlier
+    )
+    is_of_arguments = difference.kind in _ARGUMENTS
+    if is_of_arguments and code is not Code.SAME:
+        varies = "if the value varies from run to run, read it in a step" if is_dry else ""
+        return _fitted(difference.text, "the code has changed", difference.cause, varies, remedy)
+    if is_dry and code is not Code.SAME and remedy == _PATCH:
         remedy = _joined(remedy, _SKIPS_ON_PURPOSE)
     if code is not Code.SAME or difference.kind in _NOT_ABOUT_CODE:
         return _fitted(difference.text, difference.cause, remedy)
     unchanged = f"the code is unchanged, at {line}" if line else "the code is unchanged"
     if difference.kind in _WITH_OWN_REMEDY:
-        return _fitted(difference.text, unchanged, difference.cause, remedy)
+        cause = difference.cause or (f"if the value varies, {_READ_IN_STEP}" if is_of_arguments else "")
+        return _fitted(difference.text, unchanged, cause, remedy)
     if difference.kind in _ERRORS:
         return _fitted(difference.text, unchanged, _WAYS_OUT_OF_ERROR)
     return _fitted(difference.text, unchanged, difference.cause or _VARYING, _WAYS_OUT)

@@ -54,6 +54,7 @@ class Fingerprinter:
                 fingerprint.after_wait = wait_checksum(op.last_wait)
         if IS_OPTIONAL.get():
             fingerprint.flags |= OPTIONAL
+        fingerprint.deploys = replay.history.deploys + replay.history.has_code_changed
         is_deployed = replay.history.has_code_changed and replay.history.has_begun
         if is_deployed and replay.has_backlog and not fingerprint.flags & OPTIONAL:
             fingerprint.flags |= AFTER_DEPLOY

@@ -56,6 +56,9 @@ class Unreached:
             self._passed = at + 1
         return None
 
+    def is_last_passed(self) -> bool:
+        return not self._keys or self._replay.has_passed(self._keys[-1])
+
     def all(self) -> list[Key]:
         return [key for key in self._keys[self._passed :] if not self._replay.has_passed(key)]
 

@@ -1,6 +1,7 @@
 """The children of `ctx.call`, and waits for the results of other tasks."""
 
 import asyncio
+from functools import partial
 from itertools import count
 from operator import methodcaller
 from typing import Any
@@ -14,9 +15,11 @@ from tq.app.sending.handle import Handle
 from tq.app.steps import deadlines
 from tq.app.steps.concurrency.failure_tracker import BranchRunner, FailureTracker, Raised
 from tq.app.steps.deadlines import Deadline
+from tq.app.steps.deploys.other_inputs import Use
 from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, ask, once, request
+from tq.app.steps.inputs.given import Inputs
 from tq.app.steps.keys import Key, refusal
-from tq.app.steps.primitives.flows import Flows, check_flow, types_of
+from tq.app.steps.primitives.flows import Flows, check_flow
 from tq.app.steps.primitives.waits import Waits
 from tq.app.steps.run.in_progress import UNWIND_SECONDS, StepsInProgress
 from tq.app.steps.run.operations import Operation
@@ -124,13 +127,15 @@ class Children:
     async def await_result(self, op: Operation, task: Handle[Any], timeout: Deadline) -> Any:
         """Wait for a task that is no child. The child of this call only copies that task's result."""
         key, replay = op.key, self._replay
-        arguments = digests.of_arguments((task.id,), {}, replay.values.encryption)
+        inputs, keys = Inputs({"task": task.id}), replay.values.encryption
+        whole_digests = partial(digests.of_bindings, {}, (task.id,), {}, keys)
+        use = Use((_AWAITING,), inputs, replay.digester.of_inputs(inputs), whole_digests)
         if (saved := replay.saved.get(replay.stored(key))) is not None:
-            self._checker.check_saved(op, saved, (_AWAITING,), arguments)
+            self._checker.check_saved(op, saved, use)
         step = await self._waits.reach(op)
         if step is None:
             timeout_ms = deadlines.timeout_ms(key, timeout, self._context.clock)
-            await self._waits.begin_new(op, StepFingerprint(arguments=arguments, function=_AWAITING))
+            await self._waits.begin_new(op, StepFingerprint(inputs=use.digests, function=_AWAITING))
             ref = await self._waits.new_ref(op)
             child_id = ids.new_id()
             opening = awaiting(child_id, ids.from_text(task.id), ref, timeout_ms)
@@ -164,9 +169,7 @@ class Children:
         self, op: Operation, saved: Step, workflow: Workflow[Any], undo: Workflow[Any] | None
     ) -> None:
         """Compare a call with the call or step that was saved for it."""
-        has_digest = self._replay.fingerprint(self._replay.stored(op.key)).arguments
-        arguments = self._flows.digest(op.key, workflow) if has_digest else b""
-        self._checker.check_saved(op, saved, types_of(workflow), arguments)
+        self._checker.check_saved(op, saved, self._flows.use_of(op.key, workflow))
         await self._compensations.reconcile(op, saved, workflow, undo)
 
     def result(self, key: Key, step: Step, workflow: Workflow[Any]) -> Any:
@@ -242,11 +245,15 @@ class Children:
         options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
         if undo_id is not None:
             options["awaited_id"] = undo_id
-        arguments = digests.of_workflow(workflow, self._replay.values.encryption)
-        fingerprint = StepFingerprint(arguments=arguments, function=types_of(workflow)[0])
+        use = self._flows.use_of(key, workflow)
+        fingerprint = self._flows.fingerprint_of(workflow, use)
+        fingerprint.function = use.functions[0]
+        if self._replay.saved:
+            self._checker.check_inputs(key, use)
         if undo is not None:
             check_flow(key, undo, "compensate")
             fingerprint.compensation = self._compensations.identity(undo)
+            fingerprint.undo_inputs = self._flows.use_of(key, undo).digests
         await self._waits.begin_new(op, fingerprint)
         root = await self._flows.of_call(op, workflow)
         if undo is not None or self._context.delivery.restarts:

@@ -13,6 +13,7 @@ from typing import Any
 from tq.app.steps.concurrency.failure_tracker import BranchRunner
 from tq.app.steps.deploys.checker import ReplayChecker
 from tq.app.steps.deploys.fingerprinting import Fingerprinter
+from tq.app.steps.deploys.other_inputs import Use
 from tq.app.steps.exchanges import REQUEST_SECONDS, Exchange, request
 from tq.app.steps.keys import Key
 from tq.app.steps.primitives.flows import Flows, check_flow, types_of
@@ -73,6 +74,9 @@ class Compensations:
     def identity(self, flow: Workflow[Any]) -> tuple[str, bytes]:
         return types_of(flow)[0], digests.of_compensation(flow, self._replay.values.encryption)
 
+    def _use_of(self, key: Key, flow: Workflow[Any]) -> Use:
+        return self._flows.use_of(key, flow)._replace(whole_digests=tuple)
+
     @cached_property
     def _unclaimed(self) -> dict[str, dict[Key, None]]:
         """The saved compensations that this run has not asked for yet, by name."""
@@ -96,7 +100,9 @@ class Compensations:
     async def compensate(self, op: Operation, flow: Workflow[Any]) -> None:
         check_flow(op.key, flow, "the second argument")
         function, arguments = identity = self.identity(flow)
-        wanted = _Wanted(op.key, flow, identity, StepFingerprint(arguments=arguments, function=function))
+        use = self._use_of(op.key, flow)
+        fingerprint = StepFingerprint(arguments=arguments, function=function, inputs=use.digests)
+        wanted = _Wanted(op.key, flow, identity, fingerprint)
         if (previous := self.previous.get(op.runner)) is not None:
             if self._dropped.get(previous) in types_of(flow):  # it has moved out of that call
                 del self._dropped[previous]
@@ -108,6 +114,8 @@ class Compensations:
                 missing.key = op.key = self._free_key(missing.key)
                 self._fingerprinter.complete(op, missing.fingerprint)
         if missing is not None:
+            if self._replay.saved:
+                self._checker.check_inputs(op.key, use)
             await self._register_soon(op, missing)
 
     def _claim(self, op: Operation, wanted: _Wanted) -> _Wanted | None:
@@ -126,12 +134,35 @@ class Compensations:
         self._take(key := stored if stored in unclaimed else unclaimed[0])
         if replay.names.is_redeclared(wanted.key) and replay.history.has_code_changed:
             fingerprint = replace(
-                replay.fingerprint(key), function=wanted.identity[0], arguments=wanted.identity[1]
+                replay.fingerprint(key),
+                function=wanted.identity[0],
+                arguments=wanted.identity[1],
+                inputs=wanted.fingerprint.inputs,
             )
             return replace(wanted, key=key, fingerprint=fingerprint, replaces=COMPENSATION)
         if replay.fingerprint(key).arguments:
             self._mismatched[key] = wanted
+            is_own = wanted.fingerprint.after and wanted.fingerprint.after == replay.fingerprint(key).after
+            if is_own or (op.is_in_function and op.is_alone):  # otherwise it may be another branch's
+                self._check(key, wanted)
         return None
+
+    def _check(self, key: Key, wanted: _Wanted) -> None:
+        saved = self._replay.fingerprint(key)
+        if key.kind == CALL:
+            saved = replace(
+                saved,
+                function=saved.compensation[0] if saved.compensation else "",
+                arguments=b"",
+                inputs=saved.undo_inputs,
+            )
+        if not self._replay.names.is_declared(wanted.key):
+            self._checker.check_compensation(key, saved, self._use_of(key, wanted.flow))
+
+    def check_mismatched(self) -> None:
+        """Call when every branch has asked for its compensations."""
+        for key, wanted in list(self._mismatched.items()):
+            self._check(key, wanted)
 
     def _is_same(self, saved: Key, wanted: _Wanted) -> bool:
         fingerprint = self._replay.fingerprint(saved)
@@ -166,7 +197,9 @@ class Compensations:
             return
         check_flow(op.key, flow, "compensate")
         wanted = _Wanted(key, flow, self.identity(flow), fingerprint, call, CALL)
-        wanted.fingerprint = replace(fingerprint, compensation=wanted.identity)
+        wanted.fingerprint = replace(
+            fingerprint, compensation=wanted.identity, undo_inputs=self._use_of(key, flow).digests
+        )
         if key.kind != CALL:
             wanted.replaces = 0
         elif (
@@ -177,6 +210,7 @@ class Compensations:
                 return
             if not replay.names.is_redeclared(op.key):
                 self._mismatched[key] = wanted
+                self._check(key, wanted)
                 return
         elif not (saved.signature or replay.history.has_code_changed):  # the broker is too old to say
             return
@@ -253,7 +287,7 @@ class Compensations:
         self._replay.on_saved(ref)
 
     def warn_of_changes(self) -> None:
-        """Call at the end of a run. Arguments may also differ because they are not deterministic."""
+        """Call at the end of a run."""
         for key in list(self._mismatched) if self._replay.history.has_code_changed else ():
             self._replay.warn(
                 "compensation_changed",

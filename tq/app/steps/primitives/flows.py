@@ -7,11 +7,14 @@ from typing import Any
 
 from tq.app.idempotency import CHILD, CHILD_COMPENSATION, OWN_COMPENSATION, derive_child_key, derive_id
 from tq.app.running import RunningTask
+from tq.app.steps.deploys.other_inputs import Use
 from tq.app.steps.exchanges import StepApp
+from tq.app.steps.inputs import given
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.run.operations import Operation
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved import digests
+from tq.app.steps.saved.fingerprints import StepFingerprint
 from tq.app.steps.saved.transfers import transfer
 from tq.app.tasks.workflows import NeedsUpload, Workflow, calls_of, check_workflow
 from tq.errors import BadRequest, TqError
@@ -71,7 +74,22 @@ class Flows:
         parent = (task.task_type, to_text(task.task_id), self._context.restarts)
         return with_ids(root, partial(derive_id, derive_child_key(role, *parent, step.occurrence, step.name)))
 
-    def digest(self, key: Key, workflow: Workflow[Any]) -> bytes:
+    def use_of(self, key: Key, workflow: Workflow[Any]) -> Use:
+        inputs = given.of_workflow(workflow)
+        return Use(
+            types_of(workflow),
+            inputs,
+            self._replay.digester.of_inputs(inputs),
+            lambda: [self._whole_digest(key, workflow)],
+        )
+
+    def fingerprint_of(self, workflow: Workflow[Any], use: Use) -> StepFingerprint:
+        """A chain or group has no parameters, so after a deploy its calls are compared as a whole."""
+        is_single = not use.inputs.captured
+        whole = b"" if is_single else digests.of_workflow(workflow, self._replay.values.encryption)
+        return StepFingerprint(arguments=whole, inputs=use.digests)
+
+    def _whole_digest(self, key: Key, workflow: Workflow[Any]) -> bytes:
         """Return the digest of a workflow's calls. It is the saved one if only its tasks were renamed."""
         keys = self._replay.values.encryption
         saved = self._replay.fingerprint(self._replay.stored(key)).arguments

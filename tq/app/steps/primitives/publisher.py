@@ -1,6 +1,7 @@
 """`ctx.publish`: decides when callers may see a run's values. `tq/app/DESIGN.md` has the rule."""
 
-from collections.abc import Iterable, Iterator, Sequence
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import count
 
@@ -79,6 +80,18 @@ class Publisher:
             # A replay can cancel the losers of a race before their branches have begun.
             for key in (op.key, *history.cancelled_after.get(op.saved_position, ())):
                 self._values.pass_step(self._replay.skipped_with(key))
+
+    def steps_at_work(self, runners: Mapping[Key, object]) -> Sequence[Key]:
+        """Return the steps for which a pool's thread may be publishing, in the order they began.
+
+        A replay passes any of them only after the code that preceded them all, so each can keep the value.
+        That does not hold for the steps of several threads, whose outcomes have no order.
+        """
+        branches = set(runners.values())
+        if len(branches) > 1 and not all(isinstance(each, asyncio.Task) for each in branches):
+            return ()
+        at_work = {op.key for op in list(self.operations) if op.was_called and not op.is_settled}
+        return [key for key in runners if key in at_work]
 
     def note_new_work(self, op: Operation) -> None:
         """Call when an operation without a saved outcome has passed the replay checks."""

@@ -14,12 +14,15 @@ from tq.app.idempotency import derive_id
 from tq.app.running import RunningTask
 from tq.app.sending.asking import SignalValue
 from tq.app.sending.handle import Handle, blocking_handle_class, check_handle
+from tq.app.steps.deploys.other_inputs import Use
 from tq.app.steps.exchanges import REQUEST_SECONDS, StepApp, once
+from tq.app.steps.inputs import given
 from tq.app.steps.keys import Key, refusal
-from tq.app.steps.primitives.flows import Flows, check_flow, types_of
+from tq.app.steps.primitives.flows import Flows, check_flow
 from tq.app.steps.run.operations import AsyncOperation, Operation, complete
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved import digests
+from tq.app.steps.saved.fingerprints import StepFingerprint
 from tq.app.steps.saved.transfers import transfer
 from tq.app.tasks.workflows import Signature, Workflow, calls_of, receiver_of
 from tq.app.unique_keys import check_holder
@@ -34,6 +37,7 @@ Work: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 CLOSED_RECEIVER_TIMEOUT = "30s"
 """How long one attempt waits for a unique task that has closed to end."""
 _RECEIVER_STEP = "receiver"
+_NO_USE = Use(("",), given.Inputs({}), ())
 
 
 class Runner(Protocol):
@@ -51,7 +55,7 @@ class Runner(Protocol):
         function: Callable[..., Any],
         args: Sequence[object],
         kwargs: Mapping[str, object],
-        stands_for: tuple[tuple[str, ...], bytes] | None = None,
+        stands_for: tuple[Use, StepFingerprint] | None = None,
     ) -> Any: ...
 
 
@@ -72,7 +76,8 @@ class Sends:
             root = with_ids(root, partial(derive_id, self._context.idempotency_key))
             return await _submit(op, flow, root, self._context.delivery)
 
-        task_id = await self._step(op, submit, types_of(flow), self._flows.digest(op.key, flow))
+        use = self._flows.use_of(op.key, flow)
+        task_id = await self._step(op, submit, use, self._flows.fingerprint_of(flow, use))
         cls = Handle if isinstance(op, AsyncOperation) else blocking_handle_class()
         return flow._handle(self._app, task_id, cls)
 
@@ -87,9 +92,12 @@ class Sends:
             address = receiver.id
         else:
             address = digests.without_samples(digests.of_workflow(receiver, keys))
-        arguments = digests.of_arguments((address, signal, value), {}, keys)
+        whole_digests = partial(digests.of_bindings, {}, (address, signal, value), {}, keys)
+        to = address if isinstance(receiver, Handle) else given.of_workflow(receiver).arguments
+        inputs = given.Inputs({"to": to, "signal": signal, "value": value})
+        use = Use(("send_signal",), inputs, self._steps.replay.digester.of_inputs(inputs), whole_digests)
         deliver = partial(self._deliver, op, receiver, signal, value, may_start=start)
-        await self._step(op, deliver, ("send_signal",), arguments)
+        await self._step(op, deliver, use, StepFingerprint(inputs=use.digests))
 
     async def _deliver(
         self,
@@ -165,13 +173,15 @@ class Sends:
                 return packed.store()
         return await op.run(transfer(op.key, partial(packed.store, self._context)), is_save=True)
 
-    async def _step(self, op: Operation, work: Work, names: tuple[str, ...], arguments: bytes) -> Any:
-        """Run `work` as a step's function. A replay compares these names and this digest of arguments."""
+    async def _step(self, op: Operation, work: Work, use: Use, fingerprint: StepFingerprint) -> Any:
+        """Run `work` as a step's function. A replay compares `use` with the fingerprint."""
         function = call if isinstance(op, AsyncOperation) else _call_blocking
-        return await self._steps.step(op, function, (work,), {}, (names, arguments))
+        return await self._steps.step(op, function, (work,), {}, (use, fingerprint))
 
     def _inner_step(self, op: Operation, work: Work) -> Awaitable[Any]:
-        return self._steps.perform_inside(op, STEP, _RECEIVER_STEP, self._step, work, ("",), b"")
+        return self._steps.perform_inside(
+            op, STEP, _RECEIVER_STEP, self._step, work, _NO_USE, StepFingerprint()
+        )
 
 
 def _check_signal_name(signal: object) -> None:

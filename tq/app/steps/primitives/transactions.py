@@ -6,6 +6,7 @@ from typing import Any, NoReturn
 
 from tq.app.control import InDoubt, ReplayFailed
 from tq.app.steps.exchanges import EndRun, Exchange, ask
+from tq.app.steps.inputs.given import SUPPLIED_ARGUMENTS
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.run.operations import Shared
 from tq.app.steps.saved import digests
@@ -20,9 +21,13 @@ from tq.model.limits import STEP_BYTES_MAX, STEPS_MAX
 _MARK = "_tq_is_transaction"
 
 
-def mark_transaction(function: Callable[..., object]) -> None:
-    """Declare that a step's function runs a transaction. A replay must know that without calling it."""
+def mark_transaction(function: Callable[..., object], supplied: int) -> None:
+    """Declare that a step's function runs a transaction. A replay must know that without calling it.
+
+    supplied: see `SUPPLIED_ARGUMENTS`.
+    """
     setattr(function, _MARK, True)
+    setattr(function, SUPPLIED_ARGUMENTS, supplied)
 
 
 def is_transaction(function: Callable[..., object]) -> bool:

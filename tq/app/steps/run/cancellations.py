@@ -7,9 +7,13 @@ stops a cancelled call's child.
 from tq.app.running import RunningTask
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import BestEffort, Exchange, request
+from tq.app.steps.inputs.edits import Changes
 from tq.app.steps.keys import Key
 from tq.app.steps.run.replay import Replay
+from tq.app.values.encryption import encrypt
+from tq.app.values.serialization import pack_result
 from tq.messages.workflows import CALL, CANCELLED_TEXT, FAILED, NO_PROGRESS, SIGNAL, AwaitStep, SaveStep
+from tq.model.limits import STEP_EXCEPTION_BYTES_MAX
 
 
 class Cancellations:
@@ -23,7 +27,7 @@ class Cancellations:
         self._context = context
         self._replay = replay
 
-    def record_step(self, key: Key, began_s: float) -> None:
+    def record_step(self, key: Key, began_s: float, changes: Changes | None) -> None:
         replay = self._replay
         replay.retried.discard(key)
         saving = SaveStep(
@@ -32,6 +36,9 @@ class Cancellations:
             error=CANCELLED_TEXT,
             duration_ms=elapsed_ms(began_s),
         )
+        if changes is not None:
+            value = changes.around(pack_result(None), STEP_EXCEPTION_BYTES_MAX)
+            saving = saving._replace(value=encrypt(value, replay.values.encryption, "its changes"))
         self.unsaved[key] = saving._replace(position=replay.new_position(), is_cancelled=True)
 
     def record_wait(self, key: Key, opening: AwaitStep) -> None:

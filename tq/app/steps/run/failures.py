@@ -20,6 +20,7 @@ from tq.app.steps.concurrency.failure_tracker import (
 )
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import Exchange, request
+from tq.app.steps.inputs.edits import Changes
 from tq.app.steps.keys import Key
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.saved.fingerprints import PATCH_ANSWER
@@ -84,6 +85,7 @@ class Failures:
         began_s: float,
         position: int,
         emitted_count: int,
+        changes: Changes | None,
     ) -> None:
         """Remember that a step has raised, until it is known whether the task handles the exception.
 
@@ -98,6 +100,8 @@ class Failures:
         try:
             # Serialized now, because the handler may change the exception.
             packed, failure.lost_attributes = pack_exception(replay_as, types)
+            if changes is not None:
+                packed = changes.around(packed, STEP_EXCEPTION_BYTES_MAX)
             failure.value = encrypt(packed, encryption, "it", bytes_max=STEP_EXCEPTION_BYTES_MAX)
         except Exception as problem:  # noqa: BLE001  it must not replace the step's exception
             failure.problem = f"its {type(replay_as).__name__} cannot be saved ({safe_text(problem)})"

@@ -6,8 +6,11 @@ from contextlib import ExitStack
 from typing import Any
 
 from tq.app.session_writes import noting_writers, roll_back
-from tq.app.steps.keys import function_name
+from tq.app.steps.keys import function_name, refusal
 from tq.app.steps.run.operations import AsyncOperation, Operation
+from tq.app.steps.saved.values import SavedValues
+from tq.app.values.classes import ValueTypes
+from tq.errors import BadRequest, TqError
 from tq.telemetry.tracing import is_run_traced, step_span
 
 UNCOMMITTED_WRITES = (
@@ -41,3 +44,15 @@ async def observed_call(
     if op.has_uncommitted_writes:
         roll_back(writers)  # the next task on this thread could commit them
     return value
+
+
+def pack_outcome(
+    op: Operation, values: SavedValues, result: object, types: ValueTypes
+) -> tuple[bytes, bytes]:
+    """Serialize a step's result with its changes, unless its function has left uncommitted writes."""
+    try:
+        if op.has_uncommitted_writes:
+            raise BadRequest(UNCOMMITTED_WRITES)
+        return values.pack(result, types, "the result", around=op.changes and op.changes.around)
+    except TqError as error:
+        raise refusal(op.key, error) from error

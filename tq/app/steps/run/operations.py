@@ -28,6 +28,7 @@ from tq.app.steps.concurrency.sequencer import (
 )
 from tq.app.steps.concurrency.shared_names import ThreadOrder
 from tq.app.steps.exchanges import REQUEST_TRIES_MAX, BestEffort, Exchange, Exchanges, once, request
+from tq.app.steps.inputs.edits import Changes
 from tq.app.steps.keys import SAVED_STEPS, Key
 from tq.app.steps.run.replay import Replay
 from tq.app.steps.run.stuck_function import StuckFunctionWatch
@@ -97,6 +98,7 @@ class Operation:
     is_beside_error: when it began, the error of another branch was on its way; see `BranchErrors`.
     is_open: it is a wait or call that ends the run, because it has no outcome yet.
     is_progress: saving it may reset the task's count of failures.
+    changes: what that function has changed in its inputs.
     saved_error: the broker's note on the step that this run has saved.
     """
 
@@ -107,6 +109,7 @@ class Operation:
     answer: Callable[[], Exchange[NewAnswer]] | None = None
     is_progress = True
     saved_error = ""
+    changes: Changes | None = None
 
     def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], runner: BranchRunner) -> None:
         self.key = key

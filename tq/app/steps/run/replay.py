@@ -2,16 +2,20 @@
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import partial
 from zlib import crc32
 
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import Exchange
+from tq.app.steps.inputs.digests import Digester
+from tq.app.steps.inputs.lasting import lasting_of
 from tq.app.steps.keys import Key
 from tq.app.steps.run_log import RunLog
 from tq.app.steps.saved.fingerprints import NO_FINGERPRINT, PATCH_ANSWER, StepFingerprint
 from tq.app.steps.saved.history import SavedHistory, is_withdrawn
 from tq.app.steps.saved.names import Names, scopes_of
 from tq.app.steps.saved.values import SavedValues
+from tq.app.tasks.definition import Definition
 from tq.app.values.stored import ValueOwner
 from tq.messages.workflows import CALL, COMPENSATION, NO_PROGRESS, Step, StepRef
 from tq.model.limits import FAILED_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX
@@ -35,9 +39,10 @@ class Replay:
     last_wait: the latest wait or call that the task's own function has passed, and that every run passes.
     """
 
-    def __init__(self, context: RunningTask, app: ValueOwner) -> None:
+    def __init__(self, context: RunningTask, app: ValueOwner, definition: Definition | None = None) -> None:
         self.warn = RunLog(context).warn
         self.values = SavedValues(context, app, self.warn)
+        self.digester = Digester(app.encryption, partial(lasting_of, definition))
         self.history = SavedHistory(context.delivery)
         self.saved = self.history.steps
         self.is_loaded = not context.delivery.saved_steps
@@ -88,6 +93,10 @@ class Replay:
 
     def fingerprint(self, stored: Key) -> StepFingerprint:
         return self.fingerprints.get(stored, NO_FINGERPRINT)
+
+    def has_same_code(self, fingerprint: StepFingerprint) -> bool:
+        """Whether the code of this run has saved a step. The broker only knows the code that got furthest."""
+        return not self.history.has_code_changed and fingerprint.deploys == self.history.deploys
 
     def ref(self, key: Key) -> StepRef:
         kind, name, occurrence = self.stored(key)

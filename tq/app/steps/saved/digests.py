@@ -1,10 +1,12 @@
-"""Short digests of the arguments of steps and calls. They are keyed if the App encrypts values.
+"""Short digests of whole calls: of chains and groups, transactions, and old steps.
+
+They are keyed if the App encrypts values. `inputs.digests` has those of single parameters.
 
 Only plain data counts: scalars, and the lists, tuples and dicts that hold them. Any other object is equal
 to every other, since its content may differ from run to run or from one version of its class to the next.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any
 
@@ -35,13 +37,21 @@ def of_arguments(args: Sequence[object], kwargs: Mapping[str, object], keys: Enc
     if not (args or kwargs):
         return b""
     long: list[Any] = []
-    digest = _digest(_plain([*args, dict(kwargs)] if kwargs else list(args), long), keys)
+    digest = of_parts(_plain([*args, dict(kwargs)] if kwargs else list(args), long), keys)
     return digest + _of_samples(long, keys) if long else digest
 
 
-def includes(args: Sequence[object], kwargs: Mapping[str, object], number: int) -> bool:
-    """Whether a number is among the plain values of a call."""
-    return any(type(part) is int and part == number for part in _plain([*args, dict(kwargs)], []))
+def of_bindings(
+    arguments: Mapping[str, object],
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+    keys: Encryption | None,
+) -> Iterator[bytes]:
+    """Yield the digest of a call, and then those of the other ways to pass its named `arguments`."""
+    yield of_arguments(args, kwargs, keys)
+    pairs = list(arguments.items())
+    for count in range(min(len(pairs), SAMPLES_MAX) + 1):
+        yield of_arguments([value for _, value in pairs[:count]], dict(pairs[count:]), keys)
 
 
 def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int = -1) -> bytes:
@@ -61,12 +71,12 @@ def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int 
             )
         if len(payload) <= PAYLOAD_BYTES_MAX:
             parts += _plain([payload] if definition.is_raw else _without_classes(payload), long)
-    return _digest(parts, keys) + _of_samples(long, keys)
+    return of_parts(parts, keys) + _of_samples(long, keys)
 
 
 def of_compensation(workflow: Workflow[Any], keys: Encryption | None) -> bytes:
-    """Cover every byte, since a difference only tells compensations apart and never stops a run."""
-    return _digest([blake2b(payload).digest() for _, payload in calls_of(workflow)], keys)
+    """Cover every byte, since a difference only tells compensations apart."""
+    return of_parts([blake2b(payload).digest() for _, payload in calls_of(workflow)], keys)
 
 
 def differ(saved: bytes, present: bytes) -> bool:
@@ -83,7 +93,7 @@ def without_samples(digest: bytes) -> bytes:
     return digest[:-DIGEST_BYTES] if len(digest) > DIGEST_BYTES + KEY_CHECK_BYTES else digest
 
 
-def _digest(parts: Iterable[object], keys: Encryption | None) -> bytes:
+def of_parts(parts: Iterable[object], keys: Encryption | None) -> bytes:
     text = ascii(parts)
     if keys is None:
         return blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
@@ -101,7 +111,7 @@ def _of_samples(long: list[Any], keys: Encryption | None) -> bytes:
         else:
             ends = [] if type(value) is dict else [*value[:SAMPLE_ITEMS], *value[-SAMPLE_ITEMS:]]
             parts += len(value), _plain(ends, [])
-    return _digest(parts, keys)[:DIGEST_BYTES] if parts else b""
+    return of_parts(parts, keys)[:DIGEST_BYTES] if parts else b""
 
 
 def _plain(values: list[Any], long: list[Any]) -> list[object]:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from operator import attrgetter
+from typing import Any
 
 import msgpack
 
@@ -25,6 +26,8 @@ RECEIVES = 64
 """It is a wait of `ctx.receive`, so the code that opened it can answer."""
 AFTER_DEPLOY = 128
 """Changed code saved it while the task had a backlog, so earlier signals were sent to other code."""
+HAS_CHANGES = 256
+"""Its value also holds what it has changed in its inputs; see `inputs.edits`."""
 
 
 @dataclass(slots=True)
@@ -33,7 +36,7 @@ class StepFingerprint:
 
     Fields are only appended, and a release ignores those that it does not know.
 
-    arguments: a digest of its plain arguments, or of a compensation's whole call. Empty matches anything.
+    arguments: a digest of a whole call; see `digests`. Empty matches anything.
     slashes: 1 more than the slashes in its own name, if its full name has any. The others end outer steps.
     function: the task type of a call or compensation.
     aliases: its other full names and occurrences, under which code without the declaration looks for it.
@@ -47,6 +50,8 @@ class StepFingerprint:
     last_retry_index: for a signal that is awaited in an exception handler, the highest `retried_at_index` of
     any step by then.
     after_wait: in an asyncio branch, a checksum of `Replay.last_wait` when it began. Old steps lack it.
+    inputs: an `InputDigest` for each value that it gets. undo_inputs: the same for a call's compensation.
+    deploys: how often the task's code had changed when it was saved.
     """
 
     flags: int = 0
@@ -63,11 +68,14 @@ class StepFingerprint:
     task: Sequence[object] = ()
     last_retry_index: int = 0
     after_wait: int = 0
+    deploys: int = 0
+    inputs: tuple[tuple[Any, ...], ...] = ()
+    undo_inputs: tuple[tuple[Any, ...], ...] = ()
 
     def pack(self) -> bytes:
         """Return nothing if no field is set. The last fields are left out if all do not fit."""
         values = _values_of(self)
-        for count in range(len(values) if any(values[_USUAL_FIELDS:]) else _USUAL_FIELDS, 0, -1):
+        for count in range(len(values), 0, -1):
             if values[count - 1]:
                 packed = pack_small(values[:count])
                 if len(packed) <= STEP_SIGNATURE_BYTES_MAX:
@@ -80,8 +88,6 @@ class StepFingerprint:
         return cls(*msgpack.unpackb(packed, use_list=False)[: len(_FIELDS)]) if packed else cls()
 
 
-_USUAL_FIELDS = 2
-"""Most steps set no other."""
 _FIELDS = [each.name for each in fields(StepFingerprint)]
 _values_of = attrgetter(*_FIELDS)
 NO_FINGERPRINT = StepFingerprint()

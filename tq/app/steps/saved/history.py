@@ -24,6 +24,7 @@ class SavedHistory:
     counts_inside: the number of steps in each scope.
     aliases_inside: the aliases of each step and of the steps inside it, by its scope.
     positions: those of the outcomes that have one, in ascending order.
+    deploys: the highest `StepFingerprint.deploys`.
     has_code_changed, has_begun, highest_depth, failed_steps: from the last `StepPage` that was read.
     """
 
@@ -38,7 +39,7 @@ class SavedHistory:
         self.aliases_inside: dict[str, list[Key]] = {}
         self.positions: list[int] = []
         self.has_code_changed = self.has_begun = False
-        self.highest_depth = 0
+        self.highest_depth = self.deploys = 0
         self.failed_steps: tuple[str, ...] = ()
         self.published: tuple[PublishedEntry, ...] | None = None
         """What the task had published when the first page was read."""
@@ -78,6 +79,8 @@ class SavedHistory:
         fingerprint = NO_FINGERPRINT
         if step.signature:
             fingerprint = self.fingerprints[key] = StepFingerprint.unpack(step.signature)
+        if fingerprint.deploys > self.deploys:
+            self.deploys = fingerprint.deploys
         if fingerprint.confirmed_patches:
             self.confirmed_patches.update(fingerprint.confirmed_patches)
         if fingerprint.moved_steps:
@@ -134,6 +137,10 @@ class SavedHistory:
             elif key.kind == STEP and last_position:
                 found.setdefault(last_position, []).append(key)
         return found
+
+    def cancels_changes_after(self, position: int) -> bool:
+        """Whether the code cancelled a step that had changed its inputs, after the outcome at a position."""
+        return any(self.steps[key].value for key in self.cancelled_after.get(position, ()))
 
     @cached_property
     def added_by_broker(self) -> int:

@@ -109,6 +109,10 @@ class Names:
             pass
         return key
 
+    def assume(self, key: Key, saved: Key) -> None:
+        """Let a check go on as if the code had declared that it renames a saved step."""
+        self._alternative_keys[key] = [key, saved]
+
     def take(self, keys: Iterable[Key]) -> None:
         """Note uses of names in other code for which a step that the run has passed stands."""
         self._taken.update(keys)

@@ -34,10 +34,21 @@ class SavedValues:
         self._warn = warn
 
     def pack(
-        self, value: object, types: ValueTypes, what: str, bytes_max: int = STEP_BYTES_MAX
+        self,
+        value: object,
+        types: ValueTypes,
+        what: str,
+        bytes_max: int = STEP_BYTES_MAX,
+        *,
+        around: Callable[[bytes, int], bytes] | None = None,
     ) -> tuple[bytes, bytes]:
-        """Return a value as serialized and as stored. The second is empty if it needs `upload`."""
+        """Return a value as serialized and as stored. The second is empty if it needs `upload`.
+
+        around: adds to the serialized value, within a size limit.
+        """
         plain = pack_step_value(value, types, what, size_limit(self, bytes_max))
+        if around is not None:
+            plain = around(plain, size_limit(self, bytes_max))
         if self.offload is None and self.encryption is None:
             return plain, plain
         return plain, b"" if is_large(plain, self) else to_stored(plain, self, what, bytes_max=bytes_max)

@@ -1,0 +1,201 @@
+"""Short digests of an operation's inputs. They are keyed if the App encrypts values.
+
+The *plain* digest of an argument covers scalars, lists, tuples and dicts, and holds across deploys. The
+*full* one also covers records, enums and sets, and holds only for the code that made it.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+from types import CellType
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from tq.app.steps.inputs import shapes
+from tq.app.steps.inputs.given import Inputs, StoredSet
+from tq.app.steps.inputs.lasting import Lasting
+from tq.app.steps.inputs.shapes import CELL, DICT, FROZENSET, LIST, RECORD, SCALAR, SET, TUPLE, shape_of
+from tq.app.steps.saved.digests import SAMPLE_ITEMS, TEXT_CHARS_MAX, VALUES_MAX, of_parts
+from tq.app.values.encryption import Encryption
+from tq.app.values.encryption import digest as keyed_digest
+from tq.model.payloads import SCALARS
+
+INPUTS_MAX = 12
+"""Inputs with a digest of their own. Further ones share one."""
+NAME_CHARS_MAX = 24
+MARKS_MAX, MARK_BYTES, LABEL_BYTES = 12, 2, 3
+DEPTH_MAX = 4
+"""Sets inside the members of sets."""
+OTHERS = "further arguments"
+_SHORT = frozenset({type(None), bool, float})
+_PLAIN_CONTAINERS = frozenset({list, tuple, dict})
+
+
+class InputDigest(NamedTuple):
+    """Describes one input. It is stored without its empty last fields, and an empty digest matches any.
+
+    marks: checksums of the first scalars inside it, which tell the ones that differ. For a lasting object, a
+    checksum of its name, which has another length.
+    """
+
+    name: str
+    plain: bytes = b""
+    full: bytes = b""
+    marks: bytes = b""
+
+    @property
+    def is_lasting(self) -> bool:
+        return len(self.marks) == LABEL_BYTES
+
+    def has_mark(self, mark: bytes) -> bool:
+        return any(self.marks[at : at + MARK_BYTES] == mark for at in range(0, len(self.marks), MARK_BYTES))
+
+
+class Flat:
+    """The parts of a value that count, breadth first.
+
+    is_full: records, enums and sets count too, apart from the `lasting` objects inside the value.
+    scalars: each with the key or field that holds it.
+    has_more: a full one would have more parts. has_lasting: a lasting object was left out.
+    """
+
+    __slots__ = ("_depth", "_lasting", "_pending", "has_lasting", "has_more", "is_full", "parts", "scalars")
+
+    def __init__(self, value: object, lasting: Mapping[int, str], *, is_full: bool, depth: int = 0) -> None:
+        self.parts: list[object] = []
+        self.scalars: list[tuple[object, object, object]] = []
+        self.is_full = is_full
+        self.has_more = self.has_lasting = False
+        self._lasting = lasting
+        self._depth = depth
+        self._pending: list[tuple[object, Any]] = [("", value)]
+        for key, each in self._pending:
+            if (shape := shape_of(type(each))) is SCALAR:
+                self.parts.append(part := _part_of(each))
+                self.scalars.append((key, each, part))
+            elif is_full and id(each) in lasting and each is not value:
+                self.parts.append(...)
+                self.has_lasting = True
+            else:
+                self.has_more |= id(each) in lasting
+                self._add(key, each, shape)
+
+    def _add(self, key: object, value: Any, shape: str) -> None:
+        cls = type(value)
+        is_plain = cls in _PLAIN_CONTAINERS
+        if not (is_plain or self.is_full):
+            self.parts.append(...)
+            self.has_more = True
+        elif shape in (SET, FROZENSET) or cls is StoredSet:
+            self._add_set(value)
+        elif shape in (LIST, TUPLE):
+            self.parts.append([len(value)])
+            self._pending += [(key, item) for item in self._sample(value)]
+        elif shape is DICT:
+            self._add_fields(value)
+        elif shape is RECORD and not shapes.is_client(fields := shapes.fields_of(value)):
+            self._add_fields(fields)
+        elif shape is shapes.MEMBER:
+            self._add_fields({"value": value.value})
+        else:
+            self.parts.append(...)
+
+    def _sample(self, items: Any) -> list[Any]:
+        room = VALUES_MAX - len(self._pending)
+        if len(items) <= room:
+            return list(items)
+        count = min(SAMPLE_ITEMS, len(items) // 2) if room > 0 else 0
+        return [*islice(items, count), *islice(reversed(items), count)]
+
+    def _add_fields(self, fields: Mapping[Any, Any]) -> None:
+        self.parts.append({len(fields)})
+        if len(self._pending) + len(fields) <= VALUES_MAX:
+            pairs = [(key if type(key) is str else self._text_of(key), each) for key, each in fields.items()]
+            pairs.sort(key=_first)
+            self.parts.append([key for key, _ in pairs])
+            self._pending += pairs
+
+    def _add_set(self, members: Any) -> None:
+        is_short = len(members) <= VALUES_MAX and self._depth < DEPTH_MAX
+        self.parts.append((len(members), sorted(map(self._text_of, members)) if is_short else ()))
+
+    def _text_of(self, value: object) -> str:
+        return ascii(Flat(value, self._lasting, is_full=self.is_full, depth=self._depth + 1).parts)
+
+
+def _first(pair: tuple[Any, Any]) -> Any:
+    return pair[0]
+
+
+def _part_of(value: Any) -> object:
+    cls = type(value)
+    if cls in _SHORT or cls is range:
+        return value
+    if isinstance(value, str | bytes):
+        text = str.__str__(value) if isinstance(value, str) else bytes(value)
+        return text if len(text) <= TEXT_CHARS_MAX else (text[:TEXT_CHARS_MAX], len(text))
+    if isinstance(value, int):
+        return int(value) if value.bit_length() <= TEXT_CHARS_MAX else ...
+    base = next((each for each in cls.__mro__ if each in SCALARS), None)
+    return float(value) if base is None else SCALARS[base].format(value)
+
+
+def named_values(inputs: Inputs) -> Iterator[tuple[str, Any, bool]]:
+    """Yield the name and value of each input that has a digest, and whether it is an argument."""
+    values = [(name[:NAME_CHARS_MAX], each, True) for name, each in inputs.arguments.items()]
+    for name, each in inputs.captured.items():
+        held = shapes.contents_of(each, CELL).get("") if type(each) is CellType else each
+        values.append((name[:NAME_CHARS_MAX], held, False))
+    yield from values[:INPUTS_MAX]
+    if rest := values[INPUTS_MAX:]:
+        are_arguments = len(inputs.arguments) > INPUTS_MAX
+        yield (
+            OTHERS,
+            {name: each for name, each, is_argument in rest if is_argument == are_arguments},
+            are_arguments,
+        )
+
+
+class Digester:
+    """Makes the digests of one run."""
+
+    def __init__(self, keys: Encryption | None, lasting: Callable[[], Lasting]) -> None:
+        self.lasting = lasting
+        self._keys = keys
+
+    def of_inputs(self, inputs: Inputs) -> tuple[tuple[Any, ...], ...]:
+        """Return the stored form of an `InputDigest` for each input."""
+        arguments = inputs.arguments
+        if not inputs.captured and len(arguments) == 1:
+            ((name, value),) = arguments.items()
+            if type(value) is int and value.bit_length() <= TEXT_CHARS_MAX:
+                return ((name[:NAME_CHARS_MAX], of_parts([value], self._keys)),)
+        return tuple([self.of_value(*each) for each in named_values(inputs)])
+
+    def of_value(self, name: str, value: object, is_argument: bool) -> tuple[Any, ...]:
+        keys = self._keys
+        if shape_of(type(value)) is SCALAR:
+            digest = of_parts([_part_of(value)], keys)
+            return (name, digest) if is_argument else (name, b"", digest)
+        lasting = self.lasting().names
+        flat = Flat(value, lasting, is_full=not is_argument)
+        plain = of_parts(flat.parts, keys) if is_argument else b""
+        if is_argument and flat.has_more:
+            flat = Flat(value, lasting, is_full=True)
+        full = of_parts(flat.parts, keys) if flat.is_full else b""
+        if id(value) in lasting:
+            return name, plain, full, crc32(ascii(lasting[id(value)]).encode()).to_bytes(4)[:LABEL_BYTES]
+        return (
+            name,
+            plain,
+            full,
+            b"".join([self.mark(key, part) for key, _, part in flat.scalars[:MARKS_MAX]]),
+        )
+
+    def flatten(self, value: object) -> Flat:
+        return Flat(value, self.lasting().names, is_full=True)
+
+    def mark(self, key: object, part: object) -> bytes:
+        text = ascii((key, part))
+        if self._keys is None:
+            return crc32(text.encode()).to_bytes(4)[:MARK_BYTES]
+        return bytes.fromhex(keyed_digest(text, self._keys))[:MARK_BYTES]

@@ -1,0 +1,286 @@
+"""The stored form of the changes that a step made to its inputs, and how a replay applies them.
+
+They are saved inside the step's value, so they are encrypted and offloaded with it. A worker of an earlier
+release does not know that class, and parks the task.
+"""
+
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from types import CellType
+from typing import Any, NamedTuple
+from zlib import crc32
+
+import msgpack
+
+from tq.app.steps.inputs import shapes
+from tq.app.steps.inputs.digests import Flat
+from tq.app.steps.inputs.shapes import CELL, DICT, LIST, RECORD, SET, SIMPLE_TYPES, shape_of
+from tq.app.values.classes import ValueTypes
+from tq.app.values.serialization import pack_step_value, unpack_result
+from tq.errors import BadRequest
+from tq.model.limits import OFFLOADED_BYTES_MAX
+from tq.model.payloads import Tag
+
+type Path = tuple[Any, ...]
+"""The name of an input, and the keys, indexes and attributes that led to an object before the step."""
+
+_PREFIX = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, b"tq:Changed")) + b"\x82\xa7changes"
+_OUTCOME = b"\xa7outcome"
+_BIN_32, _LENGTH_BYTES = b"\xc6", 4
+_SPARE_BYTES = 512
+"""Room for the bytes around the changes, and for encryption."""
+_REFERENCE_CODE = 127
+"""An extension that holds the path of an object that the step has only moved."""
+
+
+class Edit(NamedTuple):
+    """The change of one container.
+
+    removed: keys or members, or for a list how many items from `start`. None stands for all.
+    added: items, members, or pairs of a key and a value. size: the length before the step.
+    expected: if `is_shared`, the `checksum` of each pair's key before the step.
+    is_shared: other branches may have changed the container meanwhile.
+    is_optional: it belongs to a client or a private attribute, so it is skipped if it does not fit.
+    """
+
+    path: Path
+    shape: str
+    removed: Any
+    added: list[Any]
+    start: int = 0
+    size: int = 0
+    expected: Sequence[int] = ()
+    is_shared: bool = False
+    is_optional: bool = False
+
+
+class Changes(NamedTuple):
+    """What a step has changed.
+
+    first: the first input that it concerns. problem: why that input's change cannot be saved, if so.
+    """
+
+    edits: Sequence[bytes] = ()
+    first: str = ""
+    problem: str = ""
+
+    def around(self, outcome: bytes, bytes_max: int) -> bytes:
+        """Add the changes to a serialized result or exception, or only their size if they are too large."""
+        packed = msgpack.packb(self)
+        if len(packed) + len(outcome) + _SPARE_BYTES > bytes_max:
+            packed = msgpack.packb(Changes((), self.first, f"it takes {len(packed):,} bytes"))
+        return b"".join((_PREFIX, _BIN_32, len(packed).to_bytes(_LENGTH_BYTES), packed, _OUTCOME, outcome))
+
+
+def split(value: bytes, _types: object = None) -> tuple[Changes, bytes]:
+    """Return the changes in a step's serialized value, and its result or exception."""
+    if not value.startswith(_PREFIX):
+        return Changes(), value
+    start = len(_PREFIX) + len(_BIN_32) + _LENGTH_BYTES
+    end = start + int.from_bytes(value[start - _LENGTH_BYTES : start])
+    return Changes(*msgpack.unpackb(value[start:end])[: len(Changes._fields)]), value[end + len(_OUTCOME) :]
+
+
+def pack(edit: Edit, paths: Mapping[int, Path], types: ValueTypes) -> bytes:
+    """Serialize an edit. Raises TqError if a replay would not get equal values.
+
+    paths: by id, those of the objects that a replay has already.
+    """
+
+    def refer(value: Any) -> Any:
+        if (path := paths.get(id(value))) is None:
+            return value
+        return msgpack.ExtType(_REFERENCE_CODE, pack_step_value(path, types, "a key"))
+
+    try:
+        added = _mapped(edit.added, refer)
+    except RecursionError:
+        raise BadRequest("a new value contains itself") from None
+    packed = pack_step_value(list(edit._replace(added=added)), types, "the change", OFFLOADED_BYTES_MAX)
+    read = _unpack(packed, types).added
+    if any(
+        Flat(added, {}, is_full=each).parts != Flat(read, {}, is_full=each).parts for each in (False, True)
+    ):
+        raise BadRequest("a new value would be read as another type; name its class in an annotation")
+    return packed
+
+
+def _unpack(packed: bytes, types: ValueTypes) -> Edit:
+    fields: Any = unpack_result(packed, types)
+    edit = Edit(*fields[: len(Edit._fields)])
+    return edit._replace(shape=sys.intern(edit.shape))  # shapes are compared by identity
+
+
+def _mapped(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Convert the objects in nested lists, tuples and dicts."""
+    if type(value) in SIMPLE_TYPES or (converted := convert(value)) is value:
+        cls = type(value)
+        if cls is dict:
+            return {key: _mapped(each, convert) for key, each in value.items()}
+        return cls([_mapped(each, convert) for each in value]) if cls in (list, tuple) else value
+    return converted
+
+
+class Misfit(Exception):
+    """The present inputs lack an object that a step changed. The argument is the input's name."""
+
+
+def checksum(contents: Mapping[Any, Any], key: object) -> int:
+    """Return what tells the scalar under a key from another, from a container and from no value."""
+    if key not in contents:
+        return 0
+    value = contents[key]
+    return crc32(ascii(_parts(value) if shape_of(type(value)) is shapes.SCALAR else ...).encode())
+
+
+class Restorer:
+    """Applies the saved changes in one run. Its threads and asyncio tasks may share it.
+
+    A step beside other branches may have saved what their code did, which a replay does again. So such an
+    edit applies only to the state that preceded it. Threads replay in any order, so theirs wait for it.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._waiting: list[tuple[Any, Edit]] = []
+        self._appended: dict[int, tuple[object, list[Edit]]] = {}
+        """By id, the lists to which the steps of threads have appended."""
+
+    def restore(
+        self,
+        changes: Changes,
+        roots: Mapping[str, Any],
+        types: ValueTypes,
+        lasting: Mapping[int, str],
+        *,
+        is_ordered: bool,
+    ) -> list[Any]:
+        """Return the changed objects. Raises Misfit, or BadRequest for an unreadable value.
+
+        is_ordered: the steps of the branches are replayed in the order in which they ended.
+        """
+        with self._lock:
+            found = list(_resolved(changes, roots, types, lasting))
+            for target, edit in found:
+                try:
+                    self._apply(target, edit, is_ordered=is_ordered)
+                except Exception:  # noqa: BLE001  a subclass may refuse it in any way
+                    raise Misfit(edit.path[0]) from None
+            return [target for target, _ in found]
+
+    def _apply(self, target: Any, edit: Edit, *, is_ordered: bool) -> None:
+        is_append = edit.shape == LIST and edit.start == edit.size and edit.removed == 0
+        if is_append and edit.is_shared:
+            (_merge if is_ordered else self._insert)(target, edit)
+        elif edit.is_shared and not is_ordered:
+            self._waiting.append((target, edit))
+            while ready := next((each for each in self._waiting if _fits(*each)), None):
+                self._waiting = [each for each in self._waiting if each is not ready]
+                _apply(*ready)
+        elif is_append and _has_items(target, edit):
+            return  # the list outlives the run, although no variable was found that names it
+        elif not (edit.is_shared or edit.is_optional) or _fits(target, edit):
+            _apply(target, edit._replace(start=len(target)) if is_append else edit)
+        elif edit.expected:
+            contents = shapes.contents_of(target, edit.shape)
+            pairs = zip(edit.added, edit.expected, strict=True)
+            _apply(
+                target,
+                edit._replace(added=[each for each, was in pairs if checksum(contents, each[0]) == was]),
+            )
+
+    def _insert(self, target: Any, edit: Edit) -> None:
+        earlier = self._appended.setdefault(id(target), (target, []))[1]
+        later = sum(len(each.added) for each in earlier if each.start > edit.start)
+        earlier.append(edit)
+        _apply(target, edit._replace(start=max(0, len(target) - later)))
+
+
+def _resolved(
+    changes: Changes, roots: Mapping[str, Any], types: ValueTypes, lasting: Mapping[int, str]
+) -> Iterator[tuple[Any, Edit]]:
+    """Yield each edit with its container, unless that outlives the run."""
+
+    def resolve(value: Any) -> Any:
+        is_reference = type(value) is msgpack.ExtType and value.code == _REFERENCE_CODE
+        return _follow(roots, unpack_result(value.data, types))[-1] if is_reference else value
+
+    for edit in [_unpack(each, types) for each in changes.edits]:
+        try:
+            objects = [roots[edit.path[0]]] if edit.shape == CELL else _follow(roots, edit.path)
+            if shape_of(type(objects[-1])) not in (edit.shape, shapes.OPAQUE if edit.shape == RECORD else ""):
+                raise LookupError(edit.shape)
+            if not any(id(each) in lasting for each in objects):
+                yield objects[-1], edit._replace(added=_mapped(edit.added, resolve))
+        except LookupError, AttributeError, TypeError, ValueError:
+            if not edit.is_optional:
+                raise Misfit(edit.path[0]) from None
+
+
+def _follow(roots: Mapping[str, Any], path: Any) -> list[Any]:
+    """Return the objects along a path. A captured variable and its value have the same path."""
+    objects = [roots[path[0]]]
+    if type(objects[0]) is CellType:
+        objects.append(objects[0].cell_contents)
+    for key in path[1:]:
+        parent = objects[-1]
+        is_collection = shape_of(type(parent)) in (LIST, DICT, shapes.TUPLE)
+        objects.append(parent[key] if is_collection else getattr(parent, key))
+    return objects
+
+
+def _fits(target: Any, edit: Edit) -> bool:
+    """Whether a container is in the state that preceded an edit, as far as the edit tells."""
+    if edit.shape == LIST or edit.removed is None:
+        return len(target) == edit.size
+    contents = shapes.contents_of(target, edit.shape) if edit.expected else {}
+    return all(
+        checksum(contents, each[0]) == was for each, was in zip(edit.added, edit.expected, strict=False)
+    )
+
+
+def _apply(target: Any, edit: Edit) -> None:
+    if edit.shape == LIST:
+        items = list(target)
+        items[edit.start : None if edit.removed is None else edit.start + edit.removed] = edit.added
+        target.clear()
+        target.extend(items)
+    elif edit.shape == CELL:
+        if edit.added:
+            target.cell_contents = edit.added[0][1]
+        elif edit.removed:
+            del target.cell_contents
+    elif edit.shape == RECORD:
+        for name in set(edit.removed) & shapes.attributes_of(target).keys():
+            object.__delattr__(target, name)
+        for name, value in edit.added:
+            object.__setattr__(target, name, value)
+    else:
+        if edit.removed is None:
+            target.clear()
+        if edit.shape == SET:
+            target.difference_update(edit.removed or ())
+            target.update(edit.added)
+            return
+        for key in edit.removed or ():
+            target.pop(key, None)
+        for key, value in edit.added:
+            target[key] = value
+
+
+def _has_items(target: Any, edit: Edit) -> bool:
+    present = list(islice(target, edit.start, edit.start + len(edit.added)))
+    return len(present) == len(edit.added) and _parts(present) == _parts(edit.added)
+
+
+def _merge(target: Any, edit: Edit) -> None:
+    """Append the items that the replayed code of another branch has not added already."""
+    for at, item in enumerate(edit.added, edit.start):
+        if at >= len(target) or _parts(target[at]) != _parts(item):
+            target.insert(at, item)
+
+
+def _parts(value: object) -> list[object]:
+    return Flat(value, {}, is_full=True).parts
