@@ -442,7 +442,35 @@ test("a repeated send that comes to another input is parked", async (t) => {
     };
   const { upgrade, log } = deployment(t, "strict");
   await reaches(await upgrade(sending([1, 2]), sending([3, 2])), "scheduled");
-  assert.match(log.join(), /parked.*saved for another task or input/);
+  assert.match(log.join(), /parked.*saved for another task or input \('row' differs\).*the code has changed/);
+});
+
+for (const [what, register] of [
+  ["ctx.compensate", ({ ctx }, undo) => ctx.compensate("refund", undo)],
+  ["a call's compensate", ({ ctx, child }, compensate) => ctx.call("charge", child.s({}), { compensate })],
+])
+  test(`unchanged code that gives ${what} another input is parked`, async (t) => {
+    const { deploy, effects, logged } = deployment(t, "strict");
+    const task = await deploy("v1", async (tools) => {
+      await register(tools, tools.undo.si({ what: randomUUID() }));
+      await tools.ctx.sleep("pause", "50ms");
+      await tools.step("ship");
+    });
+    await task.send({});
+    await logged(/task_parked: .*was saved for another task or input \('what' differs\), so it would undo/);
+    assert.deepEqual(effects, []);
+  });
+
+test("a deploy may change a compensation's input, also for the runs after the next", async (t) => {
+  const version =
+    (what) =>
+    async ({ ctx, undo, step }) => {
+      await ctx.compensate("refund", undo.si({ what }));
+      await ctx.waitForSignal("go");
+      await ctx.sleep("pause", "50ms");
+      await step("ship");
+    };
+  await reaches(await deployment(t, "strict").upgrade(version("a"), version("b")), "completed");
 });
 
 for (const [what, send] of [

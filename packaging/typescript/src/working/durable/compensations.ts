@@ -12,7 +12,7 @@ import { Children } from "./children.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
-import { checksum, type Identity, identityOf, fingerprintOf } from "./fingerprints.js";
+import { checksum, type Identity, identityOf, fingerprintOf, otherWork } from "./fingerprints.js";
 
 /** `op` is that of `ctx.compensate`, which follows `previous`, or a saved call of `child` that had no `compensate`. */
 interface Wanted {
@@ -29,6 +29,7 @@ export class Compensations {
   readonly #deferred: Wanted[] = [];
   #flushing: Promise<unknown> = Promise.resolve();
   #hasGoneOn = false;
+  #changeOfCall = "";
 
   constructor(
     readonly link: Link,
@@ -58,12 +59,34 @@ export class Compensations {
   /** For the `compensate` of a saved call. */
   addToCall(op: Operation, saved: Step, child: unknown, undo: unknown): void {
     const { replay } = this;
+    this.#changeOfCall ||= this.#describe(op, saved, identityOf(undo, "the compensation"));
     const isRegistered =
       saved.hasCompensation ||
       replay.has({ kind: StepKind.COMPENSATION, name: `${op.name}/compensation`, occurrence: op.occurrence });
     const isKnown = saved.signature.length > 0 || replay.hasCodeChanged; // an old step does not say
     if (!replay.unclaimed.delete(saved) && !isRegistered && isKnown)
       this.#deferred.push({ op, undo, child, identity: identityOf(undo, "the compensation") });
+  }
+
+  /** Describe a compensation that unchanged code has saved differently. `isLast`: no branch may still claim one. */
+  describeChange(isLast: boolean): string {
+    const { replay } = this;
+    const candidates = isLast || !replay.hasBranches ? this.#deferred : [];
+    const changes = candidates.map(({ op, identity }) =>
+      op.saved && replay.unclaimed.has(op.saved) ? this.#describe(op, op.saved, identity) : "",
+    );
+    return this.#changeOfCall || (changes.find(Boolean) ?? "");
+  }
+
+  #describe(op: Operation, saved: Step, identity: Identity): string {
+    const { replay } = this;
+    const { undo = identity, undoFields, deploys = 0, failures } = fingerprintOf(saved);
+    const isSameCode = !replay.hasCodeChanged && deploys === replay.deploys;
+    const mayQuoteError = failures !== undefined && replay.handledRetried.has(saved);
+    // One without checksums of its properties may be older than the count of deploys.
+    if (!undoFields || !isSameCode || mayQuoteError || undo.join() === identity.join()) return "";
+    const subject = op.kind === StepKind.CALL ? `the compensation of ${op.toString()}` : op.toString();
+    return `${subject} was saved for ${otherWork(undoFields, identity)}, so it would undo other work`;
   }
 
   /** Register those that have waited. Call when the run goes on or ends, unless its task is parked. */

@@ -31,10 +31,20 @@ export interface Fingerprint {
   undo?: Identity;
   /** A checksum of the call that a compensation directly follows. */
   after?: string;
+  /** How often the task's code had changed when it was saved. */
+  deploys?: number;
+  /** Checksums of the properties in the inputs of `child` and `undo`, with which a reason names one. */
+  childFields?: Fields;
+  undoFields?: Fields;
 }
 
 /** Checksums of a workflow's task types and of their inputs. */
 export type Identity = [types: string, inputs: string];
+
+type Fields = Record<string, string>;
+const [FIELDS_MAX, FIELD_CHARS_MAX] = [8, 24];
+/** The input of each identity that is a single task. */
+const inputsOf = new WeakMap<Identity, Record<string, unknown>>();
 
 /** Only this many calls of a workflow count, and only the inputs up to this size. */
 const [CALLS_MAX, INPUT_BYTES_MAX] = [100, 64 * 1024];
@@ -48,7 +58,29 @@ export function identityOf(workflow: unknown, what: string): Identity {
   const calls = [...callsOf(rootOf(workflow, what))];
   const compared = calls.slice(0, CALLS_MAX);
   const inputs = compared.map(({ payload, isRaw }) => inputOf(payload, isRaw, what));
-  return [checksum([calls.length, ...compared.map((call) => call.taskType)]), checksum(inputs)];
+  const identity: Identity = [
+    checksum([calls.length, ...compared.map((call) => call.taskType)]),
+    checksum(inputs),
+  ];
+  const [only] = inputs;
+  if (inputs.length === 1 && Array.isArray(only) && isPlainObject(only[1])) inputsOf.set(identity, only[1]);
+  return identity;
+}
+
+export function fieldsOf(identity: Identity | undefined): Fields | undefined {
+  const input = identity && inputsOf.get(identity);
+  if (!input) return undefined;
+  const names = Object.keys(input).filter((name) => Buffer.byteLength(name) <= FIELD_CHARS_MAX);
+  const first = names.sort().slice(0, FIELDS_MAX);
+  return Object.fromEntries(first.map((name) => [name, checksum([input[name]])]));
+}
+
+/** Say what a workflow was saved for, and name the first property that differs. */
+export function otherWork(saved: Fields | undefined, identity: Identity): string {
+  const present = fieldsOf(identity);
+  const names = saved && present ? Object.keys({ ...saved, ...present }) : [];
+  const name = names.find((each) => saved?.[each] !== present?.[each]);
+  return `another task or input${name === undefined ? "" : ` ('${name}' differs)`}`;
 }
 
 /** Return what a checksum covers of a serialized input. */

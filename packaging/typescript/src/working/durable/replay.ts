@@ -6,7 +6,7 @@ import { pack } from "../../values/pack.js";
 import type { Attempt } from "../attempt.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
-import { checksum, type Fingerprint, fingerprintOf } from "./fingerprints.js";
+import { fieldsOf, checksum, type Fingerprint, fingerprintOf } from "./fingerprints.js";
 
 type Key = Pick<Step, "kind" | "name" | "occurrence">;
 
@@ -29,6 +29,8 @@ export class Replay {
   hasCodeChanged = false;
   /** The signals that arrived until this time were sent to earlier code. */
   deployedAfterMs = 0;
+  /** The highest `Fingerprint.deploys`. */
+  deploys = 0;
   /** Whether the task has ever saved a step, even if it has continued as new since. */
   hasBegun = false;
   /** What earlier runs have published, once the saved steps are loaded. */
@@ -242,6 +244,9 @@ export class Replay {
       follows: follows.length ? follows : undefined,
       isAfterDeploy:
         (this.hasCodeChanged && this.hasBegun && this.#unread.size > 0 && !facts.isOptional) || undefined,
+      deploys: this.deploys + Number(this.hasCodeChanged) || undefined,
+      childFields: fieldsOf(facts.child),
+      undoFields: fieldsOf(facts.undo),
       ...facts,
     };
     const ref = { ...this.ref(op), signature: pack(fingerprint, "the signature", Infinity) };
@@ -269,6 +274,7 @@ export class Replay {
     if (isFailure(step)) this.#failed.add(checksumOf(step));
     for (const answer of fingerprint.follows ?? []) this.followed.add(answer);
     this.harmlessFailures = Math.max(this.harmlessFailures, fingerprint.replayed ?? 0);
+    this.deploys = Math.max(this.deploys, fingerprint.deploys ?? 0);
     if (fingerprint.isAfterDeploy)
       this.deployedAfterMs = Math.max(
         this.deployedAfterMs,
