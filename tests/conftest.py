@@ -42,7 +42,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 REPLAYED = (
     "tests/integration/testing/",
+    "tests/system/e2e/",
     "_guide.py",
+    "_page.py",
     "example",
     "test_step_inputs.py",
     "test_input_reasons.py",
