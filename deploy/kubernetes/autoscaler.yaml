@@ -1,28 +1,33 @@
-# Adds workers while a task that could start has waited over 30 s. The metric comes from Prometheus through
-# prometheus-adapter.values.yaml. Without it, the Deployment stays at minReplicas.
-apiVersion: autoscaling/v2
-kind: HorizontalPodAutoscaler
+# Scales the workers with their queue's demand, down to none. It needs KEDA; see docs/operations/kubernetes.md.
+apiVersion: keda.sh/v1alpha1
+kind: TriggerAuthentication
+metadata:
+  name: tq
+spec:
+  secretTargetRef:
+    - {parameter: token, name: tq, key: metrics-key}
+---
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
 metadata:
   name: tq-worker
 spec:
-  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: tq-worker}
-  minReplicas: 2
-  maxReplicas: 20
-  metrics:
-    - type: External
-      external:
-        metric:
-          name: tq_oldest_startable_age_seconds
-          selector:
-            matchLabels: {queue: default}
-            # The tq namespace `default`. For workers of another, put `tq_namespace: NAME` above instead.
-            matchExpressions: [{key: tq_namespace, operator: DoesNotExist}]
-        target: {type: Value, value: "30"}
-  behavior:
-    # The age falls only some time after workers are added, so grow in steps.
-    scaleUp:
-      policies: [{type: Percent, value: 100, periodSeconds: 60}]
-    # An age of zero does not say how many workers are spare, so shrink slowly.
-    scaleDown:
-      stabilizationWindowSeconds: 300
-      policies: [{type: Pods, value: 1, periodSeconds: 60}]
+  scaleTargetRef: {name: tq-worker}
+  minReplicaCount: 0
+  maxReplicaCount: 20
+  pollingInterval: 10
+  # The last worker stops after this many seconds without demand.
+  cooldownPeriod: 300
+  # A new installation's workers must run once, to declare their schedules.
+  initialCooldownPeriod: 300
+  triggers:
+    - type: metrics-api
+      authenticationRef: {name: tq}
+      metadata:
+        # KEDA runs in a Kubernetes namespace of its own. Replace `default` with the brokers'.
+        url: http://tq.default.svc:8080/api/v1/queues
+        authMode: bearer
+        # A queue without tasks is not listed, so the path falls back to 0.
+        valueLocation: '[queues.#(queue=="default").demand,!0].0'
+        # The tasks that one worker should run at once.
+        targetValue: "10"

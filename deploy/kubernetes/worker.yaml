@@ -3,7 +3,7 @@ kind: Deployment
 metadata:
   name: tq-worker
 spec:
-  # `replicas` is left to the autoscaler, so that applying this file does not reset it.
+  # `replicas` is left to kustomization.yaml or the autoscaler.
   # A new worker is ready until it has failed tasks. This is time to be held, and for the probe to notice.
   minReadySeconds: 60
   strategy:

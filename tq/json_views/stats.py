@@ -62,6 +62,7 @@ QUEUE = View[QueueStats](
     Field("unserved", array(TEXT)),
     Field("in_per_minute", INTEGER_IF_KNOWN),
     Field("out_per_minute", INTEGER_IF_KNOWN),
+    Field("demand", INTEGER, description="Tasks that run or could start now.", default=0),
     description="One queue. unserved: task types with waiting tasks that no connected worker serves.",
 )
 TASK_TYPE = View[TypeStats](

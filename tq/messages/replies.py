@@ -90,6 +90,7 @@ class QueueStats(NamedTuple):
 
     unserved: task types with waiting tasks and no connected worker.
     in_per_minute, out_per_minute: tasks submitted and finished in the last minute; -1 if not known yet.
+    demand: the running tasks, and the pending ones that no pause or limit holds back.
     """
 
     queue: str
@@ -105,6 +106,7 @@ class QueueStats(NamedTuple):
     unserved: tuple[str, ...] = ()
     in_per_minute: IntOrUnset = -1
     out_per_minute: IntOrUnset = -1
+    demand: Annotated[int, Since(10)] = 0
 
 
 class RunningTask(NamedTuple):

@@ -625,7 +625,7 @@ class PriorityDepths(_message.Message):
     def __init__(self, high: _Optional[int] = ..., normal: _Optional[int] = ..., low: _Optional[int] = ...) -> None: ...
 
 class QueueStats(_message.Message):
-    __slots__ = ("queue", "pending", "in_progress", "scheduled", "blocked", "retrying", "dead_letter", "oldest_pending_age_ms", "paused", "paused_reason", "unserved", "in_per_minute", "out_per_minute")
+    __slots__ = ("queue", "pending", "in_progress", "scheduled", "blocked", "retrying", "dead_letter", "oldest_pending_age_ms", "paused", "paused_reason", "unserved", "in_per_minute", "out_per_minute", "demand")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     PENDING_FIELD_NUMBER: _ClassVar[int]
     IN_PROGRESS_FIELD_NUMBER: _ClassVar[int]
@@ -639,6 +639,7 @@ class QueueStats(_message.Message):
     UNSERVED_FIELD_NUMBER: _ClassVar[int]
     IN_PER_MINUTE_FIELD_NUMBER: _ClassVar[int]
     OUT_PER_MINUTE_FIELD_NUMBER: _ClassVar[int]
+    DEMAND_FIELD_NUMBER: _ClassVar[int]
     queue: str
     pending: int
     in_progress: int
@@ -652,7 +653,8 @@ class QueueStats(_message.Message):
     unserved: _containers.RepeatedScalarFieldContainer[str]
     in_per_minute: int
     out_per_minute: int
-    def __init__(self, queue: _Optional[str] = ..., pending: _Optional[int] = ..., in_progress: _Optional[int] = ..., scheduled: _Optional[int] = ..., blocked: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letter: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_reason: _Optional[str] = ..., unserved: _Optional[_Iterable[str]] = ..., in_per_minute: _Optional[int] = ..., out_per_minute: _Optional[int] = ...) -> None: ...
+    demand: int
+    def __init__(self, queue: _Optional[str] = ..., pending: _Optional[int] = ..., in_progress: _Optional[int] = ..., scheduled: _Optional[int] = ..., blocked: _Optional[int] = ..., retrying: _Optional[int] = ..., dead_letter: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_reason: _Optional[str] = ..., unserved: _Optional[_Iterable[str]] = ..., in_per_minute: _Optional[int] = ..., out_per_minute: _Optional[int] = ..., demand: _Optional[int] = ...) -> None: ...
 
 class StreamTaskUpdatesRequest(_message.Message):
     __slots__ = ("task_id",)

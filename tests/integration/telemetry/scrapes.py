@@ -28,6 +28,7 @@ CONTRACT = {
     "tq_task_queue_wait_seconds": ("histogram", {"queue"}),
     "tq_broker_queue_depth": ("gauge", {"priority"}),
     "tq_oldest_pending_age_seconds": ("gauge", {"queue"}),
+    "tq_queue_demand": ("gauge", {"queue"}),
     "tq_oldest_startable_age_seconds": ("gauge", {"queue"}),
     "tq_raft_term": ("gauge", set()),
     "tq_raft_leader": ("gauge", set()),

@@ -23,6 +23,7 @@ from tq.messages import (
     Cancel,
     GetStats,
     GetTask,
+    ListQueues,
     PauseQueue,
     Purge,
     Register,
@@ -344,3 +345,51 @@ async def test_startable_age_counts_only_tasks_that_lack_a_worker(engine, flow, 
 
     assert value(found, "tq_oldest_pending_age_seconds", queue="default") == 40
     assert value(found, "tq_oldest_startable_age_seconds", queue="default") == expected_s
+
+
+def keyed(total, **fields):
+    return [
+        FlowSpec(**{name: value(n) if callable(value) else value for name, value in fields.items()})
+        for n in range(total)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flows", "change", "capacity", "expected"),
+    [
+        ([None] * 9, None, 0, 9),
+        ([None] * 9, None, 9, 9),
+        ([None] * 9, PauseQueue("default"), 0, 0),
+        ([None] * 9, SetLimit("queue", "default", 4), 1, 4),
+        ([None] * 9, SetLimit("type", "echo", 0, 1, 60_000, 2), 0, 2),
+        (keyed(9, rate_count=1, rate_period_ms=60_000), None, 5, 1),
+        (keyed(9, rate_count=1, rate_period_ms=60_000, rate_burst=4), None, 1, 4),
+        (keyed(9, concurrency=2, concurrency_key=lambda n: str(n % 3)), None, 1, 6),
+        (keyed(9, concurrency=1, is_ordered=True), None, 0, 1),
+        (keyed(9, concurrency=4, fair_key=lambda n: str(n % 3)), None, 0, 4),
+        ([None, *keyed(9, fair_key=lambda n: str(n % 3))], None, 2, 10),
+        (keyed(300, concurrency=1, concurrency_key=str), None, 0, 300),
+    ],
+)
+async def test_demand_is_the_running_tasks_and_those_that_could_start(
+    engine, flows, change, capacity, expected
+):
+    if change:
+        await engine.call(change)
+    await engine.submit(
+        *(spec(flow=flow) for flow in flows), spec(schedule_at_ms=engine.clock.now_ms() + 60_000)
+    )
+    await engine.worker(capacity=capacity)
+
+    (queue,) = (await engine.call(ListQueues())).queues
+    assert queue.stats.demand == expected
+    assert (
+        value(values(families(exporter_of(engine)).values()), "tq_queue_demand", queue="default") == expected
+    )
+
+
+async def test_types_that_share_a_limit_share_its_demand(engine):
+    flow = FlowSpec(concurrency=3, concurrency_name="vendor")
+    await engine.submit(*(spec(name, flow=flow) for name in "aabb"))
+
+    assert (await engine.call(ListQueues())).queues[0].stats.demand == 3

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import kubernetes_validate
 import pytest
@@ -24,10 +25,10 @@ from tq.worker.link.connection import REGISTER_TIMEOUT_S
 from tq.worker.worker_options import SLOTS_MIN
 
 BROKERS, WORKERS = resource("StatefulSet", "tq"), resource("Deployment", "tq-worker")
-AUTOSCALER = resource("HorizontalPodAutoscaler", "tq-worker")["spec"]
+AUTHENTICATION, AUTOSCALER = yaml.safe_load_all((DIRECTORY / "autoscaler.yaml").read_text())
 SCRAPE_KEY = resources(DIRECTORY / "monitoring")[1]["spec"]["endpoints"][0]["authorization"]["credentials"]
 RESTORE_SCRIPT, *RESTORE_JOBS = resources(DIRECTORY / "restore")
-METRIC = AUTOSCALER["metrics"][0]["external"]["metric"]
+(TRIGGER,) = AUTOSCALER["spec"]["triggers"]
 
 
 @pytest.mark.parametrize("version", ["1.30", "1.37"])
@@ -68,10 +69,9 @@ def test_grace_periods_cover_the_shutdowns_and_the_autoscaler_watches_the_worker
     _, sleep_s = broker["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     assert broker["terminationGracePeriodSeconds"] > int(sleep_s) + STOP_S_MAX
     assert worker["terminationGracePeriodSeconds"] >= int(env["TQ_GRACEFUL_SHUTDOWN_TIMEOUT"]) + 15
-    assert resource(AUTOSCALER["scaleTargetRef"]["kind"], AUTOSCALER["scaleTargetRef"]["name"]) == WORKERS
-    assert METRIC["selector"]["matchLabels"] == {"queue": env["TQ_QUEUES"]}
-    (rule,) = yaml.safe_load((DIRECTORY / "prometheus-adapter.values.yaml").read_text())["rules"]["external"]
-    assert rule["seriesQuery"].startswith(METRIC["name"] + "{")
+    assert resource("Deployment", AUTOSCALER["spec"]["scaleTargetRef"]["name"]) == WORKERS
+    assert f'queues.#(queue=="{env["TQ_QUEUES"]}").demand' in TRIGGER["metadata"]["valueLocation"]
+    assert TRIGGER["authenticationRef"]["name"] == AUTHENTICATION["metadata"]["name"]
 
 
 def labels_of(workload):
@@ -210,11 +210,14 @@ def await_probe(pod, kind, status):
     wait_until(lambda: pod.probe(kind) == status, READY_SECONDS_MAX, what=pod.process.log_tail, every=0.1)
 
 
-def queue_age(pod, key):
-    page = pod.get("http", "/metrics", authorization=f"Bearer {key}").raise_for_status().text
+def demands(pod, secrets):
+    """Return the queue's demand as the autoscaler and as Prometheus read it."""
+    (token,) = AUTHENTICATION["spec"]["secretTargetRef"]
+    path = urlsplit(TRIGGER["metadata"]["url"]).path
+    (queue,) = pod.get("http", path, authorization=f"Bearer {secrets[token['key']]}").json()["queues"]
+    page = pod.get("http", "/metrics", authorization=f"Bearer {secrets[SCRAPE_KEY['key']]}").text
     samples = (sample for family in text_string_to_metric_families(page) for sample in family.samples)
-    wanted = (METRIC["name"], METRIC["selector"]["matchLabels"])
-    return next((sample.value for sample in samples if (sample.name, sample.labels) == wanted), None)
+    return [queue["demand"], *(each.value for each in samples if each.name == "tq_queue_demand")]
 
 
 def test_pods_form_a_cluster_answer_probes_and_drain(tmp_path):
@@ -240,7 +243,7 @@ def test_pods_form_a_cluster_answer_probes_and_drain(tmp_path):
             assert {member.node_id for member in client.cluster().members} == set(cluster.brokers)
             running = client.submit_task("sleep", b"3")
             for pod in brokers:
-                wait_until(lambda pod=pod: queue_age(pod, secrets[SCRAPE_KEY["key"]]), every=0.1)
+                wait_until(lambda pod=pod: demands(pod, secrets) == [1, 1], every=0.1)
 
             worker = Pod("tq-worker-abc", WORKERS, cluster)
             worker.start()
@@ -250,7 +253,7 @@ def test_pods_form_a_cluster_answer_probes_and_drain(tmp_path):
             assert worker.process.wait() == 0
             assert client.get_task(running).status == "completed"
             for pod in brokers:
-                wait_until(lambda pod=pod: queue_age(pod, secrets["metrics-key"]) == 0, every=0.1)
+                wait_until(lambda pod=pod: demands(pod, secrets) == [0, 0], every=0.1)
 
             evicted = cluster.brokers[client.cluster().leader]
         evicted.process.terminate()

@@ -274,7 +274,7 @@ pushes = st.one_of(
 )
 
 queue_stats = st.builds(
-    QueueStats, lines, *[numbers] * 7, flags, texts, listed(lines), *[st.integers(-1, 2**63 - 1)] * 2
+    QueueStats, lines, *[numbers] * 7, flags, texts, listed(lines), *[st.integers(-1, 2**63 - 1)] * 2, numbers
 )
 latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
 schedule_runs = listed(st.builds(ScheduleRun, ids, numbers, numbers))

@@ -81,6 +81,7 @@ def _of_namespace(measures: BackendSamples) -> Iterator[Metric]:
         "queue",
         {queue: ms / MS for queue, ms in measures.oldest_pending_ms.items()},
     )
+    yield _gauges("tq_queue_demand", "Tasks that run or could start now.", "queue", measures.demand or {})
     yield _gauges(
         "tq_oldest_startable_age_seconds",
         "How long the oldest task that a free worker could start has been ready.",

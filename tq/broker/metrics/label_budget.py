@@ -88,6 +88,7 @@ class SharedLabels:
             parked=samples.parked and _merged(samples.parked, task_type, add),
             exhausted=samples.exhausted and _merged(samples.exhausted, task_type, add),
             pending=_merged(samples.pending, queue, add),
+            demand=samples.demand and _merged(samples.demand, queue, add),
             oldest_pending_ms=_merged(samples.oldest_pending_ms, queue, max),
             oldest_startable_ms=_merged(samples.oldest_startable_ms, queue, max),
             waits=_merged(samples.waits, queue, Histogram.plus),

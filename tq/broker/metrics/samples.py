@@ -114,7 +114,7 @@ class BackendSamples(NamedTuple):
 
     transitions: (REST status or `submitted`, task type) -> tasks that reached it.
     stored: status -> tasks. depths: priority tier -> pending tasks.
-    pending, oldest_pending_ms, oldest_startable_ms: by queue.
+    pending, demand, oldest_pending_ms, oldest_startable_ms: by queue.
     runs: attempt durations by task type (ms). waits: queue waits by queue (ms). commits: latency (ns).
     connections: those that count towards `max_connections` on this node.
     parked, exhausted: by task type. submitted: new tasks, without manual retries.
@@ -139,6 +139,7 @@ class BackendSamples(NamedTuple):
     connections: int = 0
     parked: Mapping[str, int] | None = None
     submitted: int = 0
+    demand: Mapping[str, int] | None = None
     exhausted: Mapping[str, int] | None = None
 
 

@@ -14,6 +14,7 @@ from tq.messages import (
     DeclareSchedules,
     Deregister,
     ListSchedules,
+    Register,
     SetSchedule,
     TriggerSchedule,
 )
@@ -125,3 +126,21 @@ async def test_workflow_runs_only_when_all_its_tasks_fit():
         assert (await advance(engine, 5_000)).submitted == 2
         with pytest.raises(QueueFull):
             await engine.call(TriggerSchedule("s", new_id()))
+
+
+@pytest.mark.parametrize(
+    ("remaining", "survives"),
+    [(("thumbnail", "shared"), True), (("mail", "bill", "renamed"), False), (("report",), False)],
+    ids=["another App", "the task was removed", "the decorator was removed"],
+)
+async def test_a_schedule_outlasts_its_workers_unless_its_app_has_dropped_it(engine, remaining, survives):
+    session_id = new_id()
+    await engine.call(Register(session_id, "w", ("default",), ("report", "mail", "bill", "shared"), 0))
+    await engine.call(DeclareSchedules(session_id, 1, (SPEC._replace(every_ms=4_000),)))
+    await engine.call(Deregister())
+    await engine.call(Register(new_id(), "next", ("default",), remaining, 0))
+    for _ in range(4):
+        await advance(engine, 1_000)
+
+    assert bool(await listed(engine)) == survives
+    assert engine.backend.measures().demand["default"] == survives

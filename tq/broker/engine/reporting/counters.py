@@ -6,11 +6,12 @@ submitted and pending tasks, are derived by a survey of all queue types: on dema
 there are many.
 """
 
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection
 from operator import add
 from typing import NamedTuple
 
+from tq.broker.engine.reporting.demand import Startable
 from tq.broker.engine.reporting.failures import INTENTIONAL
 from tq.broker.engine.reporting.history.activity import Activity, Tally
 from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now, visit, visit_groups
@@ -20,7 +21,16 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, BackendSamples, Histogram, Labels
-from tq.model.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE, Cause
+from tq.model.task import (
+    COMPLETED,
+    DEAD_LETTER,
+    ENDED_STATES,
+    IN_PROGRESS,
+    PENDING,
+    RETRYING,
+    STATUS_OF_STATE,
+    Cause,
+)
 
 SUBMITTED = "submitted"
 SLOW_MS = 10_000
@@ -72,7 +82,7 @@ class _QueueTypeCounters:
 class _Survey(NamedTuple):
     """The counts that one scrape gathers from the live tasks.
 
-    submitted, parked, exhausted: by task type label. pending, oldest_ms, startable_ms: by queue label.
+    submitted, parked, exhausted: by task type label. The others are by queue label.
     """
 
     submitted: Counter[str]
@@ -81,6 +91,7 @@ class _Survey(NamedTuple):
     startable_ms: dict[str, int]
     parked: Counter[str]
     exhausted: Counter[str]
+    demand: Counter[str]
 
 
 class _Recent:
@@ -104,6 +115,8 @@ class TaskCounters:
     def __init__(self, state: MachineState) -> None:
         self.waited_ms: Callable[[bytes, int], int] = lambda task_id, token: 0
         """Returns a run's time in warm waits, which is not part of its duration."""
+        self.warm_task_ids: Collection[bytes] = ()
+        """The leased tasks that only wait."""
         self._state = state
         self._slices = SliceRunner()
         self._is_surveying = False
@@ -120,7 +133,7 @@ class TaskCounters:
         self._submitted = 0
         self._live = sum(self._state.totals[_LIVE])
         self._tiers = self._state.tiers.copy()
-        self._last_survey = _Survey(Counter(), Counter(), {}, {}, Counter(), Counter())
+        self._last_survey = _Survey(Counter(), Counter(), {}, {}, Counter(), Counter(), Counter())
 
     def finish_replay(self) -> None:
         """Reset the counters, so that restored and replayed tasks are not counted."""
@@ -254,6 +267,7 @@ class TaskCounters:
             pending=survey.pending,
             oldest_pending_ms=survey.oldest_ms,
             oldest_startable_ms=survey.startable_ms,
+            demand=survey.demand,
             workers=workers,
             runs={
                 label: one.runs
@@ -287,7 +301,8 @@ class TaskCounters:
     def _survey(self, now_ms: int) -> Job[_Survey]:
         """Sum the counts of all queue types by label, and drop the counters of freed queue types."""
         freed = Counter({label: one.freed for label, one in self._by_type.items()})
-        survey = _Survey(freed, Counter(), {}, {}, Counter(), Counter())
+        survey = _Survey(freed, Counter(), {}, {}, Counter(), Counter(), Counter())
+        startable: defaultdict[str, Startable] = defaultdict(lambda: Startable(self._state.flow, now_ms))
 
         def register(queue_types: list[ReadyQueue]) -> None:
             for queue_type in queue_types:
@@ -306,6 +321,9 @@ class TaskCounters:
                 survey.exhausted[counters.of_type.label] += exhausted
                 queue, waiting = self._queue_labels.of(queue_type.queue), queue_type.counts[PENDING]
                 survey.pending[queue] += waiting
+                survey.demand[queue] += queue_type.counts[IN_PROGRESS]
+                if waiting:
+                    survey.demand[queue] += startable[queue_type.queue].add(queue_type)
                 age_ms = oldest_age_ms(queue_type, now_ms) if waiting else 0
                 survey.oldest_ms[queue] = max(survey.oldest_ms.get(queue, 0), age_ms)
                 if age_ms and (queue_type.keyed or self._state.flow.closed):
@@ -316,11 +334,15 @@ class TaskCounters:
             """An autoscaler does not scale down while its metric is missing. These take no label for good."""
             for queue in queues:
                 if self._queue_labels.has_room_for(queue) and len(survey.pending) < LABELS_MAX:
-                    for gauge in (survey.pending, survey.oldest_ms, survey.startable_ms):
+                    for gauge in (survey.pending, survey.demand, survey.oldest_ms, survey.startable_ms):
                         gauge.setdefault(queue, 0)
 
         yield from visit(self._state.queue_types.values(), register)
         yield from visit(self._by_queue_type.values(), add)
+        for task_id in self.warm_task_ids:
+            if (task := self._state.live_tasks.get(task_id)) is not None:
+                queue = self._queue_labels.of(task.policy.queue_type.queue)
+                survey.demand[queue] = max(survey.demand[queue] - 1, 0)
         yield from visit_groups([(group.key[0], add_served) for group in self._state.groups.values()])
         return survey
 

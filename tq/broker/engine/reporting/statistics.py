@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from itertools import chain
 from operator import attrgetter
 
+from tq.broker.engine.reporting.demand import Startable
 from tq.broker.engine.reporting.history.activity import Outcomes
 from tq.broker.engine.reporting.slices import Job, visit, visit_groups
 from tq.broker.engine.workflows.holds import HOUR_MINUTES, Holds
@@ -182,12 +183,14 @@ def _needs_slots(state: MachineState, registry: WorkerRegistry, session: Session
 class _QueueSummary:
     """The sums over the task types of one queue. busiest: those with the most pending tasks."""
 
-    def __init__(self, queue: str, now_ms: int, warm_states: Sequence[int]) -> None:
+    def __init__(self, queue: str, now_ms: int, warm_states: Sequence[int], flow: FlowControl) -> None:
+        self._startable = Startable(flow, now_ms)
         self._warm_states = warm_states
         self._queue = queue
         self._now_ms = now_ms
         self._counts = [0] * 10
         self._age_ms = 0
+        self._startable_count = 0
         self._unserved: list[str] = []
         self.busiest: list[ReadyQueue] = []
 
@@ -196,6 +199,7 @@ class _QueueSummary:
         for queue_type in queue_types:
             if queue_type.counts[PENDING]:
                 self._age_ms = max(self._age_ms, oldest_age_ms(queue_type, self._now_ms))
+                self._startable_count += self._startable.add(queue_type)
                 if not queue_type.groups:
                     self._unserved.append(queue_type.task_type)
         self.busiest += queue_types
@@ -221,6 +225,7 @@ class _QueueSummary:
             unserved=tuple(self._unserved),
             in_per_minute=in_per_minute,
             out_per_minute=out_per_minute,
+            demand=counts[IN_PROGRESS] + self._startable_count,
         )
 
 
@@ -238,7 +243,7 @@ def _summarize(
 
     def groups() -> Iterator[tuple[Collection[ReadyQueue], Callable[[list[ReadyQueue]], None]]]:
         for name in names:
-            summary = _QueueSummary(name, now_ms, warm_states[name])
+            summary = _QueueSummary(name, now_ms, warm_states[name], state.flow)
             yield state.find_queue_types(name, ""), summary.add
             on_queue(summary)
 

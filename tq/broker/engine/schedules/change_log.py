@@ -23,7 +23,7 @@ class ChangeLog:
 
     def retired(self, name: str) -> None:
         if self._throttle.allows("warning", "schedule_retired", name):
-            text = f"the schedule {name!r} has stopped, because none of the connected workers declares it"
+            text = f"the schedule {name!r} has stopped, because its App's workers no longer declare it"
             self._log.warning("schedule_retired", text, schedule=name)
 
     def sweep(self) -> None:

@@ -1,8 +1,9 @@
 """Keeps the schedules that are declared in code in line with the connected workers. Leader only.
 
-Declarations are not replicated: workers repeat them whenever they register. A schedule that none of the
-workers declares is retired, not deleted. If its workers were only stopped or slow to reconnect, their next
-declaration revives it with its cursor, so its `missed` policy covers the gap.
+Declarations are not replicated: workers repeat them whenever they register. A schedule stays while its
+App has no worker, so that its runs can make an autoscaler start one. If the App's workers no longer declare
+it, it is retired, not deleted. Their next declaration revives it with its cursor, so its `missed` policy
+covers the gap.
 """
 
 from collections.abc import Callable, Iterable
@@ -51,12 +52,15 @@ class Declarations:
         self._check_schedule = check
         self._changes = changes
         self._sessions = machine.state.sessions
+        self._groups = machine.state.groups
         self._table = machine.schedules
         self._proposer = proposer
         self._now_ms = now_ms
         self._by_session: dict[bytes, _Declaration] = {}
         self._by_name: dict[str, _Declaration] = {}
         """The declaration that decides each schedule. Its session may have closed; see `_wanted`."""
+        self._app_types: dict[str, frozenset[str]] = {}
+        """By schedule: the task types of the worker that last decided it. They identify its App."""
         self._logged: dict[bytes, set[str]] = {}
         """The rejections that were logged per session. Workers repeat a rejected declaration."""
         self._known_sessions: set[bytes] = set()
@@ -65,6 +69,7 @@ class Declarations:
     def clear(self) -> None:
         self._by_session, self._by_name, self._logged = {}, {}, {}
         self._known_sessions, self._check_at_ms = set(), 0
+        self._app_types = {}
 
     def is_declared(self, name: str) -> bool:
         """Whether a connected worker declares the schedule."""
@@ -109,12 +114,29 @@ class Declarations:
         if 0 < self._check_at_ms <= self._now_ms():
             self._check_at_ms = 0
             self._reindex()
+            self._app_types = {
+                name: types
+                for name, types in self._app_types.items()
+                if name in self._table.records or name in self._by_name
+            }
             undeclared: _Commands = {
                 name: RetireSchedule(name)
                 for name, each in self._table.records.items()
-                if each.is_declared and not each.retired_ms and name not in self._by_name
+                if each.is_declared
+                and not each.retired_ms
+                and name not in self._by_name
+                and self._has_app(each.spec)
             }
             self._propose(self._puts(self._by_name) | undeclared, self._on_checked)
+
+    def _has_app(self, spec: ScheduleSpec) -> bool:
+        """Whether a connected worker serves the schedule's task, or half of the other types of its App."""
+        task_type, earlier = spec.task.task_type, self._app_types.get(spec.name)
+        others = (earlier or frozenset()) - {task_type}
+        return any(
+            task_type in types or types == earlier or 2 * len(types & others) >= len(others) > 0
+            for _, types in self._groups
+        )
 
     def _on_checked(self, errors: _Errors) -> None:
         if errors:
@@ -159,6 +181,8 @@ class Declarations:
     def _index(self, declaration: _Declaration) -> None:
         for name in declaration.specs:
             self._by_name[name] = max(self._by_name.get(name, declaration), declaration)
+            if (session := self._sessions.get(self._by_name[name].session_id)) is not None:
+                self._app_types[name] = session.group.task_types
 
     def _reindex(self) -> None:
         """Forget the sessions that have closed."""

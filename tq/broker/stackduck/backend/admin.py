@@ -146,6 +146,7 @@ class AdminHandlers:
             states[DEAD_LETTER],
             oldest_ms,
             unserved=tuple(sorted(set(pending) - set(served))[:TYPES_SHOWN_MAX]),
+            demand=states[PENDING] + states[IN_PROGRESS],
         )
         stats = Stats(
             pending_count=states[PENDING],

@@ -376,6 +376,7 @@ class StackDuckBackend:
             stored=stored,
             depths=depths,
             pending={QUEUE: stored["pending"]},
+            demand={QUEUE: stored["pending"] + stored["in_progress"]},
             oldest_pending_ms=oldest,
             oldest_startable_ms=oldest,
             workers=self._context.registry.connected_count(),

@@ -423,6 +423,7 @@
  * @property {Array<string>} unserved
  * @property {number|null} in_per_minute
  * @property {number|null} out_per_minute
+ * @property {number} [demand] Tasks that run or could start now. Default: `0`.
  */
 
 /**
@@ -440,6 +441,7 @@
  * @property {Array<string>} unserved
  * @property {number|null} in_per_minute
  * @property {number|null} out_per_minute
+ * @property {number} [demand] Tasks that run or could start now. Default: `0`.
  * @property {Array<TypeShown>} task_types
  */
 
