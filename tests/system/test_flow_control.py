@@ -106,6 +106,30 @@ def test_tq_admin_lists_and_reopens_closed_keys(site):
     assert "no such key" in admin.run("limits", "reopen", "--name", "closing").out
 
 
+def test_one_type_is_paused_and_resumed(site):
+    admin = Admin(site.address)
+    assert admin.document("pause", "--type", "a/b", "--reason", "a bug") == {
+        "task_type": "a/b",
+        "paused": True,
+    }
+    task_id = site.client.submit_task("a/b", b"", queue="types")
+
+    def shown():
+        (queue,) = [each for each in site.call("GET", "/queues")["queues"] if each["queue"] == "types"]
+        return queue["task_types"][0]["paused"], queue["demand"]
+
+    assert "task type 'a/b' is paused: a bug" in admin.run("status", str(task_id)).out
+    assert "paused until resumed" in admin.run("limits", "list").out
+    assert shown() == (True, 0)
+    assert site.call("POST", "/task-types/a/b/resume", {}) == {"task_type": "a/b", "paused": False}
+    assert shown() == (False, 1)
+    site.call("POST", "/task-types/a%2Fb/pause", {})
+    assert shown() == (True, 0)
+    admin.document("resume", "--type", "a/b")
+    assert shown() == (False, 1)
+    assert admin.run("pause").exit_code == admin.run("pause", "types", "--type", "a/b").exit_code == 2
+
+
 def test_worker_follows_its_queue_weights(site):
     low = [site.client.submit_task("echo", b"", 255, queue="low") for _ in range(30)]
     high = [site.client.submit_task("echo", b"", 0, queue="high") for _ in range(10)]

@@ -70,6 +70,7 @@ TASK_TYPE = View[TypeStats](
     Field("task_type", TEXT),
     Field("pending", INTEGER),
     Field("workers", INTEGER),
+    Field("paused", BOOLEAN, default=False),
     description="A task type in a queue, and the number of connected workers that serve it.",
 )
 QUEUE_WITH_TYPES = View[QueueView](

@@ -209,6 +209,7 @@ class TypeStats(NamedTuple):
     task_type: str
     pending: int
     workers: int
+    paused: Annotated[bool, Since(10)] = False
 
 
 class QueueView(NamedTuple):

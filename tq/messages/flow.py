@@ -12,9 +12,12 @@ KEYS_SHOWN_MAX = 1_000
 WEIGHT_MAX = 100
 OVERRIDE_VALUES = ("concurrency", "rate", "burst", "weight")
 PAUSED, BROKEN = "paused", "broken"
-"""Why a key is closed: a task asked for a pause, or its breaker has tripped."""
+"""Why a key is closed: a task or an operator asked for a pause, or its breaker has tripped."""
+UNTIL_RESUMED_MS = 253_402_300_799_000
+"""The end of an operator's pause: the last second of the year 9999."""
 
 _SINCE_9 = Since(9, cluster_version=8)
+_SINCE_10 = Since(10, cluster_version=9)
 _Changes: TypeAlias = Annotated[tuple[Name, ...], Bounds(0, len(OVERRIDE_VALUES), distinct=True)]
 
 
@@ -32,6 +35,7 @@ class SetLimit(NamedTuple):
     weight: the starts that a fairness key gets in each turn.
     changes: if not empty, exactly these of OVERRIDE_VALUES change, and each that is 0 is cleared.
     keeps_burst: there is no new burst. Otherwise `rate_burst` changes with the rate.
+    paused, reason: if not None, only pause or resume the task type. Its other values stay.
     """
 
     scope: Name
@@ -44,6 +48,8 @@ class SetLimit(NamedTuple):
     weight: Annotated[int, Bounds(0, WEIGHT_MAX), _SINCE_9] = 0
     changes: Annotated[_Changes, _SINCE_9] = ()
     keeps_burst: Annotated[bool, Since(9, cluster_version=8, is_hint=True)] = False
+    paused: Annotated[bool | None, _SINCE_10] = None
+    reason: Annotated[str, _SINCE_10] = ""
 
     def with_values(self, values: Mapping[str, int], rate_period_ms: int = 1_000) -> SetLimit:
         """Return the request that changes these of OVERRIDE_VALUES. A rate is its count; 0 clears one."""
@@ -73,6 +79,8 @@ class SetLimit(NamedTuple):
             return BadRequest(f"scope is {self.scope!r}; it must be one of {', '.join(SCOPES)}")
         if unknown := [name for name in self.changes if name not in OVERRIDE_VALUES]:
             return BadRequest(f"changes has {unknown[0]!r}; it takes {', '.join(OVERRIDE_VALUES)}")
+        if self.paused is not None and (self.scope != "type" or self.changes or any(self.values.values())):
+            return BadRequest("paused: it takes a task type, and no other values")
         if self.key and self.scope == "type":
             return BadRequest("key: a task type has no keys; give a queue, or the name of a limit")
         if self.weight and not (self.key and self.scope == "queue"):

@@ -426,7 +426,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "LongText": texts,
     "tuple[IntOrUnset, ...]": listed(st.integers(-1, 2**63 - 1)),
     "tuple[QueueView, ...]": listed(
-        st.builds(QueueView, queue_stats, listed(st.builds(TypeStats, lines, numbers, numbers)))
+        st.builds(QueueView, queue_stats, listed(st.builds(TypeStats, lines, numbers, numbers, flags)))
     ),
     "tuple[Failure, ...]": listed(
         st.builds(
@@ -682,6 +682,8 @@ requests = st.one_of(
         lines,
         st.integers(0, 100),
         st.sampled_from(((), ("rate", "burst"))),
+        paused=st.none() | st.booleans(),
+        reason=lines,
     ),
     st.sampled_from([ListWorkers(), GetHealth(), GetSeries(), ListQueues(), Deregister(), Ping()]),
     st.builds(Backup, names),

@@ -21,40 +21,55 @@ from tq.clock import SystemClock
 from tq.errors import TqError
 from tq.json_views.cluster import CLUSTER, HEALTH, WORKERS
 from tq.json_views.stats import QUEUE_DEPTHS, STATS
-from tq.messages import AddNode, Cluster, RemoveNode, Stats, TransferLeadership, Workers
+from tq.messages import AddNode, Cluster, LimitSet, RemoveNode, SetLimit, Stats, TransferLeadership, Workers
 
 if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
-Queue = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
+Queue = Annotated[str | None, typer.Argument(metavar="QUEUE", help="The queue's name.")]
+TaskType = Annotated[
+    str | None, typer.Option("--type", metavar="TYPE", help="This task type, in every queue.")
+]
 WAIT_MS = 300_000
 
 
 def pause(
     context: typer.Context,
-    queue: Queue,
-    reason: Annotated[
-        str, typer.Option(metavar="TEXT", help="Shown as the wait reason of the queue's tasks.")
-    ] = "",
+    queue: Queue = None,
+    task_type: TaskType = None,
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="Shown as the wait reason of the tasks.")] = "",
 ) -> None:
-    """Stop dispatching tasks from a queue.
+    """Stop dispatching the tasks of a queue, or of one type.
 
     Running tasks continue.
     """
-    options = options_of(context)
-    with connected_for_write(options) as client:
-        check_names(client, queue)
-        client.pause_queue(queue, reason)
-    show(_queue(queue, is_paused=True), options)
+    _set_pause(context, queue, task_type, reason, is_paused=True)
 
 
-def resume(context: typer.Context, queue: Queue) -> None:
-    """Resume a paused queue."""
+def resume(context: typer.Context, queue: Queue = None, task_type: TaskType = None) -> None:
+    """Resume a paused queue or task type."""
+    _set_pause(context, queue, task_type, "", is_paused=False)
+
+
+def _set_pause(
+    context: typer.Context, queue: str | None, task_type: str | None, reason: str, *, is_paused: bool
+) -> None:
+    if (queue is None) == (task_type is None):
+        raise typer.BadParameter("give either QUEUE or --type TYPE; a type is paused in all its queues")
     options = options_of(context)
     with connected_for_write(options) as client:
-        check_names(client, queue)
-        client.resume_queue(queue)
-    show(_queue(queue, is_paused=False), options)
+        check_names(client, queue or "", task_type or "")
+        if queue is None:
+            call(client, SetLimit("type", task_type or "", paused=is_paused, reason=reason), LimitSet)
+        elif is_paused:
+            client.pause_queue(queue, reason)
+        else:
+            client.resume_queue(queue)
+    field, label, name = (
+        ("task_type", "type", task_type or "") if queue is None else ("queue", "queue", queue)
+    )
+    facts = KeyValues([(label, name), ("status", "paused" if is_paused else "running")])
+    show(Result({field: name, "paused": is_paused}, [facts]), options)
 
 
 def workers(context: typer.Context) -> None:
@@ -176,11 +191,6 @@ def _change(context: typer.Context, request: AddNode | RemoveNode | TransferLead
     show(_cluster(reply), options)
 
 
-def _queue(queue: str, *, is_paused: bool) -> Result:
-    facts = KeyValues([("queue", queue), ("status", "paused" if is_paused else "running")])
-    return Result({"queue": queue, "paused": is_paused}, [facts])
-
-
 def _workers(reply: Workers) -> Result:
     return Result(WORKERS.encode(reply), tables.of_workers(reply, SystemClock().now_ms()))
 
@@ -223,8 +233,8 @@ COMMANDS = (
     Command("queue-depth", queue_depth, ["--watch"]),
     Command("workers", workers, ["--format yaml"]),
     Command("health", health, ["|| alert"]),
-    Command("pause", pause, ['mail --reason "upgrade"']),
-    Command("resume", resume, ["mail"]),
+    Command("pause", pause, ['mail --reason "upgrade"', "--type send_invoice"]),
+    Command("resume", resume, ["mail", "--type send_invoice"]),
     Command("drain-worker", drain_worker, ["host-4711"]),
     Command("cluster-status", cluster_status, ["--wait --wait-timeout 10min"]),
     Command("transfer-leadership", transfer_leadership, ["node2"]),

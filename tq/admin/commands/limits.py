@@ -18,7 +18,7 @@ from tq.errors import PermissionDenied
 from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
 from tq.json_views.values import iso_timestamp
 from tq.messages import LimitKey, LimitOverride, Limits, LimitSet, Reopened, SetLimit
-from tq.messages.flow import BROKEN, KEYS_SHOWN_MAX, override_of
+from tq.messages.flow import BROKEN, KEYS_SHOWN_MAX, UNTIL_RESUMED_MS, override_of
 from tq.model.parsing import format_rate
 
 if TYPE_CHECKING:
@@ -188,6 +188,8 @@ def _overrides(overrides: tuple[LimitOverride, ...]) -> Grid:
 
 
 def _state(key: LimitKey) -> Styled:
+    if key.closed_until_ms == UNTIL_RESUMED_MS:
+        return Styled("paused until resumed", "yellow")
     until = f"until {iso_timestamp(key.closed_until_ms)}" if key.closed_until_ms else ""
     if key.closed == BROKEN:
         return Styled(f"broken {until}" if until else "broken, probing", "red")

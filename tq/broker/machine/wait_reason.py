@@ -24,6 +24,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.inboxes import names_of
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Durable, StepRecord
 from tq.broker.machine.workflows.waits import is_suspended
+from tq.messages.flow import UNTIL_RESUMED_MS
 from tq.messages.workflows import CALL, SLEEP
 from tq.model.ids import ID_BYTES, to_text
 from tq.model.parsing import format_rate
@@ -273,6 +274,8 @@ def _closure_rank(key: Key) -> tuple[bool, int]:
 
 def _why_closed(key: Key, closure: Closure) -> str:
     role, name, text = key.id
+    if closure.until_ms == UNTIL_RESUMED_MS:
+        return f"task type {name!r} is paused" + (f": {closure.reason}" if closure.reason else "")
     what = "task type" if key.is_cap else role if role == BREAKER else f"{role} limit"
     held = f"held by {what} {name!r}" + (f", key {text!r}" if text else "")
     if not closure.is_broken:

@@ -74,20 +74,7 @@ def _of_namespace(measures: BackendSamples) -> Iterator[Metric]:
         "priority",
         measures.depths,
     )
-    yield _gauges("tq_queue_pending", "Pending tasks by queue.", "queue", measures.pending)
-    yield _gauges(
-        "tq_oldest_pending_age_seconds",
-        "How long the oldest task at the front of the queue has been ready.",
-        "queue",
-        {queue: ms / MS for queue, ms in measures.oldest_pending_ms.items()},
-    )
-    yield _gauges("tq_queue_demand", "Tasks that run or could start now.", "queue", measures.demand or {})
-    yield _gauges(
-        "tq_oldest_startable_age_seconds",
-        "How long the oldest task that a free worker could start has been ready.",
-        "queue",
-        {queue: ms / MS for queue, ms in measures.oldest_startable_ms.items()},
-    )
+    yield from _of_queues(measures)
     yield _histograms(
         "tq_task_processing_duration_seconds",
         "Duration of attempts, from lease to settle, with any outcome.",
@@ -116,6 +103,23 @@ def _of_namespace(measures: BackendSamples) -> Iterator[Metric]:
         yield _gauge("tq_flow_pending_tasks", "Pending tasks that use flow control.", flow.pending)
         yield _gauge("tq_flow_overrides", "Limits set by operators.", flow.overrides)
         yield _counter("tq_flow_debounced", "Sends collapsed into a waiting task.", flow.collapsed)
+
+
+def _of_queues(measures: BackendSamples) -> Iterator[Metric]:
+    yield _gauges("tq_queue_pending", "Pending tasks by queue.", "queue", measures.pending)
+    yield _gauges(
+        "tq_oldest_pending_age_seconds",
+        "How long the oldest task at the front of the queue has been ready.",
+        "queue",
+        {queue: ms / MS for queue, ms in measures.oldest_pending_ms.items()},
+    )
+    yield _gauges("tq_queue_demand", "Tasks that run or could start now.", "queue", measures.demand or {})
+    yield _gauges(
+        "tq_oldest_startable_age_seconds",
+        "How long the oldest task that a free worker could start has been ready.",
+        "queue",
+        {queue: ms / MS for queue, ms in measures.oldest_startable_ms.items()},
+    )
 
 
 def _of_quotas(measures: QuotaSamples, connections: int) -> Iterator[Metric]:

@@ -259,13 +259,23 @@ def build_queue_list(
 
     def add(summary: _QueueSummary) -> None:
         types = [
-            TypeStats(each.task_type, each.counts[PENDING], sum(len(group.members) for group in each.groups))
+            TypeStats(
+                each.task_type,
+                each.counts[PENDING],
+                sum(len(group.members) for group in each.groups),
+                _is_paused(state, each.task_type),
+            )
             for each in summary.busiest
         ]
         queues.append(QueueView(summary.stats(state, rates), tuple(types)))
 
     omitted = yield from _summarize(state, holds, after, now_ms, add)
     return Queues(tuple(queues), omitted)
+
+
+def _is_paused(state: MachineState, task_type: str) -> bool:
+    cap = state.flow.caps.get((TYPE, task_type))
+    return cap is not None and cap.closure is not None
 
 
 def oldest_age_ms(queue_type: ReadyQueue, now_ms: int) -> int:

@@ -8,6 +8,7 @@ from tq.broker.machine.old_data import PROBE_STEPS_VERSION
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.messages import Reopened
+from tq.messages.flow import UNTIL_RESUMED_MS
 from tq.model.task import PAUSE_ALL, BreakerSpec
 
 BREAKER_IDLE_MS = 3_600_000
@@ -25,6 +26,17 @@ def pause(state: MachineState, task: LiveTask, name: str, delay_ms: int) -> None
     keys = _named(task, name) if name != PAUSE_ALL else [key for key in _limits(task) if key.id[0] == RATE]
     for key in keys or [state.flow.get_or_create_cap(TYPE, task.policy.queue_type.task_type)]:
         _close(state, key, key.closure or NO_CLOSURE, delay_ms, leases=key.running - 1)
+
+
+def pause_type(state: MachineState, task_type: str, reason: str) -> None:
+    """Close a task type's cap for an operator, until `resume_type`."""
+    cap = state.flow.get_or_create_cap(TYPE, task_type)
+    _close(state, cap, Closure(reason=reason), UNTIL_RESUMED_MS - state.clock_ms, leases=cap.running)
+
+
+def resume_type(state: MachineState, task_type: str) -> None:
+    if (cap := state.flow.caps.get((TYPE, task_type))) is not None:
+        state.flow.set_closure(cap, NO_CLOSURE)
 
 
 def can_pause(task: LiveTask, name: str) -> bool:

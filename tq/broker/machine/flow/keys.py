@@ -89,6 +89,7 @@ class Closure(NamedTuple):
     has_saved_failure: the latest probe has handled a failure, so its further results do not count.
     trial_until_ms: it has recovered by results, and an attempt that starts before this time can undo that.
     failed_trials: how often that has happened since `broken_ms`.
+    reason: an operator's, for the pause of a task type.
     """
 
     until_ms: int = 0
@@ -102,6 +103,7 @@ class Closure(NamedTuple):
     has_saved_failure: bool = False
     trial_until_ms: int = 0
     failed_trials: int = 0
+    reason: str = ""
 
     @property
     def is_holding(self) -> bool:
@@ -113,8 +115,10 @@ class Closure(NamedTuple):
         return BROKEN if self.is_broken else PAUSED if self.until_ms else ""
 
     def record(self) -> tuple[object, ...]:
-        """Return its fields, without those of version 4 unless one is set."""
-        return self if any(self[_RELEASED_CLOSURE_FIELDS:]) else self[:_RELEASED_CLOSURE_FIELDS]
+        """Return its fields, without those of versions 4 and 9 unless one is set."""
+        if self.reason:
+            return self
+        return self[:-1] if any(self[_RELEASED_CLOSURE_FIELDS:]) else self[:_RELEASED_CLOSURE_FIELDS]
 
 
 _RELEASED_CLOSURE_FIELDS = Closure._fields.index("results")

@@ -1,8 +1,8 @@
 """Commands that set operator overrides, reopen keys and set a session's queue weights."""
 
 from tq.broker.machine.commands import ReopenKeys, SetOverride, SetQueueWeights
-from tq.broker.machine.flow.closures import reopen
-from tq.broker.machine.flow.keys import UNLIMITED, OverrideId, Size
+from tq.broker.machine.flow.closures import pause_type, reopen, resume_type
+from tq.broker.machine.flow.keys import TYPE, UNLIMITED, OverrideId, Size
 from tq.broker.machine.old_data import MERGED_OVERRIDE_VERSION
 from tq.broker.machine.sessions import NO_SESSION
 from tq.broker.machine.state import CommandHandlers, MachineState
@@ -10,9 +10,12 @@ from tq.errors import BadRequest, LeaseLost
 from tq.messages import Done, Reopened, SetLimit
 
 OVERRIDES_MAX = 1_000
+CAPS_MAX = 2 * OVERRIDES_MAX
 
 
 def set_override(state: MachineState, command: SetOverride) -> Done | BadRequest:
+    if command.paused is not None:
+        return _set_type_pause(state, command)
     flow, target = state.flow, target_of(command)
     if state.version >= MERGED_OVERRIDE_VERSION:
         size, weight = _merge(flow.overrides.get(target, UNLIMITED), flow.weights.get(target, 0), command)
@@ -25,6 +28,18 @@ def set_override(state: MachineState, command: SetOverride) -> Done | BadRequest
         flow.set_key_override(target, size if is_set else None, weight)
     else:
         flow.set_override(command.scope, command.name, size if is_set else None)
+    return Done()
+
+
+def _set_type_pause(state: MachineState, command: SetOverride) -> Done | BadRequest:
+    if not command.paused:
+        resume_type(state, command.name)
+    elif len(state.flow.caps) >= CAPS_MAX and (TYPE, command.name) not in state.flow.caps:
+        return BadRequest(
+            f"{CAPS_MAX} queues and types are limited or paused, which is the limit; resume one"
+        )
+    else:
+        pause_type(state, command.name, command.reason)
     return Done()
 
 

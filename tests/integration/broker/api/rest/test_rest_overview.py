@@ -47,7 +47,7 @@ async def test_the_last_hour_failures_groups_and_queues_are_documents(tmp_path: 
     assert (found["total"], found["scanned"], found["complete"]) == (1, 1, True)
     (group,) = found["groups"]
     assert (group["count"], group["sample_task_id"]) == (1, task_id)
-    assert queue["task_types"] == [{"task_type": "t", "pending": 0, "workers": 1}]
+    assert queue["task_types"] == [{"task_type": "t", "pending": 0, "workers": 1, "paused": False}]
 
 
 async def test_tasks_of_a_group_are_listed_retried_and_deleted_in_steps(tmp_path: Path) -> None:

@@ -1,11 +1,15 @@
 """Every dashboard action takes effect in the broker."""
 
+from contextlib import ExitStack
+
 import pytest
 
 from tests.support.waiting import wait_until
 from tests.system.broker.api.dashboard.site import Site, Tab, finished, working
-from tq import Task
+from tq import Cause, Client, Task
 from tq.errors import TaskNotFound
+from tq.messages import Claim, Deregister, Register, Settle, SettleItem
+from tq.model.ids import new_id
 
 RATE_LIMITED_TASKS = 40
 """Enough dead letters that a retry at one per second is still running when a slow browser stops it."""
@@ -202,6 +206,41 @@ def test_one_dead_letter_is_deleted_from_its_group(tab: Tab, site: Site) -> None
     assert finished(tab) == 1
     with pytest.raises(TaskNotFound):
         site.client.get_task(task_id)
+
+
+def test_a_task_type_is_paused_and_resumed(tab: Tab, site: Site) -> None:
+    task_id = site.client.submit_task("pausable", b"")
+    tab.open("/queues", "queues")
+    row = tab.row("task-types", "pausable")
+
+    row.locator("[data-test=pause-type]").click()
+    tab.confirm(reason="a bug")
+    row.locator("[data-test=resume-type]").wait_for()
+    assert site.call("GET", f"/tasks/{task_id}")["state_reason"] == "task type 'pausable' is paused: a bug"
+
+    row.locator("[data-test=resume-type]").click()
+    row.locator("[data-test=pause-type]").wait_for()
+    site.client.cancel_task(task_id)
+
+
+def test_a_held_worker_is_named_with_its_error(tab: Tab, site: Site) -> None:
+    with ExitStack() as stack:
+        busy, broken = (stack.enter_context(Client(site.address)) for _ in range(2))
+        busy.call(Register(new_id(), "busy", ("holding",), ("query",), 1))
+        broken.call(Register(new_id(), "broken", ("holding",), ("query",), 0))
+        task_ids = site.client.submit_tasks([Task("query", queue="holding") for _ in range(6)])
+        for task in broken.call(Claim(5)).tasks:
+            broken.call(Settle((SettleItem(*task[:2], Cause.ERROR, error="<b>refused</b>"),)))
+
+        for path, page in (("/", "overview"), ("/workers", "workers")):
+            tab.open(path, page)
+            tab.page.get_by_text(
+                "is held, because it fails query and others do not: <b>refused</b>"
+            ).wait_for()
+        for task_id in task_ids:
+            site.client.cancel_task(task_id, force=True)
+        for worker in (busy, broken):
+            worker.call(Deregister())
 
 
 def test_a_queue_is_paused_with_a_reason_resumed_and_purged(tab: Tab, site: Site) -> None:

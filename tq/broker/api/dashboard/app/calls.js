@@ -212,6 +212,13 @@ export const deadGroups = (query, signal) => call('GET', `${API}/dead-letters`, 
 export const pause = (queue, reason) =>
   call('POST', `${API}/queues/${part(queue)}/pause`, { body: { reason } });
 
+/** @param {string} type @param {string} reason */
+export const pauseType = (type, reason) =>
+  call('POST', `${API}/task-types/${part(type)}/pause`, { body: { reason } });
+
+/** @param {string} type */
+export const resumeType = (type) => call('POST', `${API}/task-types/${part(type)}/resume`, { body: {} });
+
 /** @param {string} queue */
 export const resume = (queue) => call('POST', `${API}/queues/${part(queue)}/resume`, { body: {} });
 

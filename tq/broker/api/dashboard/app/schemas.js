@@ -816,11 +816,18 @@
  */
 
 /**
+ * @typedef {object} TypePaused
+ * @property {string} task_type
+ * @property {boolean} paused
+ */
+
+/**
  * A task type in a queue, and the number of connected workers that serve it.
  * @typedef {object} TypeShown
  * @property {string} task_type
  * @property {number} pending
  * @property {number} workers
+ * @property {boolean} [paused] Default: `false`.
  */
 
 /**

@@ -161,6 +161,7 @@ const changeButton = (view, row) => button('change-limit', 'Change', () => chang
 function keyState({ closed, closed_until, holding }) {
   if (!closed) return holding ? h('b', null, 'at limit') : 'open';
   if (!closed_until) return h('span', null, h('b', null, closed), ', probing');
+  if (closed_until.startsWith('9999')) return h('span', null, h('b', null, closed), ' until resumed');
   return h('span', null, h('b', null, closed), ' until ', timestamp(closed_until));
 }
 

@@ -16,6 +16,7 @@ import { toast } from '../components/toast.js';
 import { countNotes, countParts, partsByStatus } from './bulk_selection.js';
 import { ACTIONS, WAITING } from './bulk_tasks.js';
 import { queueLink } from './links.js';
+import { typeSection } from './queue_types.js';
 import { unserved } from './unserved.js';
 
 /** @typedef {import('../app/schemas.js').QueueWithTypes} Queue */
@@ -71,6 +72,7 @@ function draw(view, data) {
       empty: emptyState('No queues', 'A queue is created when its first task is submitted.'),
       columns: columns(view),
     }),
+    typeSection(view, data),
   ];
 }
 

@@ -8,7 +8,7 @@ from tq.broker.auth.permissions import Permission
 from tq.errors import Outcome
 from tq.json_views.values import BOOLEAN, ID, TEXT, TIME, one_of
 from tq.json_views.view import Field, JsonType, View, array, itself, or_null, reference
-from tq.messages import PauseQueue, ResumeQueue
+from tq.messages import PauseQueue, ResumeQueue, SetLimit
 
 _PERMISSION = JsonType(
     reference("Permission"),
@@ -60,6 +60,7 @@ QUEUE_PAUSED = View[PauseQueue | ResumeQueue](
     Field("queue", TEXT),
     Field("paused", BOOLEAN, lambda request: isinstance(request, PauseQueue)),
 )
+TYPE_PAUSED = View[SetLimit]("TypePaused", Field("task_type", TEXT, "name"), Field("paused", BOOLEAN))
 WORKER_DRAINED = View[SimpleNamespace](
     "WorkerDrained",
     Field("worker", TEXT, "request.worker"),

@@ -7,8 +7,10 @@ from pydantic import Field
 
 from tq.broker.api.rest.models.flow import OverrideBody, ReopenBody, Scope
 from tq.broker.api.rest.models.parameters import NoQuery
+from tq.broker.api.rest.models.requests import PauseBody
+from tq.broker.api.rest.models.responses import TYPE_PAUSED
 from tq.broker.api.rest.models.types import Name
-from tq.broker.api.rest.router import Router
+from tq.broker.api.rest.router import Router, request_only
 from tq.errors import BadRequest
 from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
 from tq.messages import ListLimits, ReopenLimit, SetLimit
@@ -17,6 +19,7 @@ from tq.model.parsing import parse_rate
 from tq.protocol.validate import check_request
 
 ScopePath = Annotated[Scope, Path(description="What the name refers to.")]
+TypePath = Annotated[Name, Path(description="The task type.")]
 NamePath = Annotated[Name, Path(description="The queue, the task type or the limit's name.")]
 
 
@@ -58,3 +61,21 @@ def add_limit_routes(api: Router) -> None:
     def clear_limit(scope: ScopePath, name: NamePath, query: OverrideQuery) -> SetLimit:
         """Clear an override. A missing one is not an error."""
         return check_request(SetLimit(scope, name, key=query.key or ""))
+
+    @api.translate(
+        "POST /task-types/{task_type:path}/pause",
+        TYPE_PAUSED,
+        "The pause state",
+        source=request_only,
+        body_required=False,
+    )
+    def pause_type(task_type: TypePath, body: PauseBody) -> SetLimit:
+        """Stop dispatching a task type, in every queue. Running tasks continue."""
+        return check_request(SetLimit("type", task_type, paused=True, reason=body.reason))
+
+    @api.translate(
+        "POST /task-types/{task_type:path}/resume", TYPE_PAUSED, "The pause state", source=request_only
+    )
+    def resume_type(task_type: TypePath) -> SetLimit:
+        """Resume dispatching a task type."""
+        return check_request(SetLimit("type", task_type, paused=False))
