@@ -60,6 +60,7 @@ class Checker:
     def check(self) -> list[Violation]:
         """Heal, wait for quiescence, run the checks and return all violations."""
         self._cluster.heal()
+        self._workload.repair_workers()
         leader_s = LEADER_SECONDS + LEADER_MESSAGES * self._cluster.options.latency[1]
         if not self._wait(lambda: self._cluster.leader is not None, leader_s):
             self._violated("I16 no leader", "", f"{leader_s:.2f} s after everything was healed")

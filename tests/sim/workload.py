@@ -1,7 +1,6 @@
 """Clients and workers of one run."""
 
 from collections.abc import Sequence
-from functools import partial
 from random import Random
 
 from tests.sim.called_off import CallingOffClients
@@ -17,8 +16,8 @@ from tests.sim.workers import Worker
 from tests.sim.world import World
 
 BEGIN_SECONDS = 1.5
-BROKEN_SHARE, BROKEN_SECONDS = 0.25, 6.0
-"""This share of the workers fails every task for up to so long after it starts."""
+BROKEN_SHARE = 0.35
+"""Unless there is only one worker, this share of them fails every task until the cluster is healed."""
 
 
 class Workload:
@@ -59,12 +58,13 @@ class Workload:
         worker.die()
         self._hire()
 
+    def repair_workers(self) -> None:
+        for worker in self._workers:
+            worker.is_broken = False
+
     def _hire(self) -> None:
         self._hired += 1
         worker = Worker(f"w{self._hired}", self._world, self._nodes, self.history)
         self._workers.append(worker)
-        if self._breakage.random() < BROKEN_SHARE:
-            worker.is_broken = True
-            repair = partial(setattr, worker, "is_broken", False)
-            self._world.after(self._breakage.uniform(BEGIN_SECONDS, BROKEN_SECONDS), repair)
+        worker.is_broken = self._count > 1 and self._breakage.random() < BROKEN_SHARE
         worker.start()
