@@ -104,6 +104,46 @@ def test_the_look_behind_last_attempts_is_bounded(monkeypatch):
     assert it.runs["flaky"] == 3
 
 
+def test_a_last_attempt_stays_with_a_failing_worker_that_has_no_rival():
+    it = Fleet()
+    it.add("only", broken)
+    it.handlers["sibling"] = takes(HOUR_MS)
+    it.apply(open_command("sibling", 1, queues=("default", "other"))._replace(worker_id="only", host="only"))
+    it.send(queue="other")
+    it.send(max_retries=1, retry=AT_ONCE)
+    it.run(100)
+
+    assert it.ends == (0, 1)
+
+
+def test_a_long_task_of_another_type_does_not_excuse_a_workers_failures():
+    it, types = Fleet(), {"task_types": ("send", "other")}
+    it.add(
+        "a",
+        lambda task: (5, REFUSED) if task.policy.queue_type.task_type == "send" else (HOUR_MS, {}),
+        2,
+        **types,
+    )
+    it.send(task_type="other")
+    it.send(5, max_retries=0)
+    it.run(5_000)
+    it.add("b", broken, 20)
+    it.send(15, max_retries=0)
+    it.run(100)
+
+    assert (it.ends, it.holds) == ((0, 20), {})
+
+
+def test_a_failure_after_a_change_of_queues_leaves_no_record():
+    it = Fleet()
+    it.add("moved", broken)
+    (number,) = it.send()
+    it.apply(open_command("moved", queues=("other",), holds=((task_id(number), it.token(number)),)))
+    it.run(100)
+
+    assert (it.task(number).counters.errors, it.machine.state.outliers.records) == (1, {})
+
+
 def test_a_retry_goes_to_a_free_worker_on_another_host():
     for offset in range(8):
         it = Fleet()
