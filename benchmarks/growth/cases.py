@@ -459,6 +459,17 @@ async def _get_stack(broker: Broker) -> Trial:
     return Trial(m.GetStack(peer.leases[0].task_id), error=Unsupported)
 
 
+@case(m.GetProfile)
+async def _get_profile(broker: Broker) -> Trial:
+    await worker(broker, 1)
+    return Trial(m.GetProfile(is_memory=True), error=Unsupported)
+
+
+@case(m.ReportProfile)
+async def _report_profile(broker: Broker) -> Trial:
+    return Trial(m.ReportProfile(1), await worker(broker, 1))
+
+
 @case(m.ReportStack)
 async def _report_stack(broker: Broker) -> Trial:
     peer = await worker(broker, 1)

@@ -26,6 +26,8 @@ from tq.messages import (
     GroupMessage,
     HeldWorker,
     Latency,
+    Profile,
+    ProfilePlace,
     Queues,
     QueueStats,
     QueueView,
@@ -217,6 +219,24 @@ TIMINGS = View[Timings](
     Field("task_types", array(TYPE_TIMINGS), "types"),
     Field("window_seconds", SECONDS, "window_ms"),
     description="Task types by total run time, largest first.",
+)
+PROFILE_PLACE = View[ProfilePlace](
+    "ProfilePlace",
+    Field("path", TEXT),
+    Field("line", INTEGER),
+    Field("function", TEXT),
+    Field("source", TEXT),
+    Field("amount", INTEGER),
+    description="A line or function, with its samples or the bytes that stayed allocated there.",
+)
+PROFILE = View[Profile](
+    "ProfileShown",
+    Field("workers", INTEGER),
+    Field("missing", INTEGER),
+    Field("total", INTEGER),
+    Field("lines", array(PROFILE_PLACE)),
+    Field("functions", array(PROFILE_PLACE)),
+    description="The largest amounts first. `missing` counts the workers that gave no profile.",
 )
 FAILURE = View[Failure](
     "FailureShown",

@@ -290,7 +290,7 @@ class Register(NamedTuple):
     runs_batches: it runs many tasks in one call, so one of them can crash all the others.
     release: a label for the code that it runs, such as a version or a commit.
     parameters: the parameter names of its task types, with which their arguments are shown.
-    reports_stacks: it answers `StackWanted`.
+    reports_stacks, reports_profiles: it answers `StackWanted`, and `ProfileWanted`.
     batch_size: how many of its tasks share a slot, if it runs batches.
     code: identifies the code that it runs: its release, or else a digest of its source files.
     is_draining: see `SetCapacity`.
@@ -337,6 +337,7 @@ class Register(NamedTuple):
         tuple[DeclaredOptions, ...], Bounds(0, limits.NAMES_MAX, distinct=True), _HINT_9
     ] = ()
     loads_results: Annotated[bool, _HINT_9] = False
+    reports_profiles: Annotated[bool, Since(10, is_hint=True)] = False
 
 
 class Heartbeat(NamedTuple):

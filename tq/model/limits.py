@@ -210,4 +210,10 @@ PREFETCH_WAIT_MS_MAX = 75
 STACK_WAIT_MS = 5_000
 """How long the broker waits for a worker to report a task's stack."""
 STACK_REQUESTS_MAX = 1_000
+PROFILE_MS_MIN, PROFILE_MS, PROFILE_MS_MAX = 100, 10_000, 240_000
+"""How long workers sample their tasks or trace their memory."""
+PROFILES_MAX = 4
+"""The profiles that a namespace takes at once."""
+PROFILE_PLACES_MAX = 50
+PROFILE_TEXT_CHARS_MAX = 200
 """Requests for stacks that may wait at once, per namespace."""

@@ -33,6 +33,7 @@ from tq.messages import (
     ForgetMany,
     GetCluster,
     GetHealth,
+    GetProfile,
     GetSeries,
     GetStack,
     GetStats,
@@ -66,6 +67,8 @@ from tq.messages import (
     PauseQueue,
     Ping,
     Prefetch,
+    ProfilePlace,
+    ProfileWanted,
     Purge,
     QueueStats,
     QueueView,
@@ -79,6 +82,7 @@ from tq.messages import (
     ReopenLimit,
     ReplayMany,
     Reply,
+    ReportProfile,
     ReportStack,
     ResumeQueue,
     Retry,
@@ -262,9 +266,11 @@ deliveries = st.builds(
     flags,
     numbers,
 )
+places = listed(st.builds(ProfilePlace, texts, numbers, texts, texts, numbers))
 pushes = st.one_of(
     st.builds(Deliver, batches(deliveries), st.booleans()),
     st.builds(StackWanted, ids, tokens),
+    st.builds(ProfileWanted, tokens, names, st.booleans(), st.integers(100, 240_000)),
     st.builds(Held, texts),
     st.builds(Recall, listed(st.tuples(ids, tokens))),
     st.builds(Abort, listed(st.tuples(ids, tokens, texts))),
@@ -330,6 +336,7 @@ published_entries = st.builds(published.PublishedEntry, st.just("stage"), ids, n
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[tuple[PublishedEntry, ...], Since(7)]": listed(published_entries),
     "tuple[PublishedValue, ...]": listed(st.builds(published.PublishedValue, lines, blobs)),
+    "_Places": places,
     "NamespaceSettings": namespace_settings,
     "tuple[NamespaceView, ...]": listed(st.builds(NamespaceView, lines, namespace_settings, *[numbers] * 5)),
     "Annotated[tuple[_Rejection, ...], Since(3)]": listed(st.tuples(names, texts)),
@@ -671,6 +678,8 @@ requests = st.one_of(
     st.builds(ResumeQueue, names),
     st.builds(ListLimits, st.integers(0, 1000)),
     st.builds(GetStack, ids),
+    st.builds(GetProfile, names, st.booleans(), st.integers(100, 240_000)),
+    st.builds(ReportProfile, tokens, tokens, places, places),
     st.builds(ReportStack, ids, tokens, texts, texts),
     st.builds(ReopenLimit, names, st.none() | names),
     st.builds(
@@ -705,6 +714,7 @@ requests = st.one_of(
         parking_types=st.lists(names, max_size=2).map(tuple),
         deploy_exceptions=st.lists(names, max_size=2).map(tuple),
         queue_order=st.integers(0, 2),
+        reports_profiles=flags,
         task_options=st.lists(st.builds(lambda name: DeclaredOptions(name, name), names), max_size=1).map(
             tuple
         ),

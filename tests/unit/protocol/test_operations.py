@@ -33,6 +33,7 @@ OTHER_FRAMES = {
     63: "TOPIC_MESSAGE",
     69: "RECALL",
     116: "STACK_WANTED",
+    122: "PROFILE_WANTED",
     127: "HELD",
 }
 """The frames that are not requests. Append only: a released number is never reused."""

@@ -11,16 +11,16 @@ from tq.admin import values
 from tq.admin.bulk import report_unreadable
 from tq.admin.commands import Command
 from tq.admin.names import check_names
-from tq.admin.output import history_tables, tables
+from tq.admin.output import history_tables, profile_tables, tables
 from tq.admin.output.printer import Result, run_query
 from tq.admin.selector import with_selector
 from tq.admin.session import call, options_of
 from tq.clock import SystemClock
-from tq.json_views.stats import DEAD_LETTERS, RELEASES, SERIES, TIMINGS
+from tq.json_views.stats import DEAD_LETTERS, PROFILE, RELEASES, SERIES, TIMINGS
 from tq.json_views.tasks import SEARCH_PAGE
 from tq.messages.filters import with_filter
 from tq.messages.search import SEARCH_TASKS_MAX
-from tq.model.limits import HISTORY_MINUTES_MAX, PAGE_TASKS_MAX
+from tq.model.limits import HISTORY_MINUTES_MAX, PAGE_TASKS_MAX, PROFILE_MS, PROFILE_MS_MAX
 from tq.protocol.validate import check_request
 
 if TYPE_CHECKING:
@@ -102,6 +102,29 @@ def timings(context: typer.Context, minutes: Minutes = 60) -> None:
     run_query(options_of(context), query)
 
 
+def profile(
+    context: typer.Context,
+    task_type: Annotated[str, typer.Argument(metavar="TYPE", help="Optional with --memory.")] = "",
+    memory: Annotated[bool, typer.Option("--memory", help="Name the lines whose memory stays.")] = False,
+    seconds: Annotated[
+        int, typer.Option(metavar="N", min=1, max=PROFILE_MS_MAX // 1000, help="How long to watch.")
+    ] = PROFILE_MS // 1000,
+) -> None:
+    """Show where a task type spends its time, or what leaks memory.
+
+    The workers sample their running tasks, which keep running. Tracing memory slows them down meanwhile.
+    """
+    if not (task_type or memory):
+        raise typer.BadParameter("give a task type, or --memory", param_hint="TYPE")
+
+    def query(client: Client) -> Result:
+        request = check_request(messages.GetProfile(task_type, memory, 1000 * seconds))
+        found = call(client, request, messages.Profile)
+        return Result(PROFILE.encode(found), profile_tables.of_profile(found, request))
+
+    run_query(options_of(context), query)
+
+
 def history(context: typer.Context, minutes: Minutes = 60, task_type: TaskType = "") -> None:
     """Chart throughput, failures and run times."""
 
@@ -138,6 +161,7 @@ def dead_letters(context: typer.Context, task_type: TaskType = "", queue: Queue 
 COMMANDS = (
     Command("search", search, ["4017", "--type receipt --since 2h", "--metadata tenant=acme"]),
     Command("timings", timings, ["--minutes 5"]),
+    Command("profile", profile, ["send_receipt", "--memory --seconds 60"]),
     Command("history", history, ["--minutes 1440 --type send_receipt"]),
     Command("releases", releases, ["--minutes 60"]),
     Command("dead-letters", dead_letters, ["--queue mail"]),

@@ -59,6 +59,7 @@ class BatchCollector:
             self,
             capacity=self._wanted_capacity(),
             read_stack=self._read_stack,
+            take_profile=consumer.profiler.take,
         )
         self._scheduler.add_batch_consumer(self)
 

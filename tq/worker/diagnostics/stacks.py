@@ -20,7 +20,10 @@ BRANCHES_MAX = 4
 SOURCE_CHARS_MAX = 160
 
 _PACKAGE = os.path.dirname(tq.__file__) + os.sep
-_INVOKE, _BUILTIN = (os.path.join(_PACKAGE, "worker", name) for name in ("invoke.py", "builtin.py"))
+_INVOKE = os.path.join(_PACKAGE, "worker", "calls", "invoke.py")
+_BUILTIN = os.path.join(_PACKAGE, "worker", "builtin.py")
+_FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
+_BRANCH = re.compile(r"^It awaits \d+ tasks? at:$", re.MULTILINE)
 _RUNNER = re.compile(
     r"^<frozen |/python3[^/]*/(asyncio/|concurrent/|(threading|contextlib|runpy|selectors)\.py)"
     r"|-packages/(celery|django/tasks|django_tasks|asgiref|sentry_sdk|opentelemetry|uvloop)/"
@@ -59,6 +62,15 @@ def _format_chains(found: list[list[Frame]]) -> str:
 def format_stack(frames: Sequence[Frame]) -> str:
     """Format frames, outermost first, from the handler on. The result is empty if no handler runs."""
     return _format_single(_handler_frames(frames))
+
+
+def chains_in(stack: str) -> list[list[Frame]]:
+    """Return the frames of a formatted stack, for each place at which it waits."""
+    shared, *branches = (
+        [Frame(path, int(line), function) for path, line, function in _FRAME.findall(part)]
+        for part in _BRANCH.split(stack)
+    )
+    return [chain for branch in branches or [[]] if (chain := shared + branch)]
 
 
 def _handler_frames(frames: Sequence[Frame]) -> Sequence[Frame]:

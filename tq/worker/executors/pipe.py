@@ -27,6 +27,8 @@ METRICS = -4
 """The child sends [METRICS, snapshot]; see `app_metrics`."""
 STOP = -5
 """[STOP, task id] makes the child raise Stopped in that task."""
+MEMORY = -6
+"""The worker asks with [MEMORY, ms], and the child then answers [MEMORY, the `ProfilePlace`s that grew]."""
 APP_MESSAGE_BYTES_MAX = 4 * 1024**2
 
 _LENGTH = struct.Struct(">I")

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 from tq.clock import Clock
 from tq.messages import Abort, Delivery, Drain, Recall, Reply, Request
-from tq.worker.link.connection import BrokerConnection, ConnectOptions, WorkerIdentity
+from tq.worker.link.connection import BrokerConnection, ConnectOptions, TakeProfile, WorkerIdentity
 from tq.worker.link.heartbeat import HeartbeatSender
 from tq.worker.link.prefetch import PrefetchController
 from tq.worker.link.result_sender import LeaseKey, Requester, ResultSender
@@ -92,6 +92,7 @@ class WorkerSession:
         capacity: int = 0,
         prefetch_max: int = 0,
         read_stack: Callable[[LeaseKey, Callable[[str], None]], None] | None = None,
+        take_profile: TakeProfile | None = None,
         are_short: Callable[[Sequence[Delivery]], bool] = lambda deliveries: False,
         collect: Callable[[], None] = lambda: None,
     ) -> None:
@@ -102,6 +103,7 @@ class WorkerSession:
         self._context = context
         self._holder = holder
         self._read_stack = read_stack
+        self._take_profile = take_profile
         self._held: set[LeaseKey] = set()
         self._requester: Requester | None = None
         self._resuming: asyncio.Task[bool] | None = None
@@ -241,7 +243,9 @@ class WorkerSession:
 
     def _new_connection(self, identity: WorkerIdentity, capacity: int) -> BrokerConnection:
         context = self._context
-        return BrokerConnection(identity, context.connect, capacity, self, context.rng, self._read_stack)
+        return BrokerConnection(
+            identity, context.connect, capacity, self, context.rng, self._read_stack, self._take_profile
+        )
 
     def _on_lost(self, keys: list[LeaseKey]) -> None:
         self._holder.on_lost([key for key in keys if key in self._held])

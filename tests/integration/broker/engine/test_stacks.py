@@ -3,9 +3,21 @@
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
-from tq.broker.engine.handlers import stacks
+from tq.broker.engine.handlers import profiles, stacks
 from tq.errors import InvalidStatus, QueueFull, TaskNotFound, Unsupported
-from tq.messages import GetStack, GetTask, Register, ReportStack, Settle, SettleItem, StackWanted
+from tq.messages import (
+    GetProfile,
+    GetStack,
+    GetTask,
+    Profile,
+    ProfilePlace,
+    Register,
+    ReportProfile,
+    ReportStack,
+    Settle,
+    SettleItem,
+    StackWanted,
+)
 from tq.model.ids import new_id
 from tq.model.task import LOGS_SHOWN_MAX, Cause
 
@@ -74,3 +86,21 @@ async def test_a_task_is_reported_with_the_logs_of_its_latest_attempts(engine):
     attempts = (await engine.call(GetTask(task.task_id))).attempts
 
     assert [each.logs for each in attempts] == ["", "", *map(str, range(2, LOGS_SHOWN_MAX + 2)), ""]
+
+
+async def test_a_profile_adds_up_the_workers_and_counts_the_silent(engine, monkeypatch):
+    monkeypatch.setattr(profiles, "STACK_WAIT_MS", 400)
+    workers = [FakePeer() for _ in range(5)]
+    for number, worker in enumerate(workers):
+        task_type = "other" if number == 4 else "echo"
+        register = Register(
+            new_id(), f"w{number}", ("default",), (task_type,), 1, reports_profiles=number != 3
+        )
+        await engine.call(register, worker)
+    place = ProfilePlace("jobs.py", 7, "f", "wait()", 5)
+
+    asking = engine.begin(GetProfile("echo", wait_ms=100))
+    for worker in (workers[0], workers[1], workers[1], workers[4]):
+        await engine.call(ReportProfile(1, 6, (place,)), worker)
+
+    assert await asking == Profile(2, 2, 12, (place._replace(amount=10),))

@@ -159,6 +159,7 @@ class WorkerHandlers(Component):
                     peer,
                     request.heartbeat_ms,
                     reports_stacks=request.reports_stacks,
+                    reports_profiles=request.reports_profiles,
                     loads_results=request.loads_results,
                     process=process_key(request.session_id, request.worker_id, request.host, request.pid),
                     batch_size=request.batch_size,

@@ -31,3 +31,17 @@ def test_a_stuck_task_shows_its_stack_and_once_cancelled_its_logs(tab, site, tmp
         site.client.cancel_task(task_id, force=True)
         assert "shop: <img src=x onerror='window.hacked=1'> \\u{1b}[31m" in tab.find("logs").inner_text()
         assert tab.find("show-stack").count() == 0
+
+
+def test_a_type_is_profiled_from_its_row_in_timings(tab, site, tmp_path):
+    (tmp_path / "jobs.py").write_text(JOBS)
+    stopped, running = (
+        site.client.submit_task("jobs.reserve", b"{}", queue="debugging", timeout=each) for each in (1, 300)
+    )
+    with start_worker(tmp_path, site.address, "jobs:app", python_path=tmp_path):
+        wait_until(lambda: any(each.task_type == "jobs.reserve" for each in site.client.timings().types))
+        tab.open("/timings", "timings")
+        tab.page.get_by_label("Profile jobs.reserve").click()
+        tab.page.get_by_text("threading.Event().wait()").wait_for(timeout=30_000)
+        for task_id in (stopped, running):
+            site.client.cancel_task(task_id, force=True)

@@ -83,6 +83,8 @@ export const searchTasks = (query, signal) => call('GET', `${API}/search`, { que
 
 /** @param {string|null} minutes @param {Signal} [signal] @returns {Promise<import('./schemas.js').TimingsShown>} */
 export const timings = (minutes, signal) => call('GET', `${API}/timings`, { query: { minutes }, signal });
+/** @param {string} type @returns {Promise<import('./schemas.js').ProfileShown>} */
+export const profile = (type) => call('GET', `${API}/profile`, { query: { task_type: type, seconds: '5' } });
 
 /** How many tasks match. @param {TaskFilter} filter @param {Signal} [signal] @returns {Promise<number>} */
 export const matching = async (filter, signal) => (await tasks({ ...filter, limit: 1 }, signal)).total;

@@ -361,6 +361,26 @@
  */
 
 /**
+ * A line or function, with its samples or the bytes that stayed allocated there.
+ * @typedef {object} ProfilePlace
+ * @property {string} path
+ * @property {number} line
+ * @property {string} function
+ * @property {string} source
+ * @property {number} amount
+ */
+
+/**
+ * The largest amounts first. `missing` counts the workers that gave no profile.
+ * @typedef {object} ProfileShown
+ * @property {number} workers
+ * @property {number} missing
+ * @property {number} total
+ * @property {Array<ProfilePlace>} lines
+ * @property {Array<ProfilePlace>} functions
+ */
+
+/**
  * @typedef {object} Progress
  * @property {number} fraction
  * @property {string} text

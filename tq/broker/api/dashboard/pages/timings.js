@@ -11,12 +11,13 @@ import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/t
 import { errorRate } from './error_rate.js';
 import { runTimeChart, throughputChart, windowLinks, WINDOWS } from './history.js';
 import { typeName } from './links.js';
+import { profileButton, profileSection } from './profile.js';
 
 /** @typedef {import('../app/schemas.js').TimingsShown} Timings */
 /** @typedef {Timings['task_types'][number]} Row */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{timings: Timings, series: import('../app/schemas.js').SeriesShown}} Data */
-/** @typedef {{at: number|null}} Cursor */
+/** @typedef {{at: number|null} & import('./profile.js').ProfileState} State */
 
 const REFRESH_MS = 5_000;
 const ALL_WINDOWS = /** @type {[string, string][]} */ ([['5', '5 min'], ['15', '15 min'], ...WINDOWS]);
@@ -35,7 +36,7 @@ const ORDERS = /** @type {Record<string, (row: Row) => string|number>} */ ({
   total: (row) => row.total_ms,
 });
 
-/** @type {import('../app/types.js').Page<Data|null, Cursor>} */
+/** @type {import('../app/types.js').Page<Data|null, State>} */
 export const timings = {
   name: 'timings',
   heading: 'Timings',
@@ -45,7 +46,7 @@ export const timings = {
     sort: oneOf(ordersOf(ORDERS)),
   },
   title: () => 'Timings',
-  state: () => ({ at: null }),
+  state: () => ({ at: null, asked: null }),
   refreshMs: (found) => (found === null ? 12 * REFRESH_MS : REFRESH_MS),
   load: (view) => load(view).catch(nullIfUnsupported),
   draw,
@@ -61,8 +62,8 @@ async function load({ route: { query }, signal }) {
   return { timings: found, series };
 }
 
-/** @param {View} view @param {Data|null} data @param {Cursor} cursor */
-function draw(view, data, cursor) {
+/** @param {View} view @param {Data|null} data @param {State} state */
+function draw(view, data, state) {
   const title = h('h1', null, 'Timings');
   if (data === null)
     return [title, notice('info', 'unsupported', 'This broker does not keep timings per task type.')];
@@ -80,9 +81,10 @@ function draw(view, data, cursor) {
       'div',
       { class: 'charts', key: 'charts' },
       h('p', { class: 'charted', 'data-test': 'charted' }, chartedTypes(view, charted)),
-      throughputChart(view, data.series, cursor, charted === null),
-      runTimeChart(view, data.series, cursor),
+      throughputChart(view, data.series, state, charted === null),
+      runTimeChart(view, data.series, state),
     ),
+    ...profileSection(state),
     dataTable({
       name: 'timings',
       caption: 'Run times and errors by task type',
@@ -95,6 +97,10 @@ function draw(view, data, cursor) {
       columns: [
         { title: 'Type', sort: 'type', isHead: true, cell: (row) => chartLink(view, row.task_type) },
         ...FIGURES,
+        {
+          title: 'Where',
+          cell: ({ task_type: type }) => (type === OTHER ? '' : profileButton(view, type, state)),
+        },
       ],
     }),
   ];

@@ -4,14 +4,16 @@ from typing import Annotated, TypeAlias
 
 from pydantic import Field
 
-from tq.broker.api.rest.models.parameters import DIGITS, FilterQuery, Minutes, NoQuery
+from tq.broker.api.rest.models.parameters import DIGITS, FilterQuery, Flag, Minutes, NoQuery
 from tq.broker.api.rest.models.types import Cursor, NameOrEmpty
 from tq.broker.api.rest.router import Router
-from tq.json_views.stats import TIMINGS
+from tq.errors import InvalidStatus, Unsupported
+from tq.json_views.stats import PROFILE, TIMINGS
 from tq.json_views.tasks import SEARCH_PAGE, TASK_COUNTS
-from tq.messages import CountTasks, GetTimings, SearchTasks
+from tq.messages import CountTasks, GetProfile, GetTimings, SearchTasks
 from tq.messages.filters import SEARCH_CHARS_MAX, with_filter
 from tq.messages.search import GROUPINGS, SEARCH_TASKS_MAX
+from tq.model.limits import PROFILE_MS, PROFILE_MS_MAX
 from tq.protocol.validate import check_request
 
 SearchText: TypeAlias = Annotated[NameOrEmpty, Field(max_length=SEARCH_CHARS_MAX)]
@@ -38,6 +40,12 @@ class TimingsQuery(NoQuery):
     minutes: Minutes = 60
 
 
+class ProfileQuery(NoQuery):
+    task_type: Annotated[NameOrEmpty, Field(description="Required, unless `memory` is set.")] = ""
+    memory: Annotated[Flag, Field(description="Trace the workers' allocations instead.")] = False
+    seconds: Annotated[int, Field(ge=1, le=PROFILE_MS_MAX // 1000), DIGITS] = PROFILE_MS // 1000
+
+
 def add_search_routes(api: Router) -> None:
 
     @api.translate("GET /search", SEARCH_PAGE, "One step of the scan")
@@ -55,3 +63,8 @@ def add_search_routes(api: Router) -> None:
     def get_timings(query: TimingsQuery) -> GetTimings:
         """Get the run times and error rate of each task type."""
         return GetTimings(query.minutes)
+
+    @api.translate("GET /profile", PROFILE, "A profile", errors=[InvalidStatus, Unsupported])
+    def get_profile(query: ProfileQuery) -> GetProfile:
+        """Sample a type's running tasks on all workers for some seconds, or find where their memory grows."""
+        return GetProfile(query.task_type, query.memory, 1000 * query.seconds)

@@ -1,0 +1,96 @@
+"""Relays a request for a profile to the workers, and adds up their reports. Leader only."""
+
+from asyncio import AbstractEventLoop, TimerHandle
+from dataclasses import dataclass, field
+from itertools import count
+
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
+from tq.broker.machine.machine import Machine
+from tq.broker.sessions.registry import WorkerRegistry, not_registered_error
+from tq.errors import BadRequest, InvalidStatus, QueueFull, Unsupported
+from tq.messages import Done, GetProfile, Profile, ProfileWanted, ReportProfile
+from tq.messages.profiles import merged
+from tq.model.limits import PROFILES_MAX, STACK_WAIT_MS
+
+
+@dataclass(slots=True)
+class _Inquiry:
+    """One profile that is being taken. awaited: the sessions that have yet to report."""
+
+    is_memory: bool
+    awaited: set[bytes]
+    timer: TimerHandle
+    on_reply: ReplyCallback
+    profile: Profile = field(default=Profile(0, 0, 0))
+
+
+class ProfileHandlers(Component):
+    def __init__(self, loop: AbstractEventLoop, machine: Machine, registry: WorkerRegistry) -> None:
+        self._loop = loop
+        self._machine = machine
+        self._registry = registry
+        self._inquiries: dict[int, _Inquiry] = {}
+        self._numbers = count(1)
+
+    def handlers(self) -> HandlerTable:
+        return {GetProfile: self._get, ReportProfile: self._report}
+
+    def _get(self, peer: Peer, request: GetProfile, on_reply: ReplyCallback) -> None:
+        able, unable = self._find_sessions(request)
+        if not (request.task_type or request.is_memory):
+            on_reply(BadRequest("a profile of time needs a task type"))
+        elif len(self._inquiries) >= PROFILES_MAX:
+            on_reply(QueueFull(f"{PROFILES_MAX} profiles are being taken; try again once one has ended"))
+        elif request.is_memory and any(each.is_memory for each in self._inquiries.values()):
+            on_reply(InvalidStatus("the workers are already tracing their memory; try again afterwards"))
+        elif unable and not able:
+            on_reply(Unsupported(f"worker {unable[0]} cannot take a profile: it is not tq-worker"))
+        elif not able:
+            serving = f" that runs {request.task_type!r}" if request.task_type else ""
+            on_reply(InvalidStatus(f"no worker{serving} is connected"))
+        else:
+            number = next(self._numbers)
+            timer = self._loop.call_later((request.wait_ms + STACK_WAIT_MS) / 1000, self._answer, number)
+            self._inquiries[number] = _Inquiry(
+                request.is_memory, able, timer, on_reply, Profile(0, len(unable), 0)
+            )
+            for session_id in able:
+                self._registry.push(session_id, ProfileWanted(number, *request))
+
+    def _find_sessions(self, request: GetProfile) -> tuple[set[bytes], list[str]]:
+        """Return one session of each worker process that can answer, and the ids of the others."""
+        able: dict[object, bytes] = {}
+        unable: dict[object, str] = {}
+        for session_id, session in self._machine.state.sessions.items():
+            presence = self._registry.presence(session_id)
+            runs_type = (
+                not (request.task_type and session.task_types) or request.task_type in session.task_types
+            )
+            if presence is None or presence.peer is None or not runs_type:
+                continue
+            if presence.reports_profiles:
+                able.setdefault(presence.process, session_id)
+            else:
+                unable[presence.process] = session.worker_id
+        return set(able.values()), [name for process, name in unable.items() if process not in able]
+
+    def _report(self, peer: Peer, report: ReportProfile, on_reply: ReplyCallback) -> None:
+        if (session_id := self._registry.session_of(peer)) is None:
+            on_reply(not_registered_error())
+            return
+        on_reply(Done())
+        if (inquiry := self._inquiries.get(report.number)) is None or session_id not in inquiry.awaited:
+            return
+        inquiry.awaited.remove(session_id)
+        workers, missing, total, lines, functions = inquiry.profile
+        lines = merged([*lines, *report.lines])
+        functions = merged([*functions, *report.functions])
+        inquiry.profile = Profile(workers + 1, missing, total + report.total, lines, functions)
+        if not inquiry.awaited:
+            self._answer(report.number)
+
+    def _answer(self, number: int) -> None:
+        inquiry = self._inquiries.pop(number)
+        inquiry.timer.cancel()
+        inquiry.on_reply(inquiry.profile._replace(missing=inquiry.profile.missing + len(inquiry.awaited)))

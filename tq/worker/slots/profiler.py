@@ -1,0 +1,100 @@
+"""Answers the broker's requests for a profile. Nothing runs between them."""
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+
+from tq.messages import ProfileWanted, ReportProfile
+from tq.messages.profiles import ProfilePlace, merged
+from tq.model.limits import STACK_WAIT_MS
+from tq.worker.attempt import RunningAttempt
+from tq.worker.diagnostics.memory_profile import trace_memory
+from tq.worker.diagnostics.places import functions_of, line_of
+from tq.worker.diagnostics.stacks import chains_in
+from tq.worker.executors.base import Executor
+from tq.worker.executors.processes import ProcessExecutor
+
+INTERVAL_S = 0.01
+"""The mean time between two samples. It varies, so that it follows no period of the tasks."""
+SAMPLES_AT_ONCE = 2
+"""Reading a stack takes about 0.1 ms, so a profile costs about 2 % of a core."""
+STACKS_MAX = 10_000
+"""The different stacks that one profile tells apart."""
+
+
+class Profiler:
+    """Takes the profiles of one worker process. Runs on its main loop."""
+
+    def __init__(
+        self, attempts: Collection[RunningAttempt], executors: Callable[[], Mapping[str, Executor]]
+    ) -> None:
+        """attempts: a live view of the worker's attempts."""
+        self._attempts = attempts
+        self._executors = executors
+        self._running: set[asyncio.Task[ReportProfile]] = set()
+
+    def take(self, wanted: ProfileWanted, on_report: Callable[[ReportProfile], None]) -> None:
+        task = asyncio.create_task(self._trace(wanted) if wanted.is_memory else self._sample(wanted))
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        task.add_done_callback(lambda _: None if task.cancelled() else on_report(task.result()))
+
+    def close(self) -> None:
+        for task in self._running:
+            task.cancel()
+
+    async def _sample(self, wanted: ProfileWanted) -> ReportProfile:
+        """A sample stands for all tasks that run at its moment, so that a busy worker counts for more."""
+        loop, rng = asyncio.get_running_loop(), random.Random()
+        ends_s = loop.time() + wanted.duration_ms / 1000
+        stacks: Counter[str] = Counter()
+
+        def count(weight: int, stack: str) -> None:
+            if stack in stacks or len(stacks) < STACKS_MAX:
+                stacks[stack] += weight
+
+        while loop.time() < ends_s:
+            # Finding the tasks takes longer on a worker that has many.
+            await asyncio.sleep(rng.uniform(0.5, 1.5) * INTERVAL_S * (1 + len(self._attempts) / 1_000))
+            running = [each for each in self._attempts if _is_running(each, wanted.task_type)]
+            chosen = rng.sample(running, min(len(running), SAMPLES_AT_ONCE))
+            for position, attempt in enumerate(chosen):
+                weight = len(running[position :: len(chosen)])
+                self._executors()[attempt.definition.lane].read_stack(attempt, partial(count, weight))
+        return _report_of(wanted.number, stacks)
+
+    async def _trace(self, wanted: ProfileWanted) -> ReportProfile:
+        loop = asyncio.get_running_loop()
+        reports: asyncio.Queue[list[ProfilePlace]] = asyncio.Queue()
+        trace_memory(wanted.duration_ms, lambda lines: loop.call_soon_threadsafe(reports.put_nowait, lines))
+        pools = [each for each in self._executors().values() if isinstance(each, ProcessExecutor)]
+        children = [child for pool in pools for child in pool.ready_children()]
+        for child in children:
+            child.trace_memory(wanted.duration_ms, reports.put_nowait)
+        lines: list[ProfilePlace] = []
+        try:
+            async with asyncio.timeout((wanted.duration_ms + STACK_WAIT_MS * 0.8) / 1000):
+                for _ in range(1 + len(children)):
+                    lines += await reports.get()
+        except TimeoutError:  # a child has been replaced meanwhile
+            pass
+        return ReportProfile(wanted.number, sum(each.amount for each in lines), merged(lines))
+
+
+def _is_running(attempt: RunningAttempt, task_type: str) -> bool:
+    return attempt.delivery.task_type == task_type and not attempt.is_waiting
+
+
+def _report_of(number: int, stacks: Mapping[str, int]) -> ReportProfile:
+    """A task that awaits several branches counts for each of their places."""
+    total = 0
+    lines: list[ProfilePlace] = []
+    functions: list[ProfilePlace] = []
+    for stack, amount in stacks.items():
+        if chains := chains_in(stack):
+            total += amount
+            lines += {line_of(chain, amount) for chain in chains}
+            functions += functions_of([frame for chain in chains for frame in chain], amount)
+    return ReportProfile(number, total, merged(lines), merged(functions))
