@@ -23,7 +23,9 @@ ITEMS_MAX = 2_000
 """Of a longer collection, only the length and the ends are watched."""
 CONTAINERS_MAX = 500
 """Containers in one input. Beyond that, only those at the ends of a collection are watched."""
-END_ITEMS = 5
+END_ITEMS = 2
+FEW_ITEMS = 10
+"""So many containers in one collection are always watched."""
 DEPTH_MAX = 32
 PROBLEM_CHARS_MAX = 160
 DEPS = "ctx.deps"
@@ -207,7 +209,7 @@ class _Copier:
         if children and (self._room < -CONTAINERS_MAX or depth == DEPTH_MAX):
             children = []
             self._is_cut = copy.is_partial = True
-        elif len(children) > max(self._room, 2 * END_ITEMS) and not is_record:
+        elif len(children) > max(self._room, FEW_ITEMS) and not is_record:
             children = children[:END_ITEMS] + children[-END_ITEMS:]
             copy.is_partial = True
         self._room -= len(children)

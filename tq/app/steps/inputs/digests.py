@@ -27,6 +27,7 @@ DEPTH_MAX = 4
 """Sets inside the members of sets."""
 OTHERS = "further arguments"
 _SHORT = frozenset({type(None), bool, float})
+_TEXT = frozenset({str})
 _PLAIN_CONTAINERS = frozenset({list, tuple, dict})
 
 
@@ -68,8 +69,16 @@ class Flat:
         self._lasting = lasting
         self._depth = depth
         self._pending: list[tuple[object, Any]] = [("", value)]
+        parts, scalars = self.parts, self.scalars
         for key, each in self._pending:
-            if (shape := shape_of(type(each))) is SCALAR:
+            cls = type(each)
+            is_short = len(each) <= TEXT_CHARS_MAX if cls is str else cls is int and each.bit_length() < 64
+            if is_short:  # most values are, and their part is the value itself
+                parts.append(each)
+                scalars.append((key, each, each))
+            elif cls is dict and id(each) not in lasting:
+                self._add_fields(each)
+            elif (shape := shape_of(type(each))) is SCALAR:
                 self.parts.append(part := _part_of(each))
                 self.scalars.append((key, each, part))
             elif is_full and id(each) in lasting and each is not value:
@@ -108,7 +117,13 @@ class Flat:
 
     def _add_fields(self, fields: Mapping[Any, Any]) -> None:
         self.parts.append({len(fields)})
-        if len(self._pending) + len(fields) <= VALUES_MAX:
+        if len(self._pending) + len(fields) > VALUES_MAX:
+            return
+        if _TEXT.issuperset(map(type, fields)):
+            names = sorted(fields)
+            self.parts.append(names)
+            self._pending += zip(names, map(fields.__getitem__, names), strict=True)
+        else:
             pairs = [(key if type(key) is str else self._text_of(key), each) for key, each in fields.items()]
             pairs.sort(key=_first)
             self.parts.append([key for key, _ in pairs])
