@@ -64,6 +64,7 @@ WORKER = View[WorkerView](
     Field("failed", INTEGER, default=0),
     Field("error_rate", nullable(NUMBER), default=None),
     Field("busy_slots", INTEGER, description="Its tasks, with each batch counted as one.", default=0),
+    Field("abandoned", INTEGER, description="Handlers that were told to stop and still run.", default=0),
     Field("held_types", array(TEXT), description="The task types of which it gets only probes.", default=[]),
     Field("held_error", or_null(TEXT), description="Its commonest error, if it is held.", default=None),
 )

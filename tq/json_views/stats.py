@@ -212,6 +212,7 @@ TYPE_TIMINGS = View[TypeTimings](
     Field("p50_ms", INTEGER_IF_KNOWN),
     Field("p99_ms", INTEGER_IF_KNOWN),
     Field("error_rate", nullable(NUMBER)),
+    Field("dead_letter_rate", nullable(NUMBER), description="The fraction of tasks that failed in the end."),
     description="`failed` counts attempts, and `error_rate` is their fraction. Percentiles are within 5 %.",
 )
 TIMINGS = View[Timings](

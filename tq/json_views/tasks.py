@@ -212,7 +212,7 @@ TASK_PAGE = View[TaskPage](
 )
 SEARCH_MATCH = View[SearchMatch](
     "SearchMatchShown",
-    Field("field", one_of(("type", "metadata", "arguments", "error"))),
+    Field("field", one_of(("id", "type", "metadata", "arguments", "error"))),
     Field("excerpt", TEXT),
     Field("attempt", or_null(INTEGER)),
     description="Where `text` was found. `attempt` is the number of the one whose error has it.",

@@ -177,6 +177,7 @@ class WorkerView(NamedTuple):
     completed, failed: its attempts since it or the broker started. Snoozes and requeued tasks are neither.
     batch_items, batches: how many of `task_ids` its batch handlers hold, and the slots that those fill.
     held_types, held_error: the task types of which it gets only probes, and its commonest error.
+    abandoned: see `Heartbeat`.
     """
 
     worker_id: str
@@ -201,6 +202,7 @@ class WorkerView(NamedTuple):
     batches: Annotated[int, Since(3)] = 0
     held_types: Annotated[tuple[str, ...], Since(10)] = ()
     held_error: Annotated[LongText, Since(10)] = ""
+    abandoned: Annotated[int, Since(10)] = 0
 
     @property
     def busy_slots(self) -> int:

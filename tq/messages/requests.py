@@ -345,6 +345,7 @@ class Heartbeat(NamedTuple):
 
     needs_slots: the worker has a fixed concurrency, its slots are full and its CPU is idle.
     slots: how many batches it can run at once, if it runs batches.
+    abandoned: the handlers that were told to stop and still run. They use no slot.
     """
 
     running: _Slots = 0
@@ -353,6 +354,7 @@ class Heartbeat(NamedTuple):
     progress: Annotated[tuple[_Progress, ...], Bounds(0, limits.BATCH_ITEMS_MAX)] = ()
     needs_slots: Annotated[bool, Since(3, is_hint=True)] = False
     slots: Annotated[_Slots, Since(3, is_hint=True)] = 0
+    abandoned: Annotated[int, Since(10, is_hint=True)] = 0
 
 
 class SetCapacity(NamedTuple):

@@ -23,7 +23,7 @@ class SearchTasks(NamedTuple):
     One request does a bounded amount of work, so even an empty page need not be the last.
 
     text: part of the type, the arguments, the metadata or an error. Like the next two, it is literal and
-    ignores case.
+    ignores case. It also matches the first eight or more characters of an id.
     task_type, argument: part of the type, and of the arguments. An argument with a name is exact.
     metadata: an exact `key` or `key=value`.
     since_ms, until_ms: created at or after the first, and before the second.
@@ -78,7 +78,7 @@ class GetTimings(NamedTuple):
 class SearchMatch(NamedTuple):
     """Where a search found its `text` in a task.
 
-    field: `type`, `metadata`, `arguments` or `error`.
+    field: `id`, `type`, `metadata`, `arguments` or `error`.
     excerpt: the text with some of its line.
     attempt: the number of the attempt whose error it is, otherwise 0.
     """
@@ -156,6 +156,11 @@ class TypeTimings(NamedTuple):
     def error_rate(self) -> float | None:
         """The fraction of attempts that failed, or None if there were none."""
         return failure_rate(self.completed, self.failed)
+
+    @property
+    def dead_letter_rate(self) -> float | None:
+        """The fraction of tasks that failed in the end, or None if none has ended."""
+        return failure_rate(self.completed, self.dead_lettered)
 
 
 class Timings(NamedTuple):

@@ -16,11 +16,11 @@ class GetTimeline(NamedTuple):
 class TimelineEvent(NamedTuple):
     """A period in a task's life, or a moment if it starts and ends at the same time.
 
-    kind: `submitted`; `run`; a step's kind; a wait between runs (`queued`, `scheduled`, `blocked`, `backoff`
-    or `snoozed`); `ended`, which lasts until any manual retry; `retried`; `restarted`; or `omitted`, for the
-    time whose events are no longer all kept.
+    kind: `submitted`; `run`; a step's kind; a wait between runs (`queued`, `scheduled`, `blocked`, `backoff`,
+    `snoozed` or `parked`); `ended`, which lasts until any manual retry; `retried`; `restarted`; or `omitted`,
+    for the time whose events are no longer all kept.
     ended_ms: 0 while it lasts.
-    outcome: a run's cause or `suspended`, a step's status or `cancelled`, or the task's final status.
+    outcome: a run's cause, `suspended` or `parked`, a step's status or `cancelled`, or a final status.
     name: a step's name, with its occurrence after the first.
     attempt, token, worker_id: those of a run. Runs that were suspended share their attempt with the next.
     due_ms: when a wait ends or times out; 0 for never.

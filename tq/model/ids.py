@@ -1,6 +1,7 @@
 """Task and session ids: 16 bytes internally, UUID strings in public APIs."""
 
 import os
+import re
 import time
 import uuid
 from collections.abc import Callable
@@ -8,6 +9,7 @@ from collections.abc import Callable
 from tq.errors import BadRequest
 
 ID_BYTES = 16
+_ABBREVIATED = r"([0-9a-f-]*)(?:…|\.\.\.)([0-9a-f]{4,})|([0-9a-f]{8}[0-9a-f-]*)(?:…|\.\.\.)?"
 
 
 def new_id() -> bytes:
@@ -46,6 +48,17 @@ _RANDOM_BITS = (1 << 80) - 1 ^ (0xF << 76 | 0b11 << 62)
 def to_text(task_id: bytes) -> str:
     """The canonical 36-character UUID text."""
     return f"{task_id[:4].hex()}-{task_id[4:10].hex('-', 2)}-{task_id[10:].hex()}"
+
+
+def parts_of(text: str) -> tuple[str, str] | None:
+    """Return the beginning and the end of an id as lists abbreviate it, or None for other text."""
+    found = re.fullmatch(_ABBREVIATED, text.lower())
+    return None if found is None else (found[1] or found[3] or "", found[2] or "")
+
+
+def is_abbreviated_by(task_id: bytes, parts: tuple[str, str]) -> bool:
+    text = to_text(task_id)
+    return text.startswith(parts[0]) and text.endswith(parts[1])
 
 
 def from_text(text: str | uuid.UUID) -> bytes:

@@ -32,7 +32,10 @@ from tq.model import ids
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 """The level names that `configure` accepts, with their `logging` numbers."""
 FORMATS = ("text", "json")
-_SHORT_TEXT = "short text"
+_SHORT_TEXT, _DEV_TEXT = "short text", "dev text"
+"""The formats of `--dev`, on a terminal and elsewhere."""
+_OBVIOUS = ("worker_id", "task_type", "task_id", "attempt", "queue", "cause", "delay_ms", "duration_ms")
+"""The fields that a short line leaves out, or shows in its own way."""
 
 WITHHELD = frozenset(
     {"payload", "payload_json", "result", "token", "api_key", "password", "secret", "authorization"}
@@ -119,8 +122,13 @@ def default_format() -> str:
 
 
 def shortened(format: str) -> str:
-    """Return the format to `configure` under `--dev`. Text on a terminal omits the date and worker id."""
-    return _SHORT_TEXT if format == "text" and os.isatty(1) else format
+    """Return the format to `configure` under `--dev`. Text on a terminal has short lines."""
+    return format if format != "text" else _SHORT_TEXT if os.isatty(1) else _DEV_TEXT
+
+
+def is_dev() -> bool:
+    """Whether this process logs for `--dev`, which also tells of each step, wait and result."""
+    return _output.format in (_SHORT_TEXT, _DEV_TEXT)
 
 
 def configure(level: str, format: str, stream: TextIO | None = None, *, clock: Clock | None = None) -> None:
@@ -132,7 +140,7 @@ def configure(level: str, format: str, stream: TextIO | None = None, *, clock: C
     """
     if level not in LEVELS:
         raise ValueError(f"log level {level!r} is not one of {', '.join(LEVELS)}")
-    if format not in (*FORMATS, _SHORT_TEXT):
+    if format not in (*FORMATS, _SHORT_TEXT, _DEV_TEXT):
         raise ValueError(f"log format {format!r} is not one of {', '.join(FORMATS)}")
     stream = stream or sys.stdout
     # A worker wraps stdout to log what tasks print. Logging into that wrapper would recurse.
@@ -184,14 +192,14 @@ class _LogOutput:
         self.level = LEVELS["warning"]
         self._sink: _Sink | None = None
         self._clock: Clock = SystemClock()
-        self._format = "text"
+        self.format = "text"
         self._stderr: TextIO | None = None
         """The stream in use until `configure`. Test runners replace `sys.stderr`, and close the old one."""
 
     def open(self, level: int, format: str, stream: TextIO, clock: Clock) -> None:
         self._sink = _Sink(stream)
         self._clock = clock
-        self._format = format
+        self.format = format
         self._stderr = None
         self.level = level
 
@@ -203,7 +211,7 @@ class _LogOutput:
         line = {**line, "event": event, "timestamp": iso_time(self._clock.now_ms())}
         if traceback := _format_traceback(line.pop("exc_info", None)):
             line["exception"] = traceback
-        render = _RENDERERS["json" if as_json else self._format]
+        render = _RENDERERS["json" if as_json else self.format]
         self._sink.write(render(_normalize(line)))
 
 
@@ -304,15 +312,26 @@ def _as_text(line: dict[str, object]) -> str:
 
 
 def _as_short_text(line: dict[str, object]) -> str:
-    line.pop("worker_id", None)
-    line["timestamp"] = str(line["timestamp"]).partition("T")[2]
-    return _as_text(line)
+    """Render as `12:00:00 …a1b2c3d4 shop.bill ran step 'x'`. Only a warning or an error names its event."""
+    timestamp, level, message, event, _ = (str(line[key]) for key in STANDARD_FIELDS)
+    words = [timestamp.partition("T")[2][:8]]
+    if "task_id" in line:
+        words.append(f"…{str(line['task_id'])[-8:]}")
+    words += [message] if level == "info" else [level.upper(), message, f"[{event}]"]
+    shown = (key for key in line if key not in (*STANDARD_FIELDS, *_OBVIOUS, "exception"))
+    words += [f"{_text_value(key)}={_text_value(line[key])}" for key in shown]
+    error = str(line.get("exception") or "").rstrip("\n")
+    summary, start, rest = error.partition("\n\nTraceback (most recent call last):")
+    if start and rest.endswith(summary):
+        error = start.lstrip() + rest
+    return "\n    ".join(map(_escape, (" ".join(words), *error.split("\n")[: None if error else 0])))
 
 
 _RENDERERS: dict[str, Callable[[dict[str, object]], str]] = {
     "json": json.dumps,
     "text": _as_text,
     _SHORT_TEXT: _as_short_text,
+    _DEV_TEXT: _as_text,
 }
 
 

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.support.admin import Admin
-from tq import App, Encryption, Rejected, TaskFailed, current
+from tq import App, Encryption, Rejected, Retry, TaskFailed, current
 
 OWN_STEP = "answer 00000000-0000-0000-0000-000000000001"
 
@@ -49,3 +49,31 @@ def test_a_retry_of_parked_tasks_mentions_dead_letters_of_any_type(tq_app):
     failed(tq_app, lambda: 1 / 0)
 
     assert "tq-admin dead-letters" in admin.run("retry", "--parked", "--type", "other").errors
+
+
+def test_status_and_timings_tell_a_long_import_as_one_task(tq_app):
+    def load():
+        for page in range(12):
+            current().step(f"page {page}", lambda: 1 / (current().attempt > page + 1))  # noqa: B023
+
+    handle, admin = App().task(load, name="load", retry=Retry(strategy="fixed", base="30s")).send(), Admin(tq_app.address)
+    tq_app.finish(handle)
+
+    status = admin.run("status", handle.id).out
+    assert re.search(r"took +[5-7]m", status) and re.search(r"\n *1-12 .*error", status)
+    (row,) = admin.document("timings")["task_types"]
+    assert (row["failed"], row["dead_letter_rate"]) == (12, 0)
+
+
+def test_status_takes_a_part_of_an_id_or_a_name(tq_app):
+    order, admin = App().task(lambda: None, name="order"), Admin(tq_app.address)
+    first, second = (
+        order.options(task_id=f"01234567-{each}-7000-8000-00000000{each}").send() for each in ("aaaa", "bbbb")
+    )
+    named = order.named(7).send()
+
+    for name, handle in ((["01234567-a"], first), (["0123…bbbb"], second), (["order", "7"], named)):
+        assert admin.document("status", *name)["task_id"] == handle.id
+    several = admin.run("status", "01234567")
+    assert first.id in several.errors and second.id in several.errors
+    assert "give its type and its key" in admin.run("status", "order").errors

@@ -237,3 +237,32 @@ def test_a_present_wait_does_not_make_the_first_one_look_scheduled(tq_app, app, 
     tq_app.drain()
 
     assert "scheduled" not in [kind for kind, *_ in events(handle)]
+
+
+def test_an_unrelated_signal_does_not_end_a_wait(tq_app, app, events):
+    handle = app.task(name="order")(lambda: current().wait_for_signal("paid")).send()
+    tq_app.drain()
+    for name in ("other", "paid"):
+        tq_app.advance("1h")
+        handle.signal(name)
+    tq_app.drain()
+
+    assert [each for each in events(handle) if each[0] == "queued" and each[3]] == []
+
+
+def test_a_parking_keeps_its_reason_after_the_task_has_gone_on(tq_app, deploys, events):
+    def first(ctx):
+        ctx.step("charge", int)
+        ctx.wait_for_signal("go")
+
+    handle = deploys.start(first)
+    deploys.serve(lambda ctx: ctx.step("other", int))
+    deploys.wake()
+    tq_app.run_for("1h")
+    assert [each[0] for each in events(handle)][-2:] == ["run", "parked"]
+
+    deploys.serve(first)
+
+    assert ("parked", 0, "", HOUR_MS) in events(handle)
+    (run,) = [each for each in tq_app.client.get_timeline(handle.id).events if each.outcome == "parked"]
+    assert "'other'" in run.error and handle.status() == "completed"

@@ -34,11 +34,26 @@ def test_lines_that_a_script_reads_stay_whole(capfd):
     assert re.fullmatch(r"[\d-]{10}T.* \[ready\] worker_id=w1\n", capfd.readouterr().out)
 
 
-def test_on_a_terminal_only_text_lines_lose_the_date_and_the_worker(monkeypatch):
+def test_on_a_terminal_only_text_lines_are_short(monkeypatch):
     monkeypatch.setattr(os, "isatty", lambda descriptor: True)
     with logged():
         logs.configure("info", logs.shortened("text"), stream := io.StringIO())
         logs.get_logger("worker").info("ready", "hello", worker_id="w1", slots=4)
 
-    assert re.fullmatch(r"[\d:.]{12}Z INFO +worker: hello \[ready\] slots=4\n", stream.getvalue())
+    assert re.fullmatch(r"[\d:]{8} hello slots=4\n", stream.getvalue())
     assert logs.shortened("json") == "json"
+
+
+def test_a_short_line_shows_an_errors_message_once(monkeypatch):
+    monkeypatch.setattr(os, "isatty", lambda descriptor: True)
+    error = (
+        'KeyError: 7\n\nTraceback (most recent call last):\n  File "shop.py", line 3, in bill\nKeyError: 7'
+    )
+    with logged():
+        logs.configure("info", logs.shortened("text"), stream := io.StringIO())
+        logs.get_logger("worker").warning(
+            "task_failed", "bill raised", task_id="0" * 28 + "1234abcd", exception=error
+        )
+
+    assert stream.getvalue().splitlines()[0][8:] == " …1234abcd WARNING bill raised [task_failed]"
+    assert stream.getvalue().count("KeyError: 7") == 1

@@ -455,3 +455,21 @@ def test_output_is_kept_for_its_attempt_and_reaches_the_workers_own_once(project
     output = worker.log_path.read_text()
     assert [output.count(text) for text in texts if "%" not in text] == [1, 1, 1]
     assert ["task_id" in line for line in output.splitlines() if "lingering" in line] == [False] * 3
+
+
+def test_a_worker_reports_its_abandoned_threads(project):
+    project.write("""
+        import threading
+
+        @app.task
+        def stuck():
+            threading.Event().wait()
+    """)
+    project.start("--heartbeat-interval", "1")
+    project.send("stuck", timeout=0.2)
+
+    wait_until(
+        lambda: (
+            [each.abandoned for each in project.client.workers() if project.queue in each.queues] == [1]
+        )
+    )

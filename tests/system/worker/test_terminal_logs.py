@@ -66,3 +66,21 @@ def test_a_broker_logs_text_unless_its_file_sets_a_format(tmp_path):
     (tmp_path / "tq.yaml").write_text("monitoring: {log_format: json}")
     with on_terminal(tmp_path, "tq-broker", *flags, "--config", "tq.yaml") as line_with:
         assert line_with("ready").startswith('{"timestamp"')
+
+
+def test_dev_tells_of_each_step_wait_retry_and_result_in_one_short_line(project, monkeypatch):
+    monkeypatch.setenv("TQ_REST_PORT", "0")
+    project.connect(project.reserve_address())
+    project.write("""
+        @app.task
+        def order():
+            current().step("charge", lambda: 1 / (current().attempt - 1))
+            current().sleep("pause", 0.01)
+            return "shipped"
+    """)
+    flags = ("--dev", "--broker-addr", project.address, "--queues", project.queue)
+    with on_terminal(project.directory, "tq-worker", "jobs:app", *flags) as line_with:
+        line_with("dashboard at")
+        project.client.submit_task("jobs.order", b"{}", queue=project.queue)
+        texts = ("runs again in", "ran step 'charge'", "waits for sleep 'pause'", "with 'shipped'")
+        assert all(len(line_with(text)) < 80 for text in texts)

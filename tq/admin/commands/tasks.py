@@ -29,6 +29,7 @@ from tq.admin.session import (
     options_of,
     print_message,
 )
+from tq.admin.task_lookup import check_name, find_task_id
 from tq.clock import SystemClock
 from tq.errors import OutcomeUnknown, TqError
 from tq.json_views.tasks import STACK, SUBMITTED_TASK, TASK
@@ -53,13 +54,22 @@ PRIORITY_HELP = "0-255 (higher runs first), or high, normal or low."
 TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id, a UUID.")]
 
 
-def status(context: typer.Context, task_id: TaskId) -> None:
+def status(
+    context: typer.Context,
+    name: Annotated[
+        str, typer.Argument(metavar="ID", help="A task's id or its beginning, or the type of a named task.")
+    ],
+    key: Annotated[str | None, typer.Argument(metavar="[KEY]", help="The key of a named task.")] = None,
+) -> None:
     """Show a task or a workflow.
 
     A task is shown with its attempts, steps, timeline and result, and a workflow as a tree.
     """
+    with values.usage_errors():
+        check_name(name, key)
 
     def query(client: Client) -> Result:
+        task_id = find_task_id(client, name, key)
         task = call(client, messages.GetTask(task_id, with_payload=True), TaskView)
         now_ms = SystemClock().now_ms()
         shown = with_published(with_workflow(_task(task), client, task_id, now_ms), client, task_id)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tq.admin.output import humanize, tables
 from tq.admin.output.answer_steps import answer_step_names
-from tq.admin.output.model import Cell, Grid, Part, Styled, TextBlock
+from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock
 from tq.admin.output.printer import Result
 from tq.admin.session import call
 from tq.errors import TaskNotFound, Unsupported
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
 EVENTS_SHOWN_MAX = 40
-"""The table shows the latest events, and earlier failures, retries and open waits. JSON has them all."""
-_FAILURES = frozenset({"error", "timeout", "crash", "lease_lost", "fatal", "failed", "timed_out"})
+"""The table shows the latest events, and the last of each earlier failure, retry and open wait."""
+_FAILURES = frozenset({"error", "timeout", "crash", "lease_lost", "fatal", "failed", "timed_out", "parked"})
 
 
 def with_timeline(task: Result, client: Client, task_id: bytes, now_ms: int) -> Result:
@@ -42,7 +42,22 @@ def with_timeline(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
         parts.append(Styled(f"and {humanize.number(hidden)} earlier events; --format json lists all", "dim"))
     at = next((at for at, part in enumerate(task.view) if isinstance(part, TextBlock)), len(task.view))
     document = {**task.document, "timeline": TIMELINE.encode(timeline)}
-    return Result(document, [*task.view[:at], *parts, *task.view[at:]])
+    facts = [_with_whole_duration(part, timeline, now_ms) for part in task.view[:at]]
+    return Result(document, [*facts, *parts, *task.view[at:]])
+
+
+def _with_whole_duration(part: Part, timeline: Timeline, now_ms: int) -> Part:
+    """Replace the times of the last run by those of the task, from its first run on."""
+    runs = [event for event in timeline.events if event.kind in ("run", "omitted")]
+    if not isinstance(part, KeyValues) or len(runs) < 2:
+        return part
+    started_ms, last = runs[0].started_ms, timeline.events[-1]
+    ended_ms = last.started_ms if last.kind == "ended" else 0
+    whole = {
+        "started": ("started", tables.when(started_ms, now_ms)),
+        "ran for": ("took", humanize.duration(ended_ms - started_ms) if ended_ms else ""),
+    }
+    return KeyValues([whole.get(name, (name, value)) for name, value in part[0]])
 
 
 def _select(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
@@ -50,6 +65,10 @@ def _select(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
         event
         for event in events[:-EVENTS_SHOWN_MAX]
         if not event.ended_ms or event.outcome in _FAILURES or event.kind in ("ended", "retried", "restarted")
+    ]
+    latest = {(event.kind, event.name, event.outcome, event.error): event for event in notable}
+    notable = [
+        event for event in notable if latest[event.kind, event.name, event.outcome, event.error] is event
     ]
     return [*notable[-EVENTS_SHOWN_MAX:], *events[-EVENTS_SHOWN_MAX:]]
 

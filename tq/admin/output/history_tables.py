@@ -15,9 +15,9 @@ def of_timings(timings: Timings) -> View:
         (
             TypeName(one.task_type),
             number(one.completed),
-            number(one.failed),
-            error_rate(one.error_rate),
             number(one.dead_lettered),
+            error_rate(one.dead_letter_rate),
+            number(one.failed),
             *map(run_time, (one.mean_ms, one.p50_ms, one.p99_ms, one.total_ms)),
         )
         for one in timings.types
@@ -25,9 +25,22 @@ def of_timings(timings: Timings) -> View:
     window = f"the last {duration(timings.window_ms)}"
     if not rows:
         return [Styled(f"no attempt ended in {window}")]
-    headers = ("TYPE", ">COMPLETED", ">FAILED", ">ERROR RATE", ">DEAD", ">MEAN", ">P50", ">P99", ">TOTAL")
-    grid = Grid(headers, rows, shortened=("TYPE",), optional=(">DEAD", ">P50", ">FAILED"))
-    return [grid, Styled(f"attempts of {window}; percentiles are estimates", "dim")]
+    headers = (
+        "TYPE",
+        ">COMPLETED",
+        ">DEAD",
+        ">ERROR RATE",
+        ">FAILED ATTEMPTS",
+        ">MEAN",
+        ">P50",
+        ">P99",
+        ">TOTAL",
+    )
+    grid = Grid(headers, rows, shortened=("TYPE",), optional=(">DEAD", ">P50", ">TOTAL"))
+    return [
+        grid,
+        Styled(f"{window}; the error rate counts tasks, and the times their runs, estimated", "dim"),
+    ]
 
 
 def of_series(series: Series) -> View:

@@ -1,6 +1,8 @@
 """Table views of broker replies."""
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from textwrap import indent
 from typing import Any
 
@@ -246,7 +248,8 @@ def of_workers(workers: Workers, now_ms: int) -> View:
             worker.host,
             str(worker.pid),
             Styled("active, needs slots", "yellow") if worker.needs_slots else status(worker.status),
-            f"{worker.busy_slots}/{worker.capacity}",
+            f"{worker.busy_slots}/{worker.capacity}"
+            + f", {worker.abandoned} abandoned" * bool(worker.abandoned),
             worker.release or "-",
             error_rate(worker.error_rate),
             ", ".join(worker.queues),
@@ -408,6 +411,7 @@ def status(text: str) -> Styled:
     return Styled(LABELS.get(text, text), STYLES.get(text, ""))
 
 
+FOLDED_ATTEMPTS_MIN = 5
 REFUSED_SHOWN_MAX = 100
 """Maximum number of unconvertible jobs that an `adopt` command lists."""
 
@@ -445,11 +449,11 @@ def _timeline(task: TaskView, now_ms: int) -> list[tuple[str, Cell]]:
     ended_ms = 0 if task.activity == Activity.STOPPING else task.ended_ms
     ran_ms = ended_ms - task.started_ms if task.started_ms and ended_ms else 0
     return [
-        ("created", _when(task.created_ms, now_ms)),
-        ("scheduled for", _when(task.schedule_at_ms, now_ms)),
-        ("expires", _when(task.expires_at_ms, now_ms)),
-        ("started", _when(task.started_ms, now_ms)),
-        ("ended", _when(ended_ms, now_ms)),
+        ("created", when(task.created_ms, now_ms)),
+        ("scheduled for", when(task.schedule_at_ms, now_ms)),
+        ("expires", when(task.expires_at_ms, now_ms)),
+        ("started", when(task.started_ms, now_ms)),
+        ("ended", when(ended_ms, now_ms)),
         ("ran for", duration(ran_ms) if ran_ms else ""),
         ("worker", task.worker_id),
         ("progress", f"{task.progress[0] / 10:.0f}% {task.progress[1]}" if task.progress else ""),
@@ -480,18 +484,32 @@ def _summary(error: str) -> str:
     return lines[-1] if lines[0].startswith("Traceback") else lines[0]
 
 
+def _ending(attempt: Attempt) -> tuple[str, str]:
+    """Return an attempt's outcome and error, without the numbers in which repeats of one error differ."""
+    return _outcome(attempt), re.sub(r"\d+", "", _summary(attempt.error))
+
+
+def _outcome(attempt: Attempt) -> str:
+    return cause_name(attempt.cause) if attempt.ended_ms else "running"
+
+
 def _attempts(attempts: Sequence[Attempt], now_ms: int) -> Grid:
-    rows = [
-        (
-            str(attempt.number),
-            attempt.worker_id,
-            iso_timestamp(attempt.started_ms) or "-",
-            duration((attempt.ended_ms or now_ms) - attempt.started_ms),
-            cause_name(attempt.cause) if attempt.ended_ms else "running",
-            _summary(attempt.error),
-        )
-        for attempt in attempts
-    ]
+    """Several attempts in a row that ended alike share one line, with their total duration."""
+    rows = []
+    for _, same in groupby(attempts, _ending):
+        alike = list(same)
+        for group in [alike] if len(alike) >= FOLDED_ATTEMPTS_MIN else [[each] for each in alike]:
+            first, last, workers = group[0], group[-1], {each.worker_id for each in group}
+            rows.append(
+                (
+                    str(first.number) if first is last else f"{first.number}-{last.number}",
+                    first.worker_id if len(workers) == 1 else f"{len(workers)} workers",
+                    iso_timestamp(first.started_ms) or "-",
+                    duration(sum((each.ended_ms or now_ms) - each.started_ms for each in group)),
+                    _outcome(last),
+                    _summary(last.error),
+                )
+            )
     return Grid((">ATTEMPT", "WORKER", "STARTED", ">DURATION", "OUTCOME", "ERROR"), rows)
 
 
@@ -531,7 +549,7 @@ def _bars(header: str, counts: Sequence[tuple[str, int]], notes: dict[str, str])
     return Grid((header, ">PENDING", "", ""), rows)
 
 
-def _when(then_ms: int, now_ms: int) -> str:
+def when(then_ms: int, now_ms: int) -> str:
     """Format as `2026-01-02T03:04:05.678Z (3m 12s ago)`, or empty if unset."""
     if not then_ms:
         return ""

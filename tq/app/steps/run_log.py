@@ -1,6 +1,9 @@
-"""Logs the warnings of one run, without repeating them."""
+"""Logs the warnings of one run without repeating them, and under `--dev` its new steps and waits."""
 
 from tq.app.running import RunningTask
+from tq.app.steps.keys import Key
+from tq.messages.workflows import COMPENSATION, STEP
+from tq.telemetry.logs import is_dev
 
 WARNINGS_MAX = 20
 """Warnings of one kind per run."""
@@ -16,3 +19,8 @@ class RunLog:
         if text not in warned and len(warned) < WARNINGS_MAX:
             warned.add(text)
             self._context.logger.warning(event, f"{self._context.delivery.task_type}: {text}")
+
+    def note_new(self, key: Key) -> None:
+        if is_dev():
+            verb = {STEP: "ran", COMPENSATION: "registered"}.get(key.kind, "waits for")
+            self._context.logger.info("step_added", f"{self._context.delivery.task_type} {verb} {key}")

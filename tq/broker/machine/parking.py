@@ -9,6 +9,7 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import Lease, LiveTask, Parking, TaskExtras
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.timeline import note_parking
 from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.tables import Table
 from tq.messages import SettleItem
@@ -69,6 +70,8 @@ def park(state: MachineState, task: LiveTask, lease: Lease, item: SettleItem) ->
         state.clock_ms,
         0 if earlier is None else earlier.waits,
     )
+    if earlier is None or earlier.reason != parking.reason:
+        note_parking(state, task, lease, parking.reason)
     state.suspended.append((task, lease))
     task.attempts -= 1
     _keep_progress(state, task, extras)

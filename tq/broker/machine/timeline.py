@@ -12,6 +12,7 @@ from typing import NamedTuple
 from tq.broker.machine.old_data import TIMELINE_VERSION
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import PARKED_RUNS_VERSION
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.broker.tables import KV_TABLE
 from tq.model.limits import TIMELINE_ERROR_CHARS_MAX, TIMELINE_RECORDS_MAX
@@ -20,7 +21,7 @@ from tq.model.task import BLOCKED
 _KEY = Struct(">2sQH")
 _PREFIX = b"\xffj"
 
-SUSPENDED_RUN, RETRY, RESTART, DISCARDED_STEP = range(4)
+SUSPENDED_RUN, RETRY, RESTART, DISCARDED_STEP, PARKED_RUN = range(5)
 _STEP_WIDTH = StepRecord._fields.index("position")
 """That of a step in version 3. The timeline needs the later fields only for a cancel or a select."""
 
@@ -29,8 +30,9 @@ class TimelineRecord(NamedTuple):
     """One stored event of a task's timeline.
 
     started_ms, ended_ms: for RETRY and RESTART, from the task's end to its revival.
-    details: (attempt, worker id, token) of a run, (state, schedule_at_ms) of a task that had ended, or the
-    fields of a StepRecord. The state is BLOCKED if the task was parked instead of ending.
+    details: (attempt, worker id, token) of a run, with the reason if it was parked; (state, schedule_at_ms)
+    of a task that had ended; or the fields of a StepRecord. The state is BLOCKED if the task was parked
+    instead of ending.
     """
 
     kind: int
@@ -47,6 +49,13 @@ def note_suspension(state: MachineState, task: LiveTask, lease: Lease) -> None:
     """Call before the attempt is undone."""
     details = (task.attempts, lease.worker_id, lease.token)
     _append(state, task, TimelineRecord(SUSPENDED_RUN, lease.started_ms, state.clock_ms, details))
+
+
+def note_parking(state: MachineState, task: LiveTask, lease: Lease, reason: str) -> None:
+    """Call before the attempt is undone. Its row lasts only until the task runs again."""
+    if state.version >= PARKED_RUNS_VERSION:
+        details = (task.attempts, lease.worker_id, lease.token, reason[:TIMELINE_ERROR_CHARS_MAX])
+        _append(state, task, TimelineRecord(PARKED_RUN, lease.started_ms, state.clock_ms, details))
 
 
 def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is_restart: bool) -> None:

@@ -34,6 +34,8 @@ KEPT_TASKS_VERSION = 9
 """Retention deleted a task that a step named, or the run of a dependency, and a purge a result in use."""
 REFUSED_STEP_VERSION = 9
 """A task got an error when its history was full, or when the task that it waited for had been deleted."""
+PARKED_RUNS_VERSION = 9
+"""The timeline forgot that a task had been parked, once it ran again."""
 OLDEST_SIGNAL_VERSION = 9
 """A wait kept its signal when new code added the name of an older one."""
 HIDDEN_SECRETS_VERSION = 9

@@ -54,6 +54,7 @@ def _merge(ordinary: WorkerView | None, handlers: list[SessionRow]) -> WorkerVie
         task_ids=task_ids,
         completed=sum(view.completed for view in views),
         failed=sum(view.failed for view in views),
+        abandoned=sum(view.abandoned for view in views),
         batch_items=items,
         batches=min(batches, free),
         held_types=tuple(chain.from_iterable(view.held_types for view in views)),

@@ -4,10 +4,26 @@ from collections import defaultdict
 
 from tq.messages import Delivery
 from tq.model.metadata import log_fields
-from tq.telemetry.logs import WINDOW_MS, Logger, log_withheld
+from tq.model.payloads import readable_result
+from tq.telemetry.logs import WINDOW_MS, Logger, is_dev, log_withheld
 
 LINES_MAX = 100
 """Lines per window. A line costs more than a trivial task, but these take under 1 % of a core."""
+
+
+RESULT_CHARS_MAX = 60
+
+
+def _describe(delivery: Delivery, took_ms: int, result: bytes) -> str:
+    """Only `--dev` shows a result, since a production log must not quote the tasks' data."""
+    found = readable_result(result, is_call=True)
+    value = (
+        ""
+        if found is None or found.value is None or found.format in ("encrypted", "offloaded")
+        else repr(found.value)
+    )
+    shown = value if len(value) <= RESULT_CHARS_MAX else f"{value[:RESULT_CHARS_MAX]}…"
+    return f"Task completed: {delivery.task_type} in {took_ms} ms" + f", with {shown}" * bool(shown)
 
 
 class CompletionLog:
@@ -23,14 +39,14 @@ class CompletionLog:
         self._since_ms = now_ms
         self._withheld: defaultdict[str, int] = defaultdict(int)
 
-    def add(self, delivery: Delivery, took_ms: int) -> None:
+    def add(self, delivery: Delivery, took_ms: int, result: bytes = b"") -> None:
         if not self._lines_left:
             self._withheld[delivery.task_type] += 1
             return
         self._lines_left -= 1
         self._log.info(
             "task_completed",
-            "Task completed",
+            _describe(delivery, took_ms, result) if is_dev() else "Task completed",
             task_id=delivery.task_id,
             task_type=delivery.task_type,
             attempt=delivery.attempt,

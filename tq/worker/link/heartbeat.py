@@ -97,11 +97,17 @@ class HeartbeatSender:
             self._deadlines.pop(key, None)
 
     def send_heartbeat(
-        self, connection: Requester, running: int, deadline: float, needs_slots: bool = False, slots: int = 0
+        self,
+        connection: Requester,
+        running: int,
+        deadline: float,
+        needs_slots: bool = False,
+        slots: int = 0,
+        abandoned: int = 0,
     ) -> asyncio.Future[Reply]:
         """`deadline` is loop time."""
         load = round(self._process.cpu_percent()), self._process.memory_info().rss
-        self._last = Heartbeat(running, *load, needs_slots=needs_slots, slots=slots)
+        self._last = Heartbeat(running, *load, needs_slots=needs_slots, slots=slots, abandoned=abandoned)
         return connection.request(self._with_progress(), deadline)
 
     def _last_report(self, task_id: bytes) -> _Report | None:

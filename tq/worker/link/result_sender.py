@@ -130,6 +130,11 @@ class ResultSender:
         for key in keys:
             self.add(SettleItem(*key, RELEASED, error="the worker had no free slot for it", delay_ms=0))
 
+    @property
+    def abandoned(self) -> int:
+        """How many leases still have an abandoned handler."""
+        return len(self._abandoned)
+
     def begin_abandoned(self, keys: Iterable[LeaseKey]) -> None:
         """Have the broker count these leases against their limits, even once they are settled."""
         self._abandoned.update(keys)

@@ -237,7 +237,9 @@ class WorkerSession:
 
     def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
         running, needs_slots, slots = self._holder.load()
-        return self.heartbeats.send_heartbeat(connection, running, deadline, needs_slots, slots)
+        return self.heartbeats.send_heartbeat(
+            connection, running, deadline, needs_slots, slots, self.results.abandoned
+        )
 
     # Internals
 

@@ -311,6 +311,7 @@ export class Worker implements AttemptOwner {
       running: this.#running.size,
       memoryBytes: process.memoryUsage.rss(),
       progress,
+      abandoned: this.#overdue.size,
     });
   }
 

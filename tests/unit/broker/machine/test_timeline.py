@@ -6,7 +6,7 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.engine.commit.codec import unpack_attempt
 from tq.broker.machine.commands import DeleteTasks, RetryTask
-from tq.broker.machine.timeline import DISCARDED_STEP, RESTART, RETRY, SUSPENDED_RUN
+from tq.broker.machine.timeline import DISCARDED_STEP, PARKED_RUN, RESTART, RETRY, SUSPENDED_RUN
 from tq.broker.machine.workflows.rows import StepRecord, unpack
 from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.tables import KV_TABLE, Table
@@ -86,3 +86,14 @@ def test_a_step_takes_the_outcome_of_its_child_unless_it_has_one():
     assert with_child_outcome(call, run.record(2)).error == run.record(2).reason
     assert with_child_outcome(compensation, run.record(1)).created_ms == run.record(1).created_ms
     assert with_child_outcome(timed_out, run.record(1)) == timed_out
+
+
+@pytest.mark.parametrize(("version", "kinds"), [(8, []), (9, [PARKED_RUN, PARKED_RUN])])
+def test_each_new_reason_for_parking_is_kept_from_version_9(version, kinds):
+    run = Workflows(version=version)
+    run.submit(spec(1))
+    for reason in ("first", "first", "second"):
+        run.settle(1, cause=Cause.ERROR, park_reason=reason)
+        run.wait(5_000)
+
+    assert journal(run) == kinds

@@ -40,7 +40,8 @@ class Replay:
     """
 
     def __init__(self, context: RunningTask, app: ValueOwner, definition: Definition | None = None) -> None:
-        self.warn = RunLog(context).warn
+        self._log = RunLog(context)
+        self.warn = self._log.warn
         self.values = SavedValues(context, app, self.warn)
         self.digester = Digester(app.encryption, partial(lasting_of, definition))
         self.history = SavedHistory(context.delivery)
@@ -109,6 +110,7 @@ class Replay:
 
     def new_ref(self, key: Key, emitted_before: bytes = b"", *, is_progress: bool = True) -> StepRef:
         """Like `fingerprinted_ref`, for a step that is about to be saved."""
+        self._log.note_new(key)
         self.added += 1
         self.count += 1
         if self.count == STEPS_MAX // 2:

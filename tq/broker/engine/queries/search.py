@@ -22,6 +22,7 @@ from tq.errors import BadRequest
 from tq.messages import AsOf, CountTasks, RunSize, SearchMatch, SearchPage, SearchTasks, TaskCounts
 from tq.messages.filters import filter_of
 from tq.messages.search import check_grouping
+from tq.model import ids
 from tq.model.limits import TEXT_CHARS_MAX
 from tq.model.parsing import fit_key
 from tq.model.task import DEAD_LETTER, ENDED_STATES, LIVE_STATES, STATUS_OF_STATE, TaskView
@@ -65,10 +66,17 @@ class TaskSearcher(Component):
 
     async def _search(self, request: SearchTasks, query: Query) -> SearchPage:
         scan, text = Scan(self._scanner, query), request.text.casefold()
+        id_parts = ids.parts_of(text)
         matches: dict[bytes, _Match] = {}
 
         def take(found: Candidate) -> bool:
-            if where := scan.rows.find_text(found, text):
+            is_named = id_parts is not None and ids.is_abbreviated_by(found.task_id, id_parts)
+            where = (
+                SearchMatch("id", ids.to_text(found.task_id))
+                if is_named
+                else scan.rows.find_text(found, text)
+            )
+            if where:
                 arguments = summarize(*scan.rows.call(found))
                 matches[found.task_id] = _Match(found.task.seq, found.task_id, arguments, where)
             return len(matches) < request.limit

@@ -2,11 +2,12 @@
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tq.broker.machine.handlers.settle import error_summary
-from tq.broker.machine.timeline import DISCARDED_STEP, RESTART, SUSPENDED_RUN, TimelineRecord
+from tq.broker.machine.timeline import DISCARDED_STEP, PARKED_RUN, RESTART, SUSPENDED_RUN, TimelineRecord
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.json_views.values import cause_name
 from tq.json_views.workflows import STEP_KINDS, STEP_STATUSES
@@ -46,7 +47,9 @@ class _Anchor(NamedTuple):
 def build_timeline(history: TaskHistory, now_ms: int) -> tuple[TimelineEvent, ...]:
     task = history.task
     steps = sorted(_step_events(history, now_ms), key=attrgetter("started_ms"))
-    wakes_ms = sorted(step.ended_ms for step in steps if step.kind in _WAKING_KINDS and step.ended_ms)
+    waits = sorted(
+        (step for step in steps if step.kind in _WAKING_KINDS and step.ended_ms), key=attrgetter("ended_ms")
+    )
     known_ms = _known_since_ms(history)
     anchors = _anchors(history)
     events: list[TimelineEvent] = []
@@ -58,13 +61,18 @@ def build_timeline(history: TaskHistory, now_ms: int) -> tuple[TimelineEvent, ..
             continue
         if anchor.wait == "suspended":
             # The steps show what it waited for, so only the time after the first outcome is left to name.
-            at = bisect_right(wakes_ms, anchor.event.ended_ms)
-            anchor = anchor._replace(due_ms=wakes_ms[at] if at < len(wakes_ms) else 0)
+            anchor = anchor._replace(due_ms=_woken_ms(waits, anchor.event.ended_ms))
         if following is not None:
             events += _past_waits(anchor, following.event.started_ms)
         elif not task.has_ended:
             events += _present_waits(anchor, task)
     return tuple(_merged(events, steps))
+
+
+def _woken_ms(waits: Sequence[TimelineEvent], suspended_ms: int) -> int:
+    """Return when the first wait that was open at a suspension ended, or 0."""
+    later = islice(waits, bisect_right(waits, suspended_ms, key=attrgetter("ended_ms")), None)
+    return next((wait.ended_ms for wait in later if wait.started_ms <= suspended_ms), 0)
 
 
 def _known_since_ms(history: TaskHistory) -> int:
@@ -78,14 +86,22 @@ def _known_since_ms(history: TaskHistory) -> int:
 def _anchors(history: TaskHistory) -> list[_Anchor]:
     task = history.task
     first_due_ms = 0
+    parked = [each.details[0] for each in history.records if each.kind == PARKED_RUN]
+    # While the task is parked, the row of its latest try repeats that record.
+    repeated = parked[-1] if parked and _awaits_code(task) else 0
+    attempts = [each for each in task.attempts if each.number != repeated or not each.ended_ms]
     # Sorted by (start, attempts begun before or with it, position), since several may share a millisecond.
-    keyed = [((each.started_ms, each.number, 0), _attempt_anchor(each)) for each in task.attempts]
+    keyed = [((each.started_ms, each.number, 0), _attempt_anchor(each)) for each in attempts]
     for entry in history.records:
         details: Any = entry.details
         if entry.kind == SUSPENDED_RUN:
             number, worker_id, token = details
             run = TimelineEvent("run", *entry[1:3], "suspended", "", number, token, worker_id)
             keyed.append(((entry.started_ms, number, -1), _Anchor(run, "suspended")))
+        elif entry.kind == PARKED_RUN:
+            number, worker_id, token, reason = details
+            run = TimelineEvent("run", *entry[1:3], "parked", "", number, token, worker_id, error=reason)
+            keyed.append(((entry.started_ms, number, -1), _Anchor(run, "parked")))
         elif entry.kind != DISCARDED_STEP:
             first_due_ms = first_due_ms or details[1]
             ended = TimelineEvent("ended", *entry[1:3], STATUS_OF_STATE[details[0]])
@@ -105,6 +121,10 @@ def _anchors(history: TaskHistory) -> list[_Anchor]:
     if task.has_ended:
         anchors.append(_Anchor(_moment("ended", task.ended_ms)._replace(outcome=task.status)))
     return anchors
+
+
+def _awaits_code(task: TaskView) -> bool:
+    return task.state != BLOCKED and task.state_reason.startswith("parked:")
 
 
 def _moment(kind: str, at_ms: int) -> TimelineEvent:
@@ -142,7 +162,9 @@ def _past_waits(anchor: _Anchor, until_ms: int) -> Iterator[TimelineEvent]:
 
 
 def _present_waits(anchor: _Anchor, task: TaskView) -> Iterator[TimelineEvent]:
-    if task.state == PENDING:
+    if anchor.wait == "parked" and _awaits_code(task):
+        yield TimelineEvent("parked", anchor.event.ended_ms)
+    elif task.state == PENDING:
         ready_ms = _ready_ms(anchor, task.updated_ms)
         yield from _past_waits(anchor, ready_ms)
         yield TimelineEvent("queued", ready_ms)

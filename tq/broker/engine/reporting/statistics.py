@@ -357,4 +357,5 @@ def _worker_view(
         failed=outcomes.failed,
         held_types=held_types,
         held_error=held_error,
+        abandoned=presence.heartbeat.abandoned if presence else 0,
     )

@@ -574,7 +574,7 @@
 /**
  * Where `text` was found. `attempt` is the number of the one whose error has it.
  * @typedef {object} SearchMatchShown
- * @property {'type'|'metadata'|'arguments'|'error'} field
+ * @property {'id'|'type'|'metadata'|'arguments'|'error'} field
  * @property {string} excerpt
  * @property {number|null} attempt
  */
@@ -862,6 +862,7 @@
  * @property {number|null} p50_ms
  * @property {number|null} p99_ms
  * @property {number|null} error_rate
+ * @property {number|null} dead_letter_rate The fraction of tasks that failed in the end.
  */
 
 /**
@@ -899,6 +900,7 @@
  * @property {number} [failed] Default: `0`.
  * @property {number|null} [error_rate]
  * @property {number} [busy_slots] Its tasks, with each batch counted as one. Default: `0`.
+ * @property {number} [abandoned] Handlers that were told to stop and still run. Default: `0`.
  * @property {Array<string>} [held_types] The task types of which it gets only probes. Default: `[]`.
  * @property {string|null} [held_error] Its commonest error, if it is held.
  */

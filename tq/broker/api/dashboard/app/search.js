@@ -1,6 +1,6 @@
 /**
- * @file The search box. The broker looks up full ids only, so partial ids match tasks on the current page.
- * A text that is no task's id goes to the search page.
+ * @file The search box. An id, or a part of one that names one task on the current page, opens that task.
+ * Any other text goes to the search page, which also lists the tasks whose ids begin with it.
  */
 
 import * as calls from './calls.js';

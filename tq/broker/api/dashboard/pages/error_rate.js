@@ -1,4 +1,4 @@
-/** @file Shows the fraction of attempts that failed. */
+/** @file Shows the fraction of tasks or attempts that failed. */
 
 import { h } from '../app/dom.js';
 

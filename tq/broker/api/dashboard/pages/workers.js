@@ -210,6 +210,7 @@ function slotsOf(worker) {
     bar,
     `${busy}/${worker.capacity}`,
     worker.needs_slots ? h('span', { class: 'faint' }, 'needs more') : null,
+    worker.abandoned ? h('span', { class: 'bad-text' }, `${worker.abandoned} abandoned`) : null,
   );
 }
 
