@@ -61,7 +61,7 @@ class Flat:
 
     __slots__ = ("_depth", "_lasting", "_pending", "has_lasting", "has_more", "is_full", "parts", "scalars")
 
-    def __init__(self, value: object, lasting: Mapping[int, str], *, is_full: bool, depth: int = 0) -> None:
+    def __init__(self, value: Any, lasting: Mapping[int, str], *, is_full: bool, depth: int = 0) -> None:
         self.parts: list[object] = []
         self.scalars: list[tuple[object, object, object]] = []
         self.is_full = is_full
@@ -69,9 +69,11 @@ class Flat:
         self._lasting = lasting
         self._depth = depth
         self._pending: list[tuple[object, Any]] = [("", value)]
-        parts, scalars = self.parts, self.scalars
+        parts = self.parts
+        scalars = self.scalars
+        each: Any
         for key, each in self._pending:
-            cls = type(each)
+            cls: Any = type(each)
             is_short = len(each) <= TEXT_CHARS_MAX if cls is str else cls is int and each.bit_length() < 64
             if is_short:  # most values are, and their part is the value itself
                 parts.append(each)
