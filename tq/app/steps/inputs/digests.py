@@ -23,6 +23,8 @@ INPUTS_MAX = 12
 """Inputs with a digest of their own. Further ones share one."""
 NAME_CHARS_MAX = 24
 MARKS_MAX, MARK_BYTES, LABEL_BYTES = 12, 2, 3
+SAMPLE_ROWS = 3
+"""Items that count at each end of a long list, if they are no scalars."""
 DEPTH_MAX = 4
 """Sets inside the members of sets."""
 OTHERS = "further arguments"
@@ -114,7 +116,8 @@ class Flat:
         room = VALUES_MAX - len(self._pending)
         if len(items) <= room:
             return list(items)
-        count = min(SAMPLE_ITEMS, len(items) // 2) if room > 0 else 0
+        is_flat = not items or shape_of(type(items[0])) is SCALAR
+        count = min(SAMPLE_ITEMS if is_flat else SAMPLE_ROWS, len(items) // 2) if room > 0 else 0
         return [*islice(items, count), *islice(reversed(items), count)]
 
     def _add_fields(self, fields: Mapping[Any, Any]) -> None:
