@@ -185,6 +185,8 @@ class Digester:
     def of_inputs(self, inputs: Inputs) -> tuple[tuple[Any, ...], ...]:
         """Return the stored form of an `InputDigest` for each input."""
         arguments = inputs.arguments
+        if not (inputs.captured or arguments):
+            return ()
         if not inputs.captured and len(arguments) == 1:
             ((name, value),) = arguments.items()
             if type(value) is int and value.bit_length() <= TEXT_CHARS_MAX:

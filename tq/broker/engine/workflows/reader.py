@@ -133,6 +133,8 @@ class WorkflowReader(Component):
         return view._replace(function=step.function) if step.function else view
 
     def _with_value(self, seq: int, number: int, step: StepRecord, for_replay: bool) -> Step:
+        if step.kind == STEP and not step.value_bytes:  # as for an answer, or a result of None
+            return step_view(step, b"", for_replay=for_replay)
         if step.kind not in (CALL, COMPENSATION):
             return step_view(step, self._rows.read(rows.value_key(seq, number)), for_replay=for_replay)
         view = step_view(step, for_replay=for_replay)
