@@ -16,7 +16,7 @@ _log = get_logger("client")
 
 
 class ContentFilters(TypedDict, total=False):
-    """The filters that the index of tasks does not cover. An empty text or None is an error.
+    """Every filter but `status`. An empty text or None is an error.
 
     argument: an exact `name=value`. Quotes are optional, so `order=7` matches 7 and "7".
     metadata, published: an exact `name` or `name=value`. Like `argument`, each may be a list of up to 8.
@@ -30,6 +30,8 @@ class ContentFilters(TypedDict, total=False):
     uncompensated: if true, only tasks whose state reason names work that may not be compensated.
     """
 
+    task_type: str
+    queue: str
     argument: str | Sequence[str]
     metadata: str | Sequence[str]
     published: str | Sequence[str]
@@ -48,8 +50,6 @@ class Filters(ContentFilters, total=False):
     """Selects the tasks that match every filter. `status` is a string such as `pending` or `dead_letter`."""
 
     status: str
-    task_type: str
-    queue: str
 
 
 class TaskCount(NamedTuple):

@@ -56,7 +56,10 @@ def test_status_and_timings_tell_a_long_import_as_one_task(tq_app):
         for page in range(12):
             current().step(f"page {page}", lambda: 1 / (current().attempt > page + 1))  # noqa: B023
 
-    handle, admin = App().task(load, name="load", retry=Retry(strategy="fixed", base="30s")).send(), Admin(tq_app.address)
+    handle, admin = (
+        App().task(load, name="load", retry=Retry(strategy="fixed", base="30s")).send(),
+        Admin(tq_app.address),
+    )
     tq_app.finish(handle)
 
     status = admin.run("status", handle.id).out

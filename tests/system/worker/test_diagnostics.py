@@ -469,7 +469,5 @@ def test_a_worker_reports_its_abandoned_threads(project):
     project.send("stuck", timeout=0.2)
 
     wait_until(
-        lambda: (
-            [each.abandoned for each in project.client.workers() if project.queue in each.queues] == [1]
-        )
+        lambda: [each.abandoned for each in project.client.workers() if project.queue in each.queues] == [1]
     )

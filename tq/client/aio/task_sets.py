@@ -159,10 +159,8 @@ class AsyncTaskSets:
         self,
         *,
         task_ids: Iterable[str | UUID] | None = None,
-        task_type: str = "",
-        queue: str = "",
         call_timeout: Duration | None = None,
-        **filters: Any,
+        **filters: Unpack[Filters],
     ) -> int:
         """Replay waiting durable tasks now, so that they pick up a new release. Return the count.
 
@@ -172,7 +170,7 @@ class AsyncTaskSets:
         task_ids: up to 1,000 tasks to replay, in place of all that match the `Filters`.
         """
         named = tuple(dict.fromkeys(map(ids.from_text, task_ids or ())))
-        wanted = task_filter(filters, task_type=task_type, queue=queue)
+        wanted = task_filter(filters)
         if task_ids is not None and wanted.given:
             raise ValueError("give either task_ids, or task_type, queue and other filters")
         if task_ids is not None and not named:
@@ -184,8 +182,6 @@ class AsyncTaskSets:
         status: str,
         *,
         older_than: Duration = 0,
-        queue: str = "",
-        task_type: str = "",
         call_timeout: Duration | None = None,
         **filters: Unpack[ContentFilters],
     ) -> int:
@@ -195,7 +191,7 @@ class AsyncTaskSets:
 
         older_than: minimum time since the task's last update.
         """
-        wanted = task_filter({"status": status, **filters}, task_type=task_type, queue=queue)
+        wanted = task_filter({"status": status, **filters})
         request = messages.Purge(wanted.state, duration_ms(older_than, "older_than"))
         return await self._change(request, wanted, call_timeout)
 

@@ -160,10 +160,8 @@ class TaskSets:
         self,
         *,
         task_ids: Iterable[str | UUID] | None = None,
-        task_type: str = "",
-        queue: str = "",
         call_timeout: Duration | None = None,
-        **filters: Any,
+        **filters: Unpack[Filters],
     ) -> int:
         """Replay waiting durable tasks now, so that they pick up a new release. Return the count.
 
@@ -173,7 +171,7 @@ class TaskSets:
         task_ids: up to 1,000 tasks to replay, in place of all that match the `Filters`.
         """
         named = tuple(dict.fromkeys(map(ids.from_text, task_ids or ())))
-        wanted = task_filter(filters, task_type=task_type, queue=queue)
+        wanted = task_filter(filters)
         if task_ids is not None and wanted.given:
             raise ValueError("give either task_ids, or task_type, queue and other filters")
         if task_ids is not None and not named:
@@ -185,8 +183,6 @@ class TaskSets:
         status: str,
         *,
         older_than: Duration = 0,
-        queue: str = "",
-        task_type: str = "",
         call_timeout: Duration | None = None,
         **filters: Unpack[ContentFilters],
     ) -> int:
@@ -196,7 +192,7 @@ class TaskSets:
 
         older_than: minimum time since the task's last update.
         """
-        wanted = task_filter({"status": status, **filters}, task_type=task_type, queue=queue)
+        wanted = task_filter({"status": status, **filters})
         request = messages.Purge(wanted.state, duration_ms(older_than, "older_than"))
         return self._change(request, wanted, call_timeout)
 

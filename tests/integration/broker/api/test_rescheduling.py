@@ -112,3 +112,20 @@ def test_a_purge_of_pending_tasks_names_the_delayed_ones(admin, client):
     client.submit_task("report", b"", queue="mail", delay=3600)
     done = admin.run("purge", "--status", "pending", "--older-than", "0", "--queue", "mail", "--yes")
     assert "1 scheduled or retrying" in done.out and "tq-admin empty mail" in done.out
+
+
+@pytest.mark.parametrize("empty", [None, ""])
+@pytest.mark.parametrize("name", ["queue", "task_type", "fingerprint"])
+def test_an_empty_filter_is_refused_and_changes_nothing(client, http, name, empty):
+    task = client.submit_task("echo", b"")
+
+    with pytest.raises(BadRequest, match=f"{name}: is empty"):
+        client.purge("pending", **{name: empty})
+    with pytest.raises(BadRequest, match=f"{name}: is empty"):
+        client.replay_tasks(**{name: empty})
+    bodies = {"purge": {"status": "pending", name: empty}, "bulk/cancel": {"filter": {name: empty}}}
+    for path, body in bodies.items():
+        reply = http.post(f"/tasks/{path}", json=body)
+        assert (reply.status_code, name in reply.text) == (400, True)
+
+    assert client.get_task(task).status == "pending"

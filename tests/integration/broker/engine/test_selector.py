@@ -1,5 +1,6 @@
 """The filters that lists, counts and bulk changes share."""
 
+import asyncio
 import json
 import random
 
@@ -171,13 +172,19 @@ async def test_a_task_that_started_after_it_was_shown_as_pending_is_skipped(engi
 
 
 async def test_a_task_that_starts_between_its_selection_and_its_cancel_is_skipped(engine, monkeypatch):
-    task_ids, held, change = await engine.submit(spec()), [], BulkOperations._change_scanned
-    monkeypatch.setattr(BulkOperations, "_change_scanned", lambda *arguments: held.append(arguments))
+    task_ids, held, cancel = await engine.submit(spec()), [], BulkOperations._cancel
+
+    async def cancel_later(*arguments):
+        held.append(asyncio.Event())
+        await held[0].wait()
+        return await cancel(*arguments)
+
+    monkeypatch.setattr(BulkOperations, "_cancel", cancel_later)
     reply = engine.begin(with_filter(m.CancelMany(tuple(task_ids), force=True), m.TaskFilter(PENDING)))
     await async_wait_until(lambda: held)
     await (await engine.worker()).delivered(1)
 
-    change(*held[0])
+    held[0].set()
 
     assert await reply == m.Changed(0, 1, 0)
 
@@ -320,3 +327,38 @@ async def test_an_action_touches_exactly_what_was_counted_whatever_happens_meanw
 
     assert confirmed - world.disturbed <= set(touched) <= confirmed
     assert len(touched) == len(set(touched))
+
+
+async def test_a_count_of_many_queues_reads_no_task(engine, monkeypatch):
+    monkeypatch.setattr(search, "STEP_QUEUE_TYPES", 3)
+    monkeypatch.setattr(search, "Scan", None)
+    await engine.submit(*(spec(queue=f"q{number % 10}") for number in range(20)), spec(task_type="other"))
+
+    found = await count(engine, "queue", task_type=spec().task_type)
+
+    assert found.groups == {f"q{number}": 2 for number in range(10)}
+
+
+async def test_a_retry_since_a_time_examines_few_older_tasks(engine, monkeypatch):
+    async def cancel_new(number):
+        await engine.submit(*(spec() for _ in range(number)))
+        await change_in_steps(engine.call, m.CancelMany())
+        return (await engine.call(m.CountTasks())).as_of.time_ms + 1
+
+    since_ms = await cancel_new(200)
+    engine.clock.advance(1_000)
+    await cancel_new(3)
+    examined, find = [], scan.TaskRows.find
+    monkeypatch.setattr(scan.TaskRows, "find", lambda *args: examined.append(1) or find(*args))
+
+    changed = await change_in_steps(engine.call, m.RetryMany(where=m.TaskFilter(since_ms=since_ms)))
+
+    assert changed.done == 3 and len(examined) < 30
+
+
+async def test_an_offset_goes_with_a_status_in_either_place(engine):
+    await engine.submit(spec(), spec())
+
+    page = await engine.call(m.ListTasks(offset=1, where=m.TaskFilter(PENDING)))
+
+    assert (len(page.tasks), page.total) == (1, 2)

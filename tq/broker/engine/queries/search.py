@@ -19,7 +19,16 @@ from tq.broker.machine.machine import Machine
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.workflows.rows import owner_key
 from tq.errors import BadRequest
-from tq.messages import AsOf, CountTasks, RunSize, SearchMatch, SearchPage, SearchTasks, TaskCounts
+from tq.messages import (
+    AsOf,
+    CountTasks,
+    RunSize,
+    SearchMatch,
+    SearchPage,
+    SearchTasks,
+    TaskCounts,
+    TaskFilter,
+)
 from tq.messages.filters import filter_of
 from tq.messages.search import check_grouping
 from tq.model import ids
@@ -32,6 +41,8 @@ GROUPS_MAX = 1_000
 TICK_S = 0.002
 """Long enough for the entry clock to advance."""
 _INDEXED = ("", "status", "type", "queue")
+_INDEX_CURSOR = 2**52
+"""A count's cursor above this is the number of a queue type, and any other a seq."""
 
 
 class _Match(NamedTuple):
@@ -132,11 +143,12 @@ class TaskSearcher(Component):
         wanted = query.wanted
         as_of = wanted.as_of or await self._take_moment()
         needs_scan = request.task_ids or request.cursor or request.with_runs or query.reads_content
-        if not needs_scan and wanted.has_only("root_causes"):
-            queue_types = self._state.find_queue_types(wanted.queue, wanted.task_type)
-            if len(queue_types) <= STEP_QUEUE_TYPES or not request.by:
-                groups = await self._count_indexed(list(queue_types), query, request.by)
-                return _counts(groups, request.by, as_of)._replace(candidates=groups.total())
+        if request.cursor > _INDEX_CURSOR or (not needs_scan and wanted.has_only("root_causes")):
+            queue_types, next_cursor = self._next_queue_types(request, wanted)
+            groups = await self._count_indexed(queue_types, query, request.by)
+            return _counts(groups, request.by, as_of)._replace(
+                candidates=groups.total(), next_cursor=next_cursor
+            )
         scan = Scan(self._scanner, query._replace(wanted=wanted._replace(as_of=as_of)))
         tally = _Tally(scan.rows, request)
         await scan.run(tally.take)
@@ -147,6 +159,18 @@ class TaskSearcher(Component):
             candidates=scan.candidates,
             runs=tuple(tally.runs.values()),
         )
+
+    def _next_queue_types(self, request: CountTasks, wanted: TaskFilter) -> tuple[list[ReadyQueue], int]:
+        """Return the queue types that one request counts, and the next cursor."""
+        found = self._state.find_queue_types(wanted.queue, wanted.task_type)
+        by_number = self._state.queue_types_by_number
+        if not request.cursor and (len(found) <= STEP_QUEUE_TYPES or not request.by):
+            return list(found), 0
+        end = request.cursor - _INDEX_CURSOR if request.cursor else max(by_number) + 1
+        start = max(0, end - STEP_QUEUE_TYPES)
+        return [
+            by_number[each] for each in range(start, end) if each in by_number
+        ], start and _INDEX_CURSOR + start
 
     async def _take_moment(self) -> AsOf:
         """Return a time up to which every change has been applied. Later entries have later times."""

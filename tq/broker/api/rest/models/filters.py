@@ -2,7 +2,15 @@
 
 from typing import Annotated, Any, TypeAlias
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints, WithJsonSchema
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    StringConstraints,
+    WithJsonSchema,
+    field_validator,
+)
 
 from tq import messages
 from tq.broker.api.rest.models.types import Fingerprint, Name, NameOrEmpty, Timestamp, canonical_status
@@ -68,6 +76,14 @@ class TaskFilter(Filters):
     """Omitted fields match every task."""
 
     model_config = ConfigDict(strict=True)
+
+    @field_validator("status", "task_type", "queue", "fingerprint", mode="before")
+    @classmethod
+    def _refuse_empty(cls, value: object) -> object:
+        """An unset variable must not widen an action to every task."""
+        if value in (None, ""):
+            raise ValueError("is empty; give a value, or leave the filter out to match every task")
+        return value
 
     parked: Annotated[bool, Field(description="Only parked tasks.")] = False
     top_level: Annotated[bool, Field(description="Leave out members and children.")] = False
