@@ -1,14 +1,11 @@
-"""Detects that two applications that a key prefix or `broker_vhost` used to keep apart share a queue.
+"""Keeps a second application out of a queue, if a key prefix or `broker_vhost` was all that kept them apart.
 
-Only the URL selects a namespace: applying these settings now would strand the tasks of those who have them.
-So the namespace records the first value of each for every queue, and a process with another value logs a
-warning. It also records the first two combinations, of which one may be to have no such setting. A purge is
-refused if either differs from the caller's, since it would delete the other application's tasks.
+Only the URL selects a namespace: applying these settings would strand the tasks of those who have them. So
+the namespace records the settings of each queue's first application, if it has any, and refuses others.
 """
 
-import logging
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
@@ -16,11 +13,13 @@ from tq import BadRequest, Client, Outcome, RateLimited, TqError
 from tq.integrations.celery.settings import PREFIX_OPTIONS
 
 KEY = "celery:application"
-"""It has a sealed field `SETTING QUEUE` for each pair. Old fields without a queue are ignored."""
+"""It has a sealed field `first-user QUEUE`. Old records also have `second-user QUEUE` and `SETTING QUEUE`."""
 SETTINGS = (*PREFIX_OPTIONS, "broker_vhost")
 USERS = ("first-user", "second-user")
 """With a queue, these name the fields that hold all the settings of an application that uses it."""
 CALL_SECONDS = 2.0
+CLAIM_SECONDS = 10.0
+"""A send waits for its claim, so this outlasts an election."""
 CHECKS_REMEMBERED_MAX = 1_024
 _REMEDY = (
     "use separate queues, or run `tq-admin namespaces create NAME` and end broker_url with /NAME. If the"
@@ -28,8 +27,6 @@ _REMEDY = (
 )
 
 Settings = tuple[tuple[str, bytes], ...]
-
-log = logging.getLogger("tq.celery")
 
 
 class SharedQueueCheck:
@@ -39,10 +36,9 @@ class SharedQueueCheck:
         self._client = client
         self._settings = _settings_of(connection)
 
-    def record(self, queue: str) -> None:
-        """Record and check each queue once per process. Never raises TqError."""
-        with suppress(TqError):  # the next use of the queue checks again
-            _record(self._client, self._settings, queue)
+    def claim(self, queue: str) -> None:
+        """Call before using a queue. Raises BadRequest if an application with other settings was first."""
+        _claim(self._client, self._settings, queue)
 
     def check_purge(self, queue: str) -> None:
         """Raise BadRequest if an application with other settings has used the queue."""
@@ -58,7 +54,7 @@ class SharedQueueCheck:
         with _unless_refused():
             for name in (*USERS, *SETTINGS):
                 self._client.kv.delete(KEY, field=f"{name} {queue}", call_timeout=CALL_SECONDS)
-        _record.cache_clear()
+        _claim.cache_clear()
 
     def _other_users(self, queue: str) -> Iterator[str]:
         with _unless_refused():
@@ -71,19 +67,18 @@ class SharedQueueCheck:
 
 
 @lru_cache(CHECKS_REMEMBERED_MAX)
-def _record(client: Client, settings: Settings, queue: str) -> None:
+def _claim(client: Client, settings: Settings, queue: str) -> None:
+    """A process asks the broker once for each queue, and again after a refusal."""
+    own = _describe(settings).encode()
+    first = None
     with _unless_refused():
-        own = _describe(settings).encode()
-        for user in USERS:
-            if _record_first(client, f"{user} {queue}", own) == own:
-                break
-        for name, value in settings:
-            if (recorded := _record_first(client, f"{name} {queue}", value)) not in (value, None):
-                log.warning(
-                    f"{name} is {_shown(value)}, but the queue {queue!r} is also used by a Celery application"
-                    f" with {_shown(recorded or b'')}. tq ignores {name}, so the two run each other's tasks;"
-                    f" {_REMEDY}"
-                )
+        first = _record_first(client, f"{USERS[0]} {queue}", own)
+    if first not in (own, None):
+        raise BadRequest(
+            f"this application has {own.decode()}, but the queue {queue!r} belongs to a Celery application"
+            f" with {(first or b'').decode('utf-8', 'replace')}. These settings do not separate queues on tq,"
+            f" so the two would run each other's tasks; {_REMEDY}"
+        )
 
 
 @contextmanager
@@ -98,11 +93,11 @@ def _unless_refused() -> Iterator[None]:
 
 def _record_first(client: Client, field: str, value: bytes) -> bytes | None:
     """Store the value unless the field has one, and return what it has."""
-    recorded = client.kv.get(KEY, field=field, call_timeout=CALL_SECONDS)
+    recorded = client.kv.get(KEY, field=field, call_timeout=CLAIM_SECONDS)
     if recorded is not None:
         return recorded
-    client.kv.put(KEY, value, field=field, seal=True, call_timeout=CALL_SECONDS)
-    return client.kv.get(KEY, field=field, call_timeout=CALL_SECONDS)  # another may have been first
+    client.kv.put(KEY, value, field=field, seal=True, call_timeout=CLAIM_SECONDS)
+    return client.kv.get(KEY, field=field, call_timeout=CLAIM_SECONDS)  # another may have been first
 
 
 def _settings_of(connection: Any) -> Settings:

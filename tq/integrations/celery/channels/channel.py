@@ -178,11 +178,11 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         revoked = record_command(self._client, message) if is_command else []
         has_priority = bool(message.properties.get("priority"))
         for queue in self._transport.exchanges.route(message):
+            if "task" in message.headers:  # replies go to a new queue for every caller
+                self._transport.shared_queues.claim(queue)
             is_high_first = has_priority and self._transport.priorities.is_high_first(queue)
             with sending_as_current_task():
                 submit(self._client, message, queue, is_high_first=is_high_first)
-            if "task" in message.headers:  # replies go to a new queue for every caller
-                self._transport.shared_queues.record(queue)
         if revoked:
             free_places(self._client, revoked)
 
@@ -209,7 +209,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             from tq.integrations.celery.channels.consumer import Handler, QueueConsumer
 
             if queue not in self._temporary_queues:
-                self._transport.shared_queues.record(queue)
+                self._transport.shared_queues.claim(queue)
             if self._consumer is None:
                 transport = self._transport
                 self._consumer = QueueConsumer(
@@ -273,7 +273,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             if len(self._pollers) >= POLLERS_MAX and poller.is_idle:
                 self._pollers.pop(name).close()
         if queue not in self._temporary_queues:
-            self._transport.shared_queues.record(queue)
+            self._transport.shared_queues.claim(queue)
         self._pollers[queue] = QueuePoller(self._transport.endpoint, queue)
 
     def _wait_for_requeues(self, queue: str) -> None:

@@ -1,11 +1,10 @@
-"""Two applications that a prefix or a virtual host kept apart do not share a queue unnoticed."""
+"""Two applications that a prefix or a virtual host kept apart do not share a queue."""
 
 import json
 
 import pytest
 from kombu import Connection
 
-from tests.support.waiting import wait_until
 from tests.system.integrations.celery.conftest import ADMIN_KEY, SHOP
 from tests.system.integrations.celery.conftest import KEY as SHOP_KEY
 from tests.system.integrations.celery.shop import make_app
@@ -46,16 +45,19 @@ def test_applications_with_separate_queues_both_send(site, caplog, name):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_second_value_on_the_same_queue_sends_with_one_warning(site, caplog, name):
-    assert send(site, "shared", **settings(name, "staging")) and send(site, "shared")
-    assert not warnings(caplog)
+@pytest.mark.parametrize("values", [("staging", "prod"), ("", "prod"), ("staging", "")], ids="-".join)
+def test_a_second_application_cannot_send_to_a_queue_until_its_record_is_reset(site, name, values):
+    queue = "-".join(("shared", name, *values))
+    first, second = [settings(name, value) if value else {} for value in values]
+    send(site, queue, **first)
 
     for _ in range(2):
-        assert send(site, "shared", **settings(name, "prod")).queue == "shared"
+        with pytest.raises(BadRequest, match=f"the queue '{queue}' belongs to.*delete {KEY}"):
+            send(site, queue, **second)
 
-    (warning,) = warnings(caplog)
-    assert f"{name} is 'prod', but the queue 'shared'" in warning
-    assert "'staging'" in warning and f"delete {KEY}" in warning
+    assert send(site, queue, **first) and len(site.admin.list_tasks(queue=queue)) == 2
+    site.admin.kv.delete(KEY)
+    assert send(site, queue, **second).queue == queue
 
 
 @pytest.mark.parametrize(
@@ -63,14 +65,15 @@ def test_a_second_value_on_the_same_queue_sends_with_one_warning(site, caplog, n
     [("celery", "-A", SHOP, "worker", "-P", "solo"), ("tq-worker", f"{SHOP}:app")],
     ids=["worker", "tq-worker"],
 )
-def test_a_worker_with_a_second_prefix_warns_and_runs_tasks(site, command):
+def test_a_worker_with_a_second_prefix_exits_and_runs_no_task(site, command):
     queue = f"separated-{command[0]}"
     task = send(site, queue, **settings("global_keyprefix", "staging:"))
     env = {"SHOP_SETTINGS": json.dumps(settings("global_keyprefix", "prod:"))}
 
     with site.start(queue, *command, env=env) as process:
-        wait_until(lambda: site.admin.get_task(task.task_id).status != "pending")
-        wait_until(lambda: f"'prod:', but the queue '{queue}'" in process.log_path.read_text())
+        assert process.wait() != 0
+        assert f"'prod:', but the queue '{queue}'" in process.log_path.read_text()
+    assert site.admin.get_task(task.task_id).status == "pending"
 
 
 @pytest.fixture(scope="module")
@@ -92,10 +95,16 @@ def purge(url, queue, **settings):
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("values", [("staging", "prod"), ("", "prod"), ("staging", "")], ids="-".join)
-def test_neither_application_purges_a_queue_that_they_share(site, admin_url, name, values):
+def test_neither_application_purges_a_queue_that_they_shared_under_0_10_0(site, admin_url, name, values):
     queue = "-".join((name, *values))
     both = [settings(name, value) if value else {} for value in values]
-    tasks = [send(site, queue, **each) for each in both]
+    tasks = [send(site, queue, **both[0]) for _ in both]
+    second = (
+        f"{name}='prod'".encode()
+        if values[1]
+        else b"none of global_keyprefix, queue_name_prefix, broker_vhost"
+    )
+    site.admin.kv.put(KEY, second, field=f"second-user {queue}", seal=True)
 
     for each in both:
         with pytest.raises(BadRequest, match=f"not purged.*{name}="):
