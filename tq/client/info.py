@@ -1,5 +1,6 @@
 """Tasks as returned by the clients, with string ids and datetimes."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -214,21 +215,34 @@ class Restarted:
     attempt: int
 
 
-class TaskList(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _TaskPage:
+    """A page that has the length of its `tasks`, and iterates over them."""
+
+    tasks: tuple[TaskInfo, ...]
+
+    def __len__(self) -> int:
+        return len(self.tasks)
+
+    def __iter__(self) -> Iterator[TaskInfo]:
+        return iter(self.tasks)
+
+
+@dataclass(frozen=True, slots=True)
+class TaskList(_TaskPage):
     """One page from `Client.list_tasks`, out of `total` matching tasks. `next_cursor` is 0 on the last page.
 
     With other filters than status, type and queue, `total` may count only the matches that this request saw.
     """
 
-    tasks: tuple[TaskInfo, ...]
     total: int
     next_cursor: int
 
 
-class SearchResult(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class SearchResult(_TaskPage):
     """The matches that `Client.search_tasks` found among `scanned` tasks. `next_cursor` is 0 at the end."""
 
-    tasks: tuple[TaskInfo, ...]
     scanned: int
     next_cursor: int
 

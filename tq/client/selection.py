@@ -1,5 +1,6 @@
 """The filters of the clients' methods, and the sums of the steps of a count."""
 
+import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict
@@ -80,7 +81,7 @@ def task_filter(given: Mapping[str, Any], *, is_search: bool = False, **optional
         elif name in ("since", "until"):
             fields[f"{name}_ms"] = to_epoch_ms(value, name)
         elif name in ("argument", "metadata", "published"):
-            fields[name] = tuple(value) if isinstance(value, list | tuple) else (value,)
+            fields[name] = _terms(name, value)
         elif type(value) is not type(TaskFilter._field_defaults[name]):
             raise BadRequest(
                 f"{name}: is {value!r:.80}; give a {type(TaskFilter._field_defaults[name]).__name__}"
@@ -88,6 +89,16 @@ def task_filter(given: Mapping[str, Any], *, is_search: bool = False, **optional
         else:
             fields[name] = fit_key(value) if name == "key" else value
     return check_request(CountTasks(TaskFilter(**fields))).where.check(is_search=is_search)  # type: ignore[union-attr]
+
+
+def _terms(name: str, value: object) -> tuple[object, ...]:
+    terms = tuple(value) if isinstance(value, list | tuple) else (value,)
+    for term in terms:
+        if isinstance(term, Mapping):
+            texts = [f"{key}={item}" for key, item in term.items()] or ["name=value"]
+            example = json.dumps(texts if texts[1:] else texts[0], ensure_ascii=False)
+            raise BadRequest(f"{name}: is a mapping; write {name}={example:.200}")
+    return terms
 
 
 def describe_unreadable(count: int) -> str:

@@ -9,6 +9,7 @@ from uuid import UUID
 from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flow_spec
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.model import ids
+from tq.model.limits import METADATA_ITEMS_MAX
 from tq.model.options import OPTIONS, RULES
 from tq.model.parsing import Duration, Timestamp, duration_ms, parse_priority, to_epoch_ms
 from tq.model.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
@@ -281,6 +282,8 @@ def _metadata(metadata: Mapping[str, str]) -> dict[str, str]:
     copy = dict(metadata)
     if not all(isinstance(name, str) and isinstance(value, str) for name, value in copy.items()):
         raise BadRequest("metadata must map strings to strings")
+    if len(copy) > METADATA_ITEMS_MAX:
+        raise BadRequest(f"metadata has {len(copy):,} entries, at most {METADATA_ITEMS_MAX:,} are allowed")
     size = sum(len(name.encode()) + len(value.encode()) for name, value in copy.items())
     if size > METADATA_BYTES_MAX:
         raise BadRequest(f"metadata has {size} bytes, at most {METADATA_BYTES_MAX} are allowed")

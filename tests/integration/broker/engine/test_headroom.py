@@ -185,3 +185,10 @@ async def test_health_names_the_heavy_tenant_only_to_readers_and_only_while_the_
     assert "too many tasks" in (public := await problems(Permission.SUBMIT_TASKS)) and "noisy" not in public
     await full.call(m.CancelMany(limit=1))
     assert await problems(Permission.READ_TASKS) == ""
+
+
+@pytest.mark.parametrize("keys", [[""] * 30, range(80)], ids=["tenant", "queue"])
+async def test_a_queue_that_has_not_filled_the_broker_is_not_blamed(full, keys):
+    batch = [of(str(key), "mail") for key in keys]
+    with pytest.raises(QueueFull, match=r"queue 'mail' has no room for \d+ tasks, and too many"):
+        await full.submit(*batch)

@@ -160,10 +160,10 @@ class Headroom(Component):
             tasks = tenants[tenant]
             if self._is_heavy(tenant, tasks) or (self._held[tenant] + tasks) * TENANT_DIVISOR > free:
                 self._remember(tenant)
-                return self._describe(tenant)
+                return self._describe(tenant) if self._is_heavy(tenant, 1) else _no_room(str(tenant), tasks)
         for queue, tasks in queues.items():
             if self._held[queue] + tasks > free:
-                return f"queue {queue!r} has {_tasks(self._unfinished.of(queue))}"
+                return _no_room(f"queue {queue!r}", tasks)
         return ""
 
     def _is_heavy(self, tenant: Tenant, new: int) -> bool:
@@ -198,3 +198,8 @@ class Headroom(Component):
 
 def _tasks(count: int) -> str:
     return f"{count:,} task{'' if count == 1 else 's'}"
+
+
+def _no_room(who: str, new: int) -> str:
+    """Describe a sender that has not filled the broker, and so is not blamed."""
+    return f"{who} has no room for {_tasks(new)}"
