@@ -163,11 +163,13 @@ class SubmitOptions:
     debounce: DebounceLike | None = None
     unique: str | None = None
     breaker: Breaker | None = None
+    _omits_queue: bool = False
+    """The task is external and names no queue, so the one that its workers declare applies."""
 
     def merged(self, changes: OptionChanges) -> SubmitOptions:
         """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
         check_options(changes)
-        changed = replace(self, **changes)
+        changed = replace(self, **changes, _omits_queue=self._omits_queue and "queue" not in changes)
         if isinstance(changed.dependencies, Iterator):  # the first send would exhaust it
             changed = replace(changed, dependencies=tuple(changed.dependencies))
         if changes.get("unique_ttl") is not None and not changed.unique_key and changed.unique is None:
@@ -215,7 +217,7 @@ class SubmitOptions:
         Keys depend on the arguments, so `KeyTemplates.apply` adds them. The task type stands in for `unique`.
         is_external: another program defines the task, so its options apply where these have none.
         """
-        given: Any = {"task_id": self.task_id or None, "queue": self.queue}
+        given: Any = {"task_id": self.task_id or None, "queue": None if self._omits_queue else self.queue}
         for name, default in _FORWARDED:
             if (value := getattr(self, name)) is not default:
                 given[name] = value
@@ -236,7 +238,7 @@ class SubmitOptions:
         return task if is_external else without_omissions(task)
 
 
-OPTION_NAMES = frozenset(field.name for field in fields(SubmitOptions))
+OPTION_NAMES = frozenset(field.name for field in fields(SubmitOptions) if field.name != "_omits_queue")
 _FORWARDED = tuple((field.name, field.default) for field in fields(SubmitOptions) if field.name in OPTIONS)
 """The name and default of each option that `Task` takes under the same name."""
 
