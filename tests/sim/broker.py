@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from tests.sim.consensus import Consensus, Environment
-from tests.sim.flow import LimitChecker
+from tests.sim.flow import DECLARED_FLOWS, LimitChecker
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.backpressure import Backpressure
 from tq.broker.engine.commit.applier import Applier, Outcomes
@@ -35,7 +35,7 @@ from tq.broker.engine.workflows.holds import Holds
 from tq.broker.engine.workflows.published import PublishedHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.engine.workflows.stopping import StoppingDeadlines
-from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
+from tq.broker.machine.commands import ApplyOptions, ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.old_data import INBOX_VERSION
@@ -246,6 +246,8 @@ class Broker:
         if self.machine.state.version == SUPPORTED_VERSION:
             change = ChangeTask(tasks[0].task_id, size % 256, size % 4 == 0, shift_ms=50 * (size % 4 == 1))
             self._proposer.add(change, ignore_reply)
+            if late := tuple(spec._replace(flow=DECLARED_FLOWS[size % 2]) for spec in tasks if spec.omitted):
+                self._proposer.add(ApplyOptions(late), ignore_reply)
         elif self._applied >= (EARLY_RAISE_INDEX if needs_version_2 else RAISE_INDEX):
             is_held_back = options.workflow_rate > 0 and self._applied < LAST_RAISE_INDEX
             if self.machine.state.version < (version := HELD_VERSION if is_held_back else SUPPORTED_VERSION):

@@ -10,9 +10,10 @@ from tests.sim.flow import FLOWS, VERSION_3_FLOWS
 from tests.sim.history import FAILED, OK, UNKNOWN, History, Submitted
 from tests.sim.node import SimNode
 from tests.sim.world import World
+from tq.broker.machine.versions import LATE_OPTIONS_VERSION, OTHER_TYPES_KEY_VERSION
 from tq.errors import Outcome, TqError
 from tq.messages import Reply
-from tq.model.task import TaskSpec
+from tq.model.task import OMITS_ALL, TaskSpec
 
 VERSION_3_SHARE = 0.1
 """Of the tasks. Their rates are slow, and the backlog must drain before the run ends."""
@@ -23,6 +24,7 @@ LEADER_SHARE = 0.85
 """How often a client knows who leads; otherwise it asks anybody."""
 TASK_TYPE = "work"
 BATCH_MAX = 3
+CLASH_PERIOD = 20
 PAYLOAD_BYTES = (0, 120)
 
 
@@ -47,6 +49,10 @@ class Clients:
     def submit(self, count: int) -> list[bytes]:
         """Submit so many new tasks at once; their ids."""
         specs = tuple(self._spec() for _ in range(count))
+        if count > 1 and self._made % CLASH_PERIOD == 0 and self._version() >= OTHER_TYPES_KEY_VERSION:
+            # The broker must refuse this, or the last task would be acknowledged and lost.
+            *others, last = (spec._replace(unique_key="clash") for spec in specs)
+            specs = (*others, last._replace(task_type="other"))
         for spec in specs:
             self._history.submits[spec.task_id] = Submitted(self._world.now)
         self._send(specs)
@@ -64,14 +70,18 @@ class Clients:
         payload = b"x" * self._rng.randint(*PAYLOAD_BYTES)
         delay_ms = self._rng.choice((0, 0, 0, 0, 0, 500))
         spec = TaskSpec(task_id, TASK_TYPE, payload, priority=self._rng.choice((10, 150)), delay_ms=delay_ms)
-        if self._has_flow:
-            version = max(
-                (node.broker.machine.state.version for node in self._nodes if node.broker), default=1
-            )
-            if version > 1:
-                is_new = version > 2 and self._rng.random() < VERSION_3_SHARE
-                return spec._replace(flow=self._rng.choice(VERSION_3_FLOWS if is_new else FLOWS))
+        if (version := self._version()) > 1:
+            is_new = version > 2 and self._rng.random() < VERSION_3_SHARE
+            flow = self._rng.choice(VERSION_3_FLOWS if is_new else FLOWS)
+            if flow is None and version >= LATE_OPTIONS_VERSION:
+                return spec._replace(omitted=OMITS_ALL)
+            return spec._replace(flow=flow)
         return spec
+
+    def _version(self) -> int:
+        """Return the cluster version, or 1 in a run without flow control."""
+        brokers = [node.broker for node in self._nodes if node.broker and self._has_flow]
+        return max((broker.machine.state.version for broker in brokers), default=1)
 
     def _send(self, specs: tuple[TaskSpec, ...]) -> None:
         node = self._choose()

@@ -26,6 +26,8 @@ VERSION_3_FLOWS = tuple(
     )
     for tenant, cost in (("a", 1), ("b", 2), ("b", 5))
 )
+DECLARED_FLOWS = FlowSpec(2, "pair"), FlowSpec(debounce_ms=100, debounce_key="document")
+"""What tasks that have left their options out are given after their submit."""
 ROUNDING_MS = 1
 
 

@@ -8,6 +8,7 @@ from tq.app.values.stored import from_stored
 from tq.errors import BadRequest
 from tq.messages import Delivery, Existing
 from tq.model.ids import to_text
+from tq.model.options import other_type_error
 from tq.model.task import TaskSpec
 
 
@@ -23,10 +24,8 @@ def check_holder(
         return
     name = sent.task_type
     if holder.other_type and not (definition and holder.other_type in definition.aliases):
-        raise BadRequest(
-            f"{name} was not sent: the {holder.other_type} task {to_text(holder.task_id)} holds its"
-            " unique_key; all task types share these keys, so include the type in the key"
-        )
+        # The broker refuses this itself, except during an upgrade.
+        raise other_type_error(name, holder.other_type, to_text(holder.task_id))
     if running is None or running.task_id != holder.task_id:
         return
     problem = (

@@ -18,6 +18,8 @@ INPUT_NAME = "tq.input_name"
 """The parameter of an external task that the previous result of a chain stands for."""
 LIMITS_OFF = "tq.limits_off"
 """The declared limits that the sender turned off, separated by commas."""
+ALIASES = "tq.aliases"
+"""The earlier names of the task's type, one a line. A task with such a name may stand for this one."""
 RESTARTS = "tq.restarts"
 """What `ctx.restarts` adds to the broker's count, which starts at 0 in a task recovered from a backup."""
 PROPAGATED = "tq.propagated"
@@ -25,7 +27,7 @@ PROPAGATED = "tq.propagated"
 REQUEST_ID = "request_id"
 """An application's entry, which becomes a field of the task's log lines."""
 
-_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, LIMITS_OFF, RESTARTS)
+_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, LIMITS_OFF, ALIASES, RESTARTS)
 _RESTARTS_DIGITS_MAX = 18
 
 

@@ -98,3 +98,11 @@ def early_expiry_error(task: TaskSpec, now_ms: int) -> BadRequest | None:
         f"{task.task_type} expires before it is due, so it would never run: expires counts from the send;"
         " add the delay to it"
     )
+
+
+def other_type_error(task_type: str, holder_type: str, holder: str) -> BadRequest:
+    """Refuse a send whose unique key a task of another type holds. `holder` says which task that is."""
+    return BadRequest(
+        f"{task_type} was not sent: the {holder_type} task {holder} holds its unique_key;"
+        " all task types share these keys, so include the type in the key"
+    )

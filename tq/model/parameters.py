@@ -42,10 +42,18 @@ def name_arguments(form: str, value: Any, candidates: Sequence[Parameters]) -> N
     return first if all(each == first for each in others) else None
 
 
+def read_call(form: str, value: Any, parameters: Parameters) -> tuple[list[Any], dict[str, Any]] | None:
+    """Return the positional and the named arguments of a decoded payload, whether or not they fit."""
+    return next(iter(_calls(form, value, parameters)), None) if form in ("call", "json") else None
+
+
 def _name(form: str, value: Any, parameters: Parameters) -> NamedArguments | None:
-    calls = [(value["args"], value["kwargs"])] if form == "call" else _json_calls(value, parameters)
-    bound = (_bind(args, kwargs, parameters) for args, kwargs in calls)
+    bound = (_bind(args, kwargs, parameters) for args, kwargs in _calls(form, value, parameters))
     return next((each for each in bound if each is not None), None)
+
+
+def _calls(form: str, value: Any, parameters: Parameters) -> list[tuple[list[Any], dict[str, Any]]]:
+    return [(value["args"], value["kwargs"])] if form == "call" else _json_calls(value, parameters)
 
 
 def _json_calls(document: Any, parameters: Parameters) -> list[tuple[list[Any], dict[str, Any]]]:

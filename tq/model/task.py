@@ -247,6 +247,9 @@ class FlowSpec(NamedTuple):
     def only_rate(self) -> RateSpec | None:
         return self.rates[0] if self.rate_count and not self.more_rates else None
 
+    def without_debounce(self) -> FlowSpec:
+        return self._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
+
     def with_limits(self, concurrency: Sequence[ConcurrencySpec], rates: Sequence[RateSpec]) -> FlowSpec:
         """Return a copy with these limits in place of its own. An ordered one becomes the first."""
         if len(concurrency) > 1:

@@ -1,7 +1,8 @@
 """References to results that are too large for one message, and are read from the broker in pages.
 
-A reference is the whole result of a group, or of a chain that ends in one. In a payload it is the whole
-payload or the first argument. It is never nested: a group that has such a member gets a reference itself.
+A reference is the whole result of a group, or of a chain that ends in one or waits for a large result. In a
+payload it is the whole payload or the first argument. It is never nested: a group that has such a member gets
+a reference itself.
 """
 
 from typing import NamedTuple

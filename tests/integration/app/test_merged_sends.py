@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tq import App, BadRequest, Encryption, TaskFailed, current
+from tq import App, BadRequest, Debounce, Encryption, TaskFailed, current, group
 
 
 @pytest.fixture
@@ -102,3 +102,57 @@ def test_a_call_that_came_as_json_is_the_same_call(tq_app, app):
     tq_app.serve(app)
 
     assert tq_app.finish(app.handle(task_id)) == task_id
+
+
+def test_a_client_is_refused_a_key_that_another_type_holds(tq_app, tasks):
+    tasks[0].send()
+
+    with pytest.raises(BadRequest, match="mail was not sent: the charge task"):
+        tq_app.client.submit_task("mail", unique_key="order-7")
+
+
+@pytest.mark.parametrize("encryption", [None, Encryption(keys={"k1": bytes(32)})], ids=["plain", "encrypted"])
+def test_the_retry_of_a_debounced_task_does_not_overwrite_a_newer_one(tq_app, encryption):
+    attempts = []
+
+    @App(encryption=encryption).task(name="save", debounce=Debounce("1s", key="{doc}"), retry=["1m"])
+    def save(doc: int, text: str):
+        attempts.append(text)
+        if len(attempts) == 1:
+            raise ConnectionError
+
+    save.send(1, "old")
+    tq_app.run_for("2s")
+    save.send(1, "new")
+    save.send(2, "other")
+    tq_app.run_for("5m")
+
+    assert attempts == ["old", "other", "old", "new"]
+
+
+def test_a_group_that_is_too_large_is_not_retried(tq_app, app, effects):
+    member = app.task(name="member")(lambda: None).s()
+
+    @app.task(name="fan_out")
+    def fan_out():
+        effects("run")
+        current().call("all", group([member] * 50_001))
+
+    with pytest.raises(TaskFailed, match="more than 50,000 members"):
+        tq_app.finish(fan_out.send())
+    assert effects.count("run") == 1
+
+
+def test_mistakes_with_metadata_say_what_to_write(tq_app, tasks):
+    with pytest.raises(BadRequest, match='write metadata="a=b"'):
+        tq_app.client.cancel_tasks(metadata={"a": "b"})
+    with pytest.raises(BadRequest, match="metadata has 1,001 entries, at most 1,000"):
+        tasks[0].options(metadata={str(number): "" for number in range(1_001)}).send()
+
+
+def test_a_page_has_the_length_of_its_tasks(tq_app, tasks):
+    assert len(tq_app.client.list_tasks()) == 0
+    task_id = tasks[0].send().id
+
+    for page in (tq_app.client.list_tasks(), tq_app.client.search_tasks("charge")):
+        assert (len(page), [each.task_id for each in page]) == (1, [task_id])

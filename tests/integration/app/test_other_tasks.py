@@ -6,7 +6,9 @@ from dataclasses import dataclass
 import pytest
 
 from tests.support.admin import Admin
-from tq import BadRequest, TaskFailed, TaskNotFound, current, group
+from tq import App, BadRequest, Encryption, TaskFailed, TaskNotFound, current, group
+from tq.messages import ListSteps
+from tq.model import ids
 
 
 @dataclass
@@ -160,3 +162,25 @@ def test_a_wait_that_cannot_end_is_refused(tq_app, app, task, text):
     handle = app.task(name="follow")(lambda: current().wait_for_result("other", task())).send()
     with pytest.raises(TaskFailed, match=text):
         tq_app.finish(handle)
+
+
+@pytest.mark.parametrize("encryption", [None, Encryption(keys={"k1": bytes(32)})], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("is_raw", [False, True], ids=["task", "raw"])
+def test_waiters_share_a_large_result(tq_app, encryption, is_raw):
+    app, large = App(encryption=encryption), b"\x01" * 300_000
+    source = (app.handler("source") if is_raw else app.task(name="source"))(lambda payload: large).send(b"x")
+
+    @app.task(name="waiter")
+    def waiter():
+        result = current().wait_for_result("source", source)
+        current().sleep("replay", "30d")
+        return result == large
+
+    handle = waiter.send()
+    tq_app.run_for("1m")
+    (step,) = [
+        each for each in tq_app.client.call(ListSteps(ids.from_text(handle.id))).steps if each.child_id
+    ]
+
+    assert step.value_bytes < 100
+    assert tq_app.finish(handle) is True

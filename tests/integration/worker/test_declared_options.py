@@ -1,16 +1,18 @@
 """The options in a task's definition apply to senders that do not know them."""
 
+import asyncio
+import functools
 import json
 from contextlib import asynccontextmanager
 
 import msgpack
 import pytest
 
-from tests.integration.worker.harness import working
+from tests.integration.worker.harness import worker_of_broker, working
 from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient, BadRequest, Breaker, Concurrency, Debounce, Rate, Task
 from tq.broker.api.rest.models.workflows import read_workflow
-from tq.messages import GetTask, SubmitWorkflow
+from tq.messages import GetTask, Submit, SubmitWorkflow
 from tq.model import ids
 from tq.protocol.validate import check_request
 
@@ -133,3 +135,87 @@ async def test_a_task_that_came_before_the_first_worker_is_not_retried_against_i
     await app.aclose()
 
     assert (info.status, len(info.attempts)) == ("dead_letter", 1)
+
+
+@pytest.mark.parametrize("merging", [{"unique": "{order[id]}/{tenant}"}, {}])
+async def test_it_gets_all_the_options_of_a_later_send(tq_broker, merging):
+    async with AsyncClient(tq_broker.address) as client:
+        early = await client.submit_task("charge", b'{"order": {"id": 7}}', delay="1d")
+        await client.schedules.set("nightly", Task("charge", b'{"order": {"id": 8}}'), every="1d")
+    async with declared(tq_broker, **LIMITS, **merging) as (client, charge):
+        found = await options_of(client, early)
+        await client.cancel_task(early)
+        run_id = await client.schedules.trigger("nightly")
+
+        assert found == await options_of(client, (await charge.asend({"id": 7})).id)
+        assert (await options_of(client, run_id))["flow"].concurrency_key == "8"
+
+
+async def test_a_backlog_runs_within_the_limit_that_its_first_worker_declares(tq_broker):
+    app, running = App(tq_broker.address), []
+
+    @app.task(name="render", concurrency=Concurrency(1, key="{scene}"), queue="gpu")
+    async def render(scene: int):
+        running.append(scene)
+        await asyncio.Event().wait()
+
+    async with AsyncClient(tq_broker.address) as client:
+        await client.submit_tasks([Task("render", b'{"scene": %d}' % (n // 1_100)) for n in range(1_200)])
+        unreadable = await client.submit_task("render", b"{}", delay="1d")
+        async with worker_of_broker(app, tq_broker.address):
+            await async_wait_until(lambda: len(running) == 2)
+            assert (await client.list_tasks(queue="gpu", status="pending")).total == 1_198
+            assert len(await client.list_tasks(queue="gpu", status="scheduled")) == 1
+        assert (await options_of(client, unreadable))["flow"].concurrency_limits[0][:2] == (1, "")
+        assert not await client.list_tasks(queue="default")
+    await app.aclose()
+
+
+async def test_a_large_batch_gets_its_keys_and_stays_ahead_of_later_sends(tq_broker):
+    payloads = [json.dumps({"order": {}, "tenant": f"t{n}"}).encode().ljust(4_000) for n in range(600)]
+    tasks = [Task("charge", each).spec_with(ids.new_id()) for each in payloads]
+    later = Task("other", dependencies=[ids.to_text(tasks[-1].task_id)]).spec_with(ids.new_id())
+    async with declared(tq_broker, fair_by="{tenant}") as (client, _):
+        await asyncio.gather(client.call(Submit(tuple(tasks))), client.call(Submit((later,))))
+
+        assert (await options_of(client, ids.to_text(tasks[-1].task_id)))["flow"].fair_key == "t599"
+
+
+def timed(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+@timed
+def export(db, customer="main", report="daily"): ...
+
+
+@timed
+def export_all(*rows, customer="main"): ...
+
+
+def export_named(*, customer="main"): ...
+
+
+@pytest.mark.parametrize("function", [export, export_all, export_named])
+async def test_a_key_is_read_from_a_named_argument_whatever_else_the_call_omits(tq_broker, function):
+    app = App(tq_broker.address)
+    app.task(name="export", fair_by="{customer}", unique="{customer}")(function)
+    async with AsyncClient(tq_broker.address) as client:
+        async with working(tq_broker, app):
+            await async_wait_until(client.workers)
+
+        for call, key in [
+            (b'{"customer": "acme"}', "acme"),
+            (b'{"args": [1], "kwargs": {"customer": "b"}}', "b"),
+            (msgpack.packb([[], {"customer": "c"}]), "c"),
+            (b"{}", "main"),
+        ]:
+            found = await options_of(client, await client.submit_task("export", call))
+            assert (found["flow"].fair_key, found["unique_key"]) == (key, f"export({key})")
+        with pytest.raises(BadRequest, match="does not name customer, and its position is ambiguous"):
+            await client.submit_task("export", b'["acme", "weekly"]')
+    await app.aclose()

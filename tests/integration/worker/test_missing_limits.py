@@ -17,11 +17,13 @@ async def test_worker_warns_once_and_only_about_a_limit_that_nobody_turned_off(t
     @app.task(name="limited", **{option: value})
     async def limited(n: int) -> None: ...
 
+    older_app = App(tq_broker.address)
+    older = older_app.task(name="limited")(lambda n: None)
     with logged() as log:
         handles = [await limited.asend(1), await limited.options(**{option: None}).asend(2)]
         tq_broker.advance(1)
         async with AsyncClient(tq_broker.address) as client:
-            undeclared = [await client.submit_task("limited", b"[1]", delay="1h") for _ in range(3)]
+            undeclared = [(await older.options(delay="1h").asend(1)).id for _ in range(3)]
             async with working(tq_broker, app):
                 await client.wait_for_results([handle.id for handle in handles], 60)
                 assert not log.lines("limits_missing")
@@ -29,5 +31,6 @@ async def test_worker_warns_once_and_only_about_a_limit_that_nobody_turned_off(t
                     await client.run_now(task_id)
                 await client.wait_for_results(undeclared, 60)
     await app.aclose()
+    await older_app.aclose()
     (line,) = log.lines("limits_missing")
     assert f"without: {option};" in line["message"]

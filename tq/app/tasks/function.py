@@ -35,7 +35,7 @@ from tq.app.values.stored import is_large
 from tq.client.task import Task
 from tq.errors import BadRequest
 from tq.model import ids
-from tq.model.metadata import LIMITS_OFF, with_entries
+from tq.model.metadata import ALIASES, LIMITS_OFF, with_entries
 from tq.model.task import TaskSpec
 
 
@@ -288,6 +288,8 @@ class Sender[**P, R]:
             check_handle(self._app, dependency, "the dependency")
         if queue != queue.strip():
             warn_once(f"{name} is sent to the queue {queue!r}, whose name starts or ends with a space")
+        if task.unique_key and self._definition.aliases:
+            task = with_entries(task, {ALIASES: "\n".join(self._definition.aliases)})
         declared = self._definition.limits
         if declared and (off := declared & ~self._options.limits):
             # Otherwise the broker might add them, or the worker would warn that the task lacks them.

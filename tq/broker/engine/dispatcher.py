@@ -15,6 +15,7 @@ from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, NotifyDrain, RevokeLease
+from tq.broker.machine.flow.debounce import as_sent
 from tq.broker.machine.flow.keys import Key
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.records import ISOLATED, PREFETCHED, Lease, LiveTask, TaskExtras
@@ -350,7 +351,8 @@ def _is_blocked(key: Key) -> bool:
 
 def _limits_of(extras: TaskExtras) -> int:
     limits = _UNIQUE if extras.unique_key else 0
-    if (flow := extras.flow) is not None:
+    if extras.flow is not None:
+        flow = as_sent(extras.flow)
         limits |= _DEBOUNCE | (flow.concurrency and _CONCURRENCY) | (flow.rate_count and _RATE)
         limits |= (_FAIR_BY if flow.fair_key else 0) | (_BREAKER if flow.breaker else 0)
     return limits

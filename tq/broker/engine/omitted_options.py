@@ -1,56 +1,116 @@
 """Gives submitted tasks the options that workers declare for their types, where a sender left them out."""
 
 import re
-from collections.abc import Callable, Mapping
+from asyncio import AbstractEventLoop
+from collections import deque
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import cached_property, partial
 from string import Formatter
-from typing import Any
+from typing import Any, NamedTuple
 
 from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
 from tq.broker.machine.state import Declaration, MachineState
 from tq.errors import BadRequest
-from tq.messages import Request, SetSchedule, Submit, SubmitWorkflow, WorkflowNode
+from tq.messages import Request, ScheduleSpec, SetSchedule, Submit, SubmitWorkflow, WorkflowNode
 from tq.messages.declared import DeclaredOptions
 from tq.model.metadata import JSON_ARGUMENTS, LIMITS_OFF
 from tq.model.options import early_expiry_error
-from tq.model.parameters import Parameters, name_arguments
+from tq.model.parameters import Parameters, name_arguments, read_call
 from tq.model.parsing import cost_permille, fit_key
 from tq.model.payloads import readable_payload
 from tq.model.task import OMITS_OTHERS, OMITS_PRIORITY, OMITS_QUEUE, FlowSpec, RateSpec, TaskSpec
 
 DECODED_BYTES_MAX = 1024 * 1024
-"""The payloads of one request that the leader decodes, on its event loop, to format their keys."""
+"""The largest payload that the leader decodes to format its keys, and how much it decodes without a pause."""
+SLICE_TASKS_MAX = 1_000
+"""The tasks that the leader completes before it lets its event loop do other work."""
 
 _FIELD_PART = re.compile(r"(?<=\[)[^\]]+|[^.\[\]]+")
 _MERGING = ("unique", "debounce")
 _NO_FLOW = FlowSpec()
 
+type _Slices[T] = Generator[None, None, T]
+"""Yields wherever the work may pause."""
+type _Refuse = Callable[[BadRequest], None]
 
-def with_declared_options(
-    handlers: HandlerTable, state: MachineState, now_ms: Callable[[], int]
-) -> HandlerTable:
-    """Return the table with the requests that submit tasks completed before their handlers get them."""
 
-    def completing(handler: Handler, complete: Callable[[_Completion, Any], Request]) -> Handler:
-        def handle(peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
-            if state.declared:
-                try:
-                    request = complete(_Completion(state.declared, now_ms), request)
-                except BadRequest as error:
-                    on_reply(error)
+def _raise(error: BadRequest) -> None:
+    raise error
+
+
+class _Job(NamedTuple):
+    slices: _Slices[Request]
+    handler: Handler
+    on_reply: ReplyCallback
+
+
+class OmittedOptions:
+    """Completes the requests that submit tasks. A long one holds back its peer's later ones."""
+
+    def __init__(self, loop: AbstractEventLoop, state: MachineState, now_ms: Callable[[], int]) -> None:
+        self._loop = loop
+        self._state = state
+        self._now_ms = now_ms
+        self._jobs: dict[Peer, deque[_Job]] = {}
+
+    def guard(self, handlers: HandlerTable) -> HandlerTable:
+        """Return the table with the requests completed before their handlers get them."""
+        state, jobs, submit = self._state, self._jobs, handlers[Submit]
+
+        def completing(handler: Handler, complete: Callable[[Completion, Any], _Slices[Request]]) -> Handler:
+            def handle(peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+                if not (state.declared or jobs):
+                    handler(peer, request, on_reply)
                     return
-            handler(peer, request, on_reply)
+                job = _Job(complete(Completion(state.declared, self._now_ms), request), handler, on_reply)
+                if peer in jobs:
+                    jobs[peer].append(job)
+                elif not _advance(peer, job):
+                    jobs[peer] = deque([job])
+                    self._loop.call_soon(self._resume, peer)
 
-        return handle
+            return handle
 
-    return handlers | {
-        Submit: completing(handlers[Submit], _Completion.submit),
-        SubmitWorkflow: completing(handlers[SubmitWorkflow], _Completion.workflow),
-        SetSchedule: completing(handlers[SetSchedule], _Completion.schedule),
-    }
+        complete_and_submit = completing(submit, Completion.submit)
+
+        def handle_submit(peer: Peer, request: Submit, on_reply: ReplyCallback) -> None:
+            if declared := state.declared:
+                for task in request.tasks:
+                    if task.omitted and task.task_type in declared:
+                        complete_and_submit(peer, request, on_reply)
+                        return
+            (complete_and_submit if jobs else submit)(peer, request, on_reply)
+
+        return handlers | {
+            Submit: handle_submit,
+            SubmitWorkflow: completing(handlers[SubmitWorkflow], Completion.workflow),
+            SetSchedule: completing(handlers[SetSchedule], Completion.schedule),
+        }
+
+    def _resume(self, peer: Peer) -> None:
+        jobs = self._jobs[peer]
+        if _advance(peer, jobs[0]):
+            jobs.popleft()
+        if jobs:
+            self._loop.call_soon(self._resume, peer)
+        else:
+            del self._jobs[peer]
 
 
-class _Completion:
+def _advance(peer: Peer, job: _Job) -> bool:
+    """Run one slice, and return whether the job is done."""
+    try:
+        next(job.slices)
+    except StopIteration as end:
+        job.handler(peer, end.value, job.on_reply)
+    except BadRequest as error:
+        job.on_reply(error)
+    else:
+        return False
+    return True
+
+
+class Completion:
     """Completes one request. Raises BadRequest if a key cannot be formatted, or an expiry is too early."""
 
     def __init__(self, declared: Mapping[str, Declaration], now_ms: Callable[[], int]) -> None:
@@ -59,28 +119,44 @@ class _Completion:
         self._is_template = False
         self._decoded_bytes = 0
 
-    def submit(self, request: Submit) -> Submit:
-        for task in request.tasks:
-            if task.omitted and task.task_type in self._declared:
-                return request._replace(tasks=tuple(map(self._task, request.tasks)))
-        return request
+    def submit(self, request: Submit) -> _Slices[Submit]:
+        return request._replace(tasks=(yield from self._each(self._task, request.tasks)))
 
-    def workflow(self, request: SubmitWorkflow) -> SubmitWorkflow:
-        undo = request.compensation
-        return request._replace(
-            nodes=tuple(map(self._node, request.nodes)),
-            compensation=undo and undo._replace(nodes=tuple(map(self._node, undo.nodes))),
-        )
+    def workflow(self, request: SubmitWorkflow) -> _Slices[SubmitWorkflow]:
+        if (undo := request.compensation) is not None:
+            undo = undo._replace(nodes=(yield from self._each(self._node, undo.nodes)))
+        return request._replace(nodes=(yield from self._each(self._node, request.nodes)), compensation=undo)
 
-    def schedule(self, request: SetSchedule) -> SetSchedule:
+    def accepted_task(self, task: TaskSpec, *, is_member: bool, problems: list[BadRequest]) -> TaskSpec:
+        """Complete a task that cannot be refused any more. `problems` receives the refusals.
+
+        A key that cannot be formatted is empty, and an expiry that is too early is left out.
+        """
+        return self._task(task, _MERGING if is_member else (), problems.append)
+
+    def _each[T](self, complete: Callable[[T], T], items: Sequence[T]) -> _Slices[tuple[T, ...]]:
+        completed: list[T] = []
+        for item in items:
+            if (
+                self._decoded_bytes >= DECODED_BYTES_MAX
+                or len(completed) % SLICE_TASKS_MAX == SLICE_TASKS_MAX - 1
+            ):
+                self._decoded_bytes = 0
+                yield
+            completed.append(complete(item))
+        return tuple(completed)
+
+    def schedule(self, request: SetSchedule) -> _Slices[SetSchedule]:
+        return request._replace(schedule=(yield from self.schedule_spec(request.schedule)))
+
+    def schedule_spec(self, spec: ScheduleSpec) -> _Slices[ScheduleSpec]:
         """The expiry of a schedule's task counts from each due time, so the schedule takes it."""
-        spec = request.schedule
         self._is_template = True
         if spec.workflow:
-            return request._replace(schedule=spec._replace(workflow=tuple(map(self._node, spec.workflow))))
+            return spec._replace(workflow=(yield from self._each(self._node, spec.workflow)))
         found = self._declared.get(spec.task.task_type) if spec.task.omitted & OMITS_OTHERS else None
         expires_ms = spec.expires_ms or (found.options.expires_ms if found else 0)
-        return request._replace(schedule=spec._replace(task=self._task(spec.task), expires_ms=expires_ms))
+        return spec._replace(task=self._task(spec.task), expires_ms=expires_ms)
 
     def _node(self, node: WorkflowNode) -> WorkflowNode:
         """A member cannot be merged with another task, so it gets no unique key or debounce."""
@@ -88,7 +164,7 @@ class _Completion:
             node = node._replace(on_error=handler._replace(task=self._task(handler.task, _MERGING)))
         return node._replace(task=self._task(node.task, _MERGING)) if node.task.omitted else node
 
-    def _task(self, task: TaskSpec, off: tuple[str, ...] = ()) -> TaskSpec:
+    def _task(self, task: TaskSpec, off: tuple[str, ...] = (), refuse: _Refuse = _raise) -> TaskSpec:
         """off: the labels of the limits that it cannot have."""
         omitted = task.omitted
         if not omitted or (found := self._declared.get(task.task_type)) is None:
@@ -107,31 +183,37 @@ class _Completion:
         )
         if not omitted & OMITS_OTHERS:
             return task
-        keys = _Keys(options, partial(self._arguments, task, options.parameters))
+        keys = _Keys(options, partial(self._arguments, task, options.parameters), refuse)
         task = _with_limits(task, options, keys, (*off, *task.metadata.get(LIMITS_OFF, "").split(",")))
         if options.expires_ms and not (task.expires_at_ms or self._is_template):
             now_ms = self._now_ms()
-            task = task._replace(expires_at_ms=now_ms + options.expires_ms)
-            if error := early_expiry_error(task, now_ms):
-                raise error
+            expiring = task._replace(expires_at_ms=now_ms + options.expires_ms)
+            if (error := early_expiry_error(expiring, now_ms)) is None:
+                return expiring
+            refuse(error)
         return task
 
-    def _arguments(self, task: TaskSpec, parameters: Parameters) -> dict[str, Any]:
-        """Return the arguments of a task by name. Raises ValueError."""
+    def _arguments(self, task: TaskSpec, parameters: Parameters) -> _Arguments:
+        """Raises ValueError."""
         if not task.payload:
-            return {}
+            return _Arguments({})
+        if len(task.payload) > DECODED_BYTES_MAX:
+            raise ValueError(f"the broker reads keys from only {DECODED_BYTES_MAX:,} bytes of a payload")
         self._decoded_bytes += len(task.payload)
-        if self._decoded_bytes > DECODED_BYTES_MAX:
-            raise ValueError(
-                f"the broker reads keys from only {DECODED_BYTES_MAX:,} bytes of a request's payloads"
-            )
         if JSON_ARGUMENTS in task.metadata:  # the previous result will be its first argument
             parameters = parameters.without_first()
-        readable = readable_payload(task.payload, DECODED_BYTES_MAX)
-        named = None if readable is None else name_arguments(*readable, [parameters])
-        if named is None:
-            raise ValueError("the payload is not a readable call of this task")
-        return {name.removesuffix("[]"): value for name, value in named}
+        if (readable := readable_payload(task.payload, DECODED_BYTES_MAX)) is not None:
+            if (named := name_arguments(*readable, [parameters])) is not None:
+                return _Arguments({name.removesuffix("[]"): value for name, value in named})
+            if (call := read_call(*readable, parameters)) is not None:
+                return _Arguments(call[1], has_unnamed=bool(call[0]))
+        raise ValueError("the payload is not a readable call of this task")
+
+
+class _Arguments(NamedTuple):
+    by_name: dict[str, Any]
+    has_unnamed: bool = False
+    """It has positional arguments whose parameters are unknown, so any default may have been replaced."""
 
 
 def _with_limits(task: TaskSpec, options: DeclaredOptions, keys: _Keys, off: tuple[str, ...]) -> TaskSpec:
@@ -177,19 +259,24 @@ def _flow_of(flow: FlowSpec, declared: FlowSpec, keys: _Keys, off: tuple[str, ..
 class _Keys:
     """Formats the templates of one task as its own App would, for fields that hold a plain value."""
 
-    def __init__(self, options: DeclaredOptions, read_arguments: Callable[[], dict[str, Any]]) -> None:
+    def __init__(
+        self, options: DeclaredOptions, read_arguments: Callable[[], _Arguments], refuse: _Refuse
+    ) -> None:
         self._options = options
         self._read_arguments = read_arguments
+        self._refuse = refuse
 
     @cached_property
-    def _arguments(self) -> dict[str, Any]:
+    def _arguments(self) -> _Arguments:
         return self._read_arguments()
 
     def key(self, limit: str, template: str) -> str:
         try:
             return fit_key(self._format(template))
         except (LookupError, ValueError) as error:
-            raise self._refusal(limit, template, str(error)) from None
+            problem = str(error)
+        self._refuse(self._refusal(limit, template, problem))
+        return ""
 
     def rate(self, position: int, rate: RateSpec) -> RateSpec:
         rate = rate._replace(key=self.key("rate", rate.key))
@@ -198,7 +285,9 @@ class _Keys:
         try:
             return rate._replace(cost_permille=cost_permille(float(self._format(template))))
         except (LookupError, ValueError, BadRequest) as error:
-            raise self._refusal("rate", template, str(error)) from None
+            problem = str(error)
+        self._refuse(self._refusal("rate", template, problem))
+        return rate
 
     def _format(self, template: str) -> str:
         pieces = []
@@ -210,11 +299,12 @@ class _Keys:
 
     def _text_of(self, field: str) -> str:
         parts = _FIELD_PART.findall(field)
-        value: Any = self._arguments
-        if not any(name in value for name in parts[:1]) and field in (
-            defaults := dict(self._options.defaults)
-        ):
-            return defaults[field]
+        value: Any = self._arguments.by_name
+        if not any(name in value for name in parts[:1]):
+            if self._arguments.has_unnamed:
+                raise LookupError(f"the payload does not name {field}, and its position is ambiguous")
+            if field in (defaults := dict(self._options.defaults)):
+                return defaults[field]
         try:
             for part in parts:
                 value = value[int(part) if isinstance(value, list) else part]

@@ -6,7 +6,7 @@ clock. See `DESIGN.md`.
 
 from collections.abc import Sequence
 
-from tq.broker.machine import declared_options, late_reports, parameters, parking
+from tq.broker.machine import declared_options, late_options, late_reports, parameters, parking
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
@@ -45,6 +45,7 @@ _HANDLERS = (
     | declared_options.HANDLERS
     | flow.HANDLERS
     | history.HANDLERS
+    | late_options.HANDLERS
     | late_reports.HANDLERS
     | outcomes.HANDLERS
     | signals.HANDLERS

@@ -11,6 +11,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple, cast
 
 from tq.broker.machine.commands import (
+    CompleteSchedule,
     FireSchedule,
     PutSchedule,
     RemoveSchedule,
@@ -102,6 +103,7 @@ class ScheduleTable:
     def handlers(self) -> CommandHandlers:
         return {
             PutSchedule: self._put,
+            CompleteSchedule: self._complete,
             FireSchedule: self._fire,
             SetSchedulePause: self._set_pause,
             RunSchedule: self._run,
@@ -141,6 +143,12 @@ class ScheduleTable:
         elif (old.spec.cron, old.spec.tz, old.spec.every_ms) != (spec.cron, spec.tz, spec.every_ms):
             old = old._replace(cursor_ms=state.clock_ms)
         self._save(state, old._replace(spec=spec, is_declared=is_declared, retired_ms=0))
+        return Done()
+
+    def _complete(self, state: MachineState, command: CompleteSchedule) -> Done:
+        schedule = self.find(command.old.name)
+        if schedule is not None and schedule.spec == command.old:
+            self._save(state, schedule._replace(spec=command.new))
         return Done()
 
     def _fire(self, state: MachineState, command: FireSchedule) -> Changed:

@@ -21,7 +21,7 @@ from tq.broker.machine.old_data import LEASE_LIMIT_ROW_VERSION, META_ROW_VERSION
 from tq.broker.machine.outliers.table import OutlierTable
 from tq.broker.machine.parked_tasks import ListedTasks, ParkedTasks
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
+from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, ProcessKey, Session
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, Timers
@@ -44,6 +44,7 @@ from tq.model.task import (
     RETRYING,
     SCHEDULED,
     Attempt,
+    FlowSpec,
 )
 
 POLICIES_MAX = 10_000
@@ -444,6 +445,35 @@ class MachineState:
         else:
             task.policy = new
         self.touched[task.seq] = task
+
+    def replace_policy(self, task: LiveTask, policy: TaskPolicy, flow: FlowSpec | None) -> LiveTask:
+        """Move a waiting task to another queue type or other keys. It keeps its order. Return its object."""
+        old, new = task.policy.queue_type, policy.queue_type
+        if task.seq in old.keyed:
+            self.flow.dequeue(task)
+        elif task.state == PENDING:
+            task = self._dequeue(task)
+        if task.extras is not None and task.extras.flow is not None:
+            self.flow.remove(task)
+        if task.state == PENDING:
+            self.tiers[task.policy.tier] -= 1
+            self.tiers[policy.tier] += 1
+        if new is not old:
+            old.counts[task.state] -= 1
+            new.counts[task.state] += 1
+            self.changed_counts[old.number] = old
+            if task.indexed_class:
+                self.write(Table.INDEX, (task.indexed_class, old.number, task.seq), None)
+                self.write(Table.INDEX, (task.indexed_class, new.number, task.seq), task.task_id)
+        task.policy = policy
+        if flow is not None:
+            task.extras = task.extras or TaskExtras()
+            task.extras.flow = flow
+            self.flow.add(task, is_new=True)
+        if task.state == PENDING:
+            self.reinsert(task)
+        self.touched[task.seq] = task
+        return task
 
     def _dequeue(self, stale: LiveTask) -> LiveTask:
         """Remove a pending task from its ready queue without a search, and return its replacement.

@@ -1,11 +1,18 @@
 """Decides which task holds a unique key, and what a send that is merged into a task changes."""
 
+from collections.abc import Sequence
+
 from tq.broker.machine.old_data import UNSTARTED_FREES_KEY_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, extras_from_record
 from tq.broker.machine.state import MachineState, UniqueKeyOwner
 from tq.broker.machine.timers import EXPIRY
 from tq.broker.machine.workflows.rows import Durable, WorkflowRows
-from tq.model.task import CANCELLED, EXPIRED
+from tq.broker.tables import Table
+from tq.errors import BadRequest
+from tq.model.ids import to_text
+from tq.model.metadata import ALIASES
+from tq.model.options import other_type_error
+from tq.model.task import CANCELLED, EXPIRED, TaskSpec
 
 
 def is_held(state: MachineState, held: UniqueKeyOwner) -> bool:
@@ -15,6 +22,57 @@ def is_held(state: MachineState, held: UniqueKeyOwner) -> bool:
     if held.until_ms <= state.clock_ms:
         return False
     return keeps_key(state, state.workflows, state.find_ended(held.task_id))
+
+
+def check_holders(state: MachineState, tasks: Sequence[TaskSpec]) -> BadRequest | None:
+    """Return an error if a task of another type holds a new task's key, or is about to take it."""
+    earlier: dict[str, tuple[str, str]] = {}
+    for spec in tasks:
+        if not (key := spec.unique_key):
+            continue
+        holder = earlier.get(key) or _describe_holder(state, key)
+        if holder is not None and _is_same_type(state, spec, holder[0]):
+            continue
+        if spec.task_id in state.live_tasks or state.find_ended(spec.task_id) is not None:
+            continue
+        if holder is not None:
+            return other_type_error(spec.task_type, *holder)
+        earlier[key] = spec.task_type, "in the same batch"
+    return None
+
+
+def _describe_holder(state: MachineState, key: str) -> tuple[str, str] | None:
+    """Return the type and the id of the task that holds the key."""
+    found = find_holder(state, key)
+    return None if found is None else (type_of(state, found[1]), to_text(found[0]))
+
+
+def find_holder(state: MachineState, key: str) -> tuple[bytes, LiveTask | EndedRecord] | None:
+    held = state.unique.get(key)
+    if held is None or not is_held(state, held):
+        return None
+    holder = state.live_tasks.get(held.task_id) or state.find_ended(held.task_id)
+    assert holder is not None, "deleting a task frees its key"
+    return held.task_id, holder
+
+
+def type_of(state: MachineState, task: LiveTask | EndedRecord) -> str:
+    if isinstance(task, LiveTask):
+        return task.policy.queue_type.task_type
+    return state.queue_types_by_number[task.queue_type].task_type
+
+
+def _is_same_type(state: MachineState, spec: TaskSpec, task_type: str) -> bool:
+    """A template of `unique` begins with its task's name, so only aliases declare the same one."""
+    if task_type == spec.task_type or task_type in spec.metadata.get(ALIASES, "").split("\n"):
+        return True
+    own, other = state.declared.get(spec.task_type), state.declared.get(task_type)
+    return own is not None and other is not None and own.options.unique == other.options.unique != ""
+
+
+def take_key(state: MachineState, key: str, task_id: bytes, until_ms: int) -> None:
+    state.unique[key] = UniqueKeyOwner(task_id, until_ms)
+    state.write(Table.UNIQUE, key, (task_id, until_ms))
 
 
 def keeps_key(state: MachineState, rows: WorkflowRows, record: EndedRecord | None) -> bool:

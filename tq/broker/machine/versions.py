@@ -42,6 +42,14 @@ HIDDEN_SECRETS_VERSION = 9
 """A group's result had all of a failed member's saved exception, also the part that only workers get."""
 HELD_WORKERS_VERSION = 9
 """A worker got tasks and their retries however many it failed."""
+OTHER_TYPES_KEY_VERSION = 9
+"""A send was merged into a task of another type that held its unique key."""
+ORDERED_DEBOUNCE_VERSION = 9
+"""A debounced task could run before the retry of an older one with its key, or beside that one."""
+LATE_OPTIONS_VERSION = 9
+"""A task that was waiting when its type was first declared got only the timeout and the retries."""
+SHARED_RESULTS_VERSION = 9
+"""Each task that waited for another's result stored a copy of it, however large."""
 
 
 def require_supported(version: int) -> None:

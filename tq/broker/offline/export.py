@@ -13,6 +13,7 @@ from rocksdict import Cache, Rdict
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata, unpack_row
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine import kv_rows
+from tq.broker.machine.flow.debounce import as_sent
 from tq.broker.machine.flow.keys import OVERRIDE_PREFIX
 from tq.broker.machine.namespaces import DEFAULT_NUMBER, NAMESPACES_KEY, NamespaceTable
 from tq.broker.machine.records import Member, TaskExtras, decode_retry_policy, extras_from_record
@@ -312,7 +313,7 @@ class _Reader:
     def _to_submit(self, task: _Task, *, starts_over: bool) -> TaskSpec:
         extras = task.extras
         # A debounced submit would replace the arguments of a newer task.
-        flow = extras.flow and extras.flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
+        flow = extras.flow and as_sent(extras.flow).without_debounce()
         return self._with_restarts(self._with_body(task), task, starts_over=starts_over)._replace(
             schedule_at_ms=task.due_ms,
             dependencies=self._awaited(task),

@@ -1,6 +1,9 @@
 """Whose declared options count."""
 
+import asyncio
+
 from tests.integration.broker.engine.harness import FakePeer, spec
+from tq.errors import BrokerUnavailable
 from tq.messages import Deregister, GetTask, Register
 from tq.messages.declared import DeclaredOptions
 from tq.model.task import OMITS_ALL
@@ -33,3 +36,23 @@ async def test_the_options_are_those_of_the_worker_that_started_last(engine):
 
     await engine.call(registration(3, "default"), FakePeer())
     assert await queue_of_a_submit(engine) == "default"
+
+
+async def test_a_submit_that_races_the_first_declaration_gets_its_options(engine):
+    task = spec("echo", omitted=OMITS_ALL)
+
+    await asyncio.gather(engine.call(registration(1, "new"), FakePeer()), engine.submit(task))
+
+    assert (await engine.call(GetTask(task.task_id))).queue == "new"
+
+
+async def test_a_worker_that_leaves_while_waiting_tasks_get_their_options_opens_no_session(engine):
+    peer, replies = FakePeer(), []
+    (task_id,) = await engine.submit(spec("echo", omitted=OMITS_ALL))
+    engine.backend.default.handlers()[Register](peer, registration(1, "new"), replies.append)
+    engine.backend.default.disconnected(peer)
+    assert [type(each) for each in replies] == [BrokerUnavailable]
+
+    await engine.call(registration(1, "new"), FakePeer())
+
+    assert (await engine.call(GetTask(task_id))).queue == "new"

@@ -214,6 +214,8 @@ def test_command_codes_are_never_reused() -> None:
         "AmendAttempt": 80,
         "DeclareParameters": 90,
         "DeclareOptions": 115,
+        "ApplyOptions": 116,
+        "CompleteSchedule": 117,
         "ReplayTask": 95,
         "RecordAnswer": 100,
         "SetPublished": 105,

@@ -10,10 +10,12 @@ from tests.unit.broker.machine.workflows import Workflows, call, chain, command_
 from tq.broker.engine.queries.runs import find_run_id
 from tq.broker.machine.commands import DeleteTasks, RetryTask, WaitForStep
 from tq.broker.machine.workflows import passes, rows
+from tq.broker.machine.workflows.awaited_tasks import COPIED_BYTES_MAX
 from tq.broker.tables import KV_TABLE
 from tq.errors import BadRequest, TaskNotFound
 from tq.messages.workflows import CALL, DONE, FAILED, WAITING
 from tq.model.task import BLOCKED, CANCELLED, IN_PROGRESS, Cause
+from tq.workflows.results import Reference
 from tq.workflows.tree import awaiting
 
 COPY = 50
@@ -274,3 +276,22 @@ def test_only_a_dead_letter_keeps_its_exception_until_a_retry_or_a_purge():
     fail(broker, 2)
     broker.apply(DeleteTasks((task_id(2),)))
     assert stored() == 0
+
+
+@pytest.mark.parametrize(
+    ("version", "is_member", "is_shared"), [(9, False, True), (9, True, False), (8, False, False)]
+)
+def test_a_large_result_is_shared_and_its_task_kept_for_the_waiter(version, is_member, is_shared):
+    broker, result = Workflows(version=version), bytes(COPIED_BYTES_MAX + 1)
+    broker.submit(spec(1))
+    broker.send(group(10, call(2))) if is_member else broker.submit(spec(2))
+    broker.settle(2, result=result)
+
+    await_result(broker)
+
+    assert ask(broker).value == (Reference(task_id(COPY), len(result)).pack() if is_shared else result)
+    broker.settle(1)
+    broker.node = broker.node.restart()
+    assert (task_id(2) in broker.machine.state.referenced) == is_shared
+    broker.apply(DeleteTasks((task_id(1),)))
+    assert not broker.machine.state.referenced

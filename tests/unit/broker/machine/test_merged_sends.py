@@ -5,9 +5,13 @@ import pytest
 from tests.unit.broker.machine.harness import START_MS
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows
-from tq.broker.machine.commands import UpdatePrefetch
+from tq.broker.machine.commands import DeclareOptions, UpdatePrefetch
+from tq.broker.machine.flow.debounce import as_sent
+from tq.errors import BadRequest
+from tq.messages.declared import DeclaredOptions
 from tq.messages.workflows import SIGNAL
-from tq.model.task import EXPIRED, PENDING
+from tq.model.metadata import ALIASES
+from tq.model.task import EXPIRED, IN_PROGRESS, PENDING, Cause, FlowSpec
 
 HOUR_MS = 3_600_000
 
@@ -115,11 +119,75 @@ def test_a_dropped_task_that_is_retried_has_its_ttl_again():
     assert is_merged(it, 4)
 
 
-def test_the_reply_names_the_type_of_a_holder_if_it_differs():
-    it = Workflows()
+def test_before_version_9_the_reply_names_the_type_of_a_holder_if_it_differs():
+    it = Workflows(version=8)
     it.submit(sync(1, unique_ttl_ms=HOUR_MS))
     sends = sync(2), sync(3, task_type="mail")
 
     assert [each.other_type for each in it.submit(*sends).existing] == ["", "send"]
     it.finish(1)
     assert [each.other_type for each in it.submit(*sends).existing] == ["", "send"]
+
+
+def test_a_batch_is_refused_while_another_type_holds_one_of_its_keys():
+    it = Workflows()
+    sends = spec(2), sync(3, task_type="mail")
+    assert "the send task in the same batch holds" in it.submit(sync(1), *sends).text
+    it.submit(sync(1, unique_ttl_ms=HOUR_MS))
+
+    assert "mail was not sent: the send task 0000" in it.submit(*sends).text
+    it.finish(1)
+    assert "mail was not sent: the send task 0000" in it.submit(*sends).text
+    assert not it.machine.state.live_tasks
+    it.wait(HOUR_MS)
+    assert not it.submit(*sends).existing
+    assert it.submit(sync(1)).existing[0].task_id == task_id(1), "a resend learns that it was accepted"
+
+
+@pytest.mark.parametrize(
+    ("metadata", "templates", "is_same"),
+    [
+        ({ALIASES: "older\nsend"}, {}, True),
+        ({ALIASES: "sender"}, {}, False),
+        ({}, {"send": "mail({x})", "mail": "mail({x})"}, True),
+        ({}, {"send": "send({x})", "mail": "mail({x})"}, False),
+        ({}, {"send": "", "mail": ""}, False),
+    ],
+)
+def test_an_alias_is_not_another_type(metadata, templates, is_same):
+    it = Workflows()
+    it.apply(
+        DeclareOptions(tuple(DeclaredOptions(name, "q", unique=text) for name, text in templates.items()))
+    )
+    it.submit(sync(1))
+
+    assert isinstance(it.submit(sync(2, task_type="mail", metadata=metadata)), BadRequest) != is_same
+
+
+@pytest.mark.parametrize("own", [FlowSpec(), FlowSpec(5), FlowSpec(1, "doc", is_ordered=True)])
+def test_a_debounced_task_runs_after_the_retry_of_an_older_one(own):
+    it = Workflows()
+    flow = own._replace(debounce_ms=100, debounce_key="doc")
+    it.submit(spec(1, flow=flow))
+    assert as_sent(it.task(1).extras.flow) == flow
+    it.wait(100)
+    it.submit(spec(2, flow=flow))
+    it.wait(100)
+    assert it.state(2) == PENDING
+    it.settle(1, cause=Cause.ERROR, delay_ms=5_000)
+    it.node = it.node.restart()
+
+    assert it.state(2) == PENDING
+    it.wait(5_000)
+    it.settle(1)
+    assert it.state(2) == IN_PROGRESS
+
+
+@pytest.mark.parametrize(("version", "key"), [(8, "doc"), (9, "other")])
+def test_other_debounced_tasks_run_side_by_side(version, key):
+    it = Workflows(version=version)
+    for number, each in enumerate(("doc", key), 1):
+        it.submit(spec(number, flow=FlowSpec(debounce_ms=100, debounce_key=each)))
+        it.wait(100)
+
+    assert it.state(1) == it.state(2) == IN_PROGRESS

@@ -4,6 +4,7 @@ import random
 
 from tests.unit.broker.machine.scenario import Scenario, imported, open_command, spec, task_id
 from tq.broker.machine.commands import (
+    ApplyOptions,
     CancelTask,
     ChangeCapacity,
     ChangeTask,
@@ -28,7 +29,7 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.messages import SettleItem
 from tq.messages.declared import DeclaredOptions
-from tq.model.task import ENDED_STATES, OMITS_ALL, Cause
+from tq.model.task import ENDED_STATES, OMITS_ALL, Cause, FlowSpec, TaskSpec
 
 
 def random_workload(seed: int, entries: int = 150, version: int = SUPPORTED_VERSION) -> Scenario:
@@ -63,6 +64,8 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         return LimitLeases(rng.choice((0, 2, 1_000, 1_000)))
     if state.version > 7 and rng.random() < 0.05:
         return DeclareOptions((DeclaredOptions("send", max_retries=rng.randrange(-1, 2)),))
+    if state.version > 8 and rng.random() < 0.1:
+        return _apply_options(rng, scenario)
     roll = rng.randrange(20)
     if roll < 7:
         depend = [rng.randrange(60)] if rng.random() < 0.3 else []
@@ -119,3 +122,15 @@ def _with_later_fields(rng: random.Random, state, command: Command) -> Command:
     if state.version > 4 and isinstance(command, OpenSession):
         return command._replace(code=rng.choice(("", "old", "new")), is_draining=rng.random() < 0.3)
     return command
+
+
+def _apply_options(rng: random.Random, scenario: Scenario) -> ApplyOptions:
+    declared = {
+        "queue": rng.choice("xyz"),
+        "priority": rng.choice((0, 150, 255)),
+        "flow": rng.choice((None, FlowSpec(1), FlowSpec(debounce_ms=50))),
+        "unique_key": rng.choice(("", "k", "late")),
+        "expires_at_ms": rng.choice((0, scenario.now_ms + 500)),
+    }
+    task_ids = list(scenario.machine.state.live_tasks)
+    return ApplyOptions(tuple(TaskSpec(each, "send", b"", **declared) for each in task_ids))

@@ -36,6 +36,7 @@ class QueueDepths:
         state = self._state
         if self._totals and self._index != state.index:
             queue_types = {task.policy.queue_type for task in state.touched.values()}
+            queue_types.update(state.changed_counts.values())  # a task may have moved out of one
             self._recount(queue_type for queue_type in queue_types if queue_type.queue in self._totals)
         self._index = state.index
 

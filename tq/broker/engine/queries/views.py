@@ -12,6 +12,7 @@ from tq.broker.engine.queries.runs import find_run_id, workflow_rows
 from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.flow.debounce import as_sent
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.parking import parking_of
 from tq.broker.machine.progress import read_progress
@@ -45,7 +46,10 @@ _STORED_OPTIONS = tuple(option.field for option in VIEW_OPTIONS if option.field 
 
 def _stored_options(extras: TaskExtras) -> dict[str, Any]:
     """Return the fields of a TaskView that the extras hold."""
-    return {field: getattr(extras, field) for field in _STORED_OPTIONS}
+    options = {field: getattr(extras, field) for field in _STORED_OPTIONS}
+    if extras.flow is not None:
+        options["flow"] = as_sent(extras.flow)
+    return options
 
 
 _RESET_COUNTERS = Counters()

@@ -58,7 +58,7 @@ class ResultReader(Component):
         if reference is None:
             return ResultPage(stored)
         if (group := self._group(reference.task_id)) is None:
-            return _not_found(reference.task_id)
+            return self._awaited_result(reference.task_id)
         return self._page_of_group(group, [int(each) for each in cursor.split(".") if each])
 
     def _result(self, task_id: bytes) -> bytes | TqError:
@@ -70,6 +70,13 @@ class ResultReader(Component):
                 f"task {to_text(task_id)} has no result: it is {STATUS_OF_STATE[task.state]}"
             )
         return self._archive.result(task.seq) or b""
+
+    def _awaited_result(self, chain_id: bytes) -> ResultPage | TqError:
+        """Read the result that a chain shares with the task it has waited for; see `awaited_tasks`."""
+        chain = self._archive.get(chain_id)
+        source_id = None if chain is None else self._state.references.get(chain.seq)
+        result = _not_found(chain_id) if source_id is None else self._result(source_id)
+        return result if isinstance(result, TqError) else ResultPage(result)
 
     def _input(self, task_id: bytes) -> bytes | TqError:
         if (task := self._state.live_tasks.get(task_id)) is not None:

@@ -259,7 +259,7 @@ class FlowControl:
         """Later sends create a new task, even if this one is requeued or retried."""
         extras, flow = flow_of(task)
         del self.debounced[task.policy.queue_type.number, flow.debounce_key]
-        extras.flow = flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
+        extras.flow = flow.without_debounce()
 
     def keys_of(self, task: LiveTask) -> tuple[Key, ...]:
         """Return the task's own keys, then the caps that apply to it."""

@@ -1,4 +1,7 @@
-"""Collapses the sends for one debounce key into the task that has not started yet."""
+"""Collapses the sends for one debounce key into the task that has not started yet.
+
+A task that has started keeps its key until it ends, so that its retry cannot undo a newer task's work.
+"""
 
 from tq.broker.machine.flow.control import flow_of
 from tq.broker.machine.flow.keys import declared_costs
@@ -6,7 +9,26 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.unique_keys import extend_expiry
 from tq.broker.tables import Table
-from tq.model.task import BLOCKED, PENDING, SCHEDULED, FlowSpec, TaskSpec
+from tq.model.task import BLOCKED, NAME_CHARS_MAX, PENDING, SCHEDULED, ConcurrencySpec, FlowSpec, TaskSpec
+
+ORDER_SUFFIX = "#debounce"
+"""Ends the name of the limit that `with_order` adds."""
+
+
+def with_order(flow: FlowSpec, task_type: str) -> FlowSpec:
+    """Give a debounced task an ordered limit for its key. A task can have only one, so its own prevails."""
+    if flow.is_ordered:
+        return flow
+    name = task_type[: NAME_CHARS_MAX - len(ORDER_SUFFIX)] + ORDER_SUFFIX
+    order = ConcurrencySpec(1, flow.debounce_key, name, True)
+    return flow.with_limits((order, *flow.concurrency_limits), flow.rates)
+
+
+def as_sent(flow: FlowSpec) -> FlowSpec:
+    """Return the flow control without the limit that `with_order` has added."""
+    if not flow.concurrency_name.endswith(ORDER_SUFFIX):
+        return flow
+    return flow.with_limits(flow.more_concurrency, flow.rates)
 
 
 def debounced_due_ms(flow: FlowSpec, first_ms: int, now_ms: int) -> int:

@@ -8,7 +8,7 @@ from operator import attrgetter
 from tq.broker.machine import unique_keys
 from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
-from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
+from tq.broker.machine.flow.debounce import collapse, debounced_due_ms, with_order
 from tq.broker.machine.handlers.settle import error_summary
 from tq.broker.machine.old_data import KNOWN_QUEUE_TYPES_VERSION, MERGED_EXPIRY_VERSION
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
@@ -18,9 +18,9 @@ from tq.broker.machine.state import (
     QUEUE_TYPES_MAX,
     CommandHandlers,
     MachineState,
-    UniqueKeyOwner,
 )
 from tq.broker.machine.timers import DUE, EXPIRY
+from tq.broker.machine.versions import ORDERED_DEBOUNCE_VERSION, OTHER_TYPES_KEY_VERSION
 from tq.broker.tables import Table
 from tq.errors import BadRequest
 from tq.messages import Changed, Existing, Submitted
@@ -43,6 +43,7 @@ from tq.model.task import (
 _PAYLOAD = Table.PAYLOAD
 """Cached because Enum member access is slow."""
 _DEPENDENCIES_OF = attrgetter("dependencies")
+_UNIQUE_KEY_OF = attrgetter("unique_key")
 _STATE_BYTES = {each: bytes([each]) for each in (PENDING, SCHEDULED)}
 
 
@@ -77,7 +78,10 @@ def _is_independent(state: MachineState, spec: TaskSpec) -> bool:
 
 
 def check_batch(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
-    return _check_dependencies(state, tasks) or check_queue_type_limit(state, tasks)
+    refusal = _check_dependencies(state, tasks) or check_queue_type_limit(state, tasks)
+    if refusal is None and state.version >= OTHER_TYPES_KEY_VERSION and any(map(_UNIQUE_KEY_OF, tasks)):
+        return unique_keys.check_holders(state, tasks)
+    return refusal
 
 
 def add_batch(state: MachineState, tasks: tuple[TaskSpec, ...], aliases: dict[bytes, bytes]) -> Submitted:
@@ -168,19 +172,14 @@ def _existing(state: MachineState, spec: TaskSpec, position: int) -> tuple[Exist
     found = state.live_tasks.get(spec.task_id) or state.find_ended(spec.task_id)
     if found is not None:
         return Existing(position, spec.task_id, found.created_ms), found.state
-    held = state.unique.get(spec.unique_key)
-    if held is None or not unique_keys.is_held(state, held):
+    if (held := unique_keys.find_holder(state, spec.unique_key)) is None:
         return None
-    holder = state.live_tasks.get(held.task_id) or state.find_ended(held.task_id)
-    assert holder is not None, "deleting a task frees its key"
-    if isinstance(holder, LiveTask):
-        task_type = holder.policy.queue_type.task_type
-        if state.version >= MERGED_EXPIRY_VERSION:
-            unique_keys.extend_expiry(state, holder, spec.expires_at_ms)
-    else:
-        task_type = state.queue_types_by_number[holder.queue_type].task_type
+    holder_id, holder = held
+    if isinstance(holder, LiveTask) and state.version >= MERGED_EXPIRY_VERSION:
+        unique_keys.extend_expiry(state, holder, spec.expires_at_ms)
+    task_type = unique_keys.type_of(state, holder)
     other_type = "" if task_type == spec.task_type else task_type
-    return Existing(position, held.task_id, holder.created_ms, other_type), holder.state
+    return Existing(position, holder_id, holder.created_ms, other_type), holder.state
 
 
 def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) -> int:
@@ -215,6 +214,8 @@ def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) 
     if due_ms or dependencies or expires_at_ms or unique_key or metadata or result_ttl_ms or flow or member:
         if flow is not None and flow.debounce_ms:
             due_ms = max(due_ms, debounced_due_ms(flow, now_ms, now_ms))
+            if state.version >= ORDERED_DEBOUNCE_VERSION:
+                flow = with_order(flow, task_type)
         # Deleting a task frees its unique key, so it is kept at least as long as the key.
         result_ttl_ms = result_ttl_ms and max(result_ttl_ms, unique_ttl_ms)
         extras = TaskExtras(
@@ -238,8 +239,7 @@ def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) 
 def _place_with_extras(state: MachineState, task: LiveTask, extras: TaskExtras, spec: TaskSpec) -> None:
     if extras.unique_key:
         until_ms = state.clock_ms + spec.unique_ttl_ms if spec.unique_ttl_ms else 0
-        state.unique[extras.unique_key] = UniqueKeyOwner(task.task_id, until_ms)
-        state.write(Table.UNIQUE, extras.unique_key, (task.task_id, until_ms))
+        unique_keys.take_key(state, extras.unique_key, task.task_id, until_ms)
     if extras.dependencies:
         count_dependencies(state, task.seq, extras.dependencies)
     failed_dependency = find_failed_dependency(state, task.seq, extras)

@@ -6,16 +6,20 @@ cancels and retries of calls apply, and retention keeps the other task meanwhile
 
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.handlers.submit import find_failed_dependency
-from tq.broker.machine.records import LiveTask
+from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.references import count_dependencies, note_copy
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import SHARED_RESULTS_VERSION
 from tq.broker.machine.workflows.members import membership
 from tq.broker.machine.workflows.rows import Durable
 from tq.errors import BadRequest, TaskNotFound, TqError
 from tq.messages.workflows import TASK
 from tq.model.ids import to_text
 from tq.model.task import COMPLETED, DEAD_LETTER
-from tq.workflows.results import reference_in
+from tq.workflows.results import Reference, reference_in
+
+COPIED_BYTES_MAX = 256 * 1024
+"""A larger result is not copied. The chain's result is then a reference to the chain itself."""
 
 
 def check_awaited(state: MachineState, caller: Durable, task_id: bytes) -> TqError | None:
@@ -58,18 +62,30 @@ def add_dependency(state: MachineState, root: LiveTask, task_id: bytes) -> None:
 
 
 def take_result(state: MachineState, chain: LiveTask) -> int:
-    """End a chain without members, whose dependency has ended. Return the bytes that it has copied."""
+    """End a chain without members, whose dependency has ended. Return the bytes that it has read."""
     (task_id,) = membership(chain)[0].dependencies
     record = state.find_ended(task_id)
     if record is None or record.seq > chain.seq:
         finish_task(state, chain, DEAD_LETTER, reason=f"task {to_text(task_id)} was purged with its result")
         return 0
     result = state.member_results.get(record.seq) or state.archive.result(record.seq) or b""
+    if len(result) > COPIED_BYTES_MAX and _may_share(state, task_id, record, chain):
+        state.store_member_result(chain, reference := Reference(chain.task_id, len(result)).pack())
+        note_copy(state, chain.seq, task_id, reference)
+        finish_task(state, chain, COMPLETED)
+        return len(result)
     state.store_member_result(chain, result)
     if record.member is not None and record.member.role != TASK and reference_in(result) is not None:
         _keep_workflow(state, record.seq, chain, result)
     finish_task(state, chain, COMPLETED)
     return len(result)
+
+
+def _may_share(state: MachineState, task_id: bytes, record: EndedRecord, chain: LiveTask) -> bool:
+    """A reference keeps the task, which cannot be done for a member: its caller may discard it."""
+    run = state.workflows.run_of(membership(chain)[1])
+    is_own_run = run is not None and run.task_id == task_id
+    return state.version >= SHARED_RESULTS_VERSION and not (record.has_parent or is_own_run)
 
 
 def _keep_workflow(state: MachineState, seq: int, holder: LiveTask, result: bytes) -> None:

@@ -36,7 +36,7 @@ def release_ordered_key(state: MachineState, owner: Durable) -> None:
 
 
 def under_held_keys(
-    state: MachineState, caller: Durable, nodes: tuple[WorkflowNode, ...]
+    state: MachineState, caller: Owner, nodes: tuple[WorkflowNode, ...]
 ) -> tuple[WorkflowNode, ...]:
     holders = dict(_holders(state, caller))
     return tuple([_under(holders, node) for node in nodes]) if holders else nodes
