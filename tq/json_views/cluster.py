@@ -1,5 +1,6 @@
 """Views of nodes and workers."""
 
+from tq.json_views.stats import ALERT
 from tq.json_views.values import BOOLEAN, ID, INTEGER, INTEGER_IF_KNOWN, NUMBER, TEXT, TIME, one_of
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import Cluster, Health, Member, Workers, WorkerView
@@ -36,6 +37,7 @@ HEALTH = View[Health](
     Field("takes_tasks", BOOLEAN),
     Field("is_disk_full", BOOLEAN),
     Field("is_only_missing_nodes", BOOLEAN),
+    Field("alerts", array(ALERT), description="The leader's list, if the caller may view tasks.", default=[]),
 )
 WORKER = View[WorkerView](
     "WorkerShown",

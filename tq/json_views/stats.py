@@ -18,6 +18,7 @@ from tq.json_views.values import (
 )
 from tq.json_views.view import Document, Field, View, array, itself, nullable, or_null
 from tq.messages import (
+    Alert,
     DeadLetterGroup,
     DeadLetters,
     Deploy,
@@ -92,6 +93,14 @@ RUNNING_TASK = View[RunningTask](
     Field("worker_id", TEXT),
     Field("running_ms", INTEGER),
 )
+ALERT = View[Alert](
+    "AlertShown",
+    Field("name", TEXT, description="The kind, such as `worker_held`."),
+    Field("subject", TEXT, description="The worker, queue or schedule, if the kind can have several alerts."),
+    Field("severity", TEXT, description="`page`, `warn` or `info`."),
+    Field("text", TEXT),
+    description="A condition that needs attention.",
+)
 HELD_WORKER = View[HeldWorker](
     "HeldWorkerShown",
     Field("worker_id", TEXT),
@@ -133,6 +142,7 @@ STATS = View[Stats](
     Field("parked_count", INTEGER, description="Tasks that wait for code that can replay them.", default=0),
     Field("exhausted_count", INTEGER, description="Tasks that are parked until a retry.", default=0),
     Field("held_workers", array(HELD_WORKER), description="The first 100 by name.", default=[]),
+    Field("alerts", array(ALERT), description="The most urgent first.", default=[]),
 )
 QUEUE_DEPTH = View[QueueStats](
     "QueueDepth", Field("queue", TEXT), Field("pending", INTEGER), Field("paused", BOOLEAN)

@@ -2,6 +2,7 @@
 
 from typing import Annotated, NamedTuple, TypeAlias
 
+from tq.messages.alerts import Alert
 from tq.messages.history import failure_rate
 from tq.model import limits
 from tq.model.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
@@ -125,6 +126,12 @@ class HeldWorker(NamedTuple):
     task_types: tuple[str, ...]
     error: LongText
 
+    def describe(self) -> str:
+        return (
+            f"worker {self.worker_id} is held, because it fails {', '.join(self.task_types)}"
+            f" and others do not: {self.error}; repair or restart it"
+        )
+
 
 class Stats(NamedTuple):
     """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes.
@@ -137,6 +144,7 @@ class Stats(NamedTuple):
     parked_count: the tasks that are parked until other code runs them. They also count under their status.
     exhausted_count: the tasks that are parked until a retry. They also count as blocked.
     held_workers: the first 100 by name.
+    alerts: what needs attention, the most urgent first. Only the leader lists them.
     """
 
     pending_count: int
@@ -168,6 +176,7 @@ class Stats(NamedTuple):
     parked_count: Annotated[int, Since(5)] = 0
     exhausted_count: Annotated[int, Since(6)] = 0
     held_workers: Annotated[tuple[HeldWorker, ...], Since(10)] = ()
+    alerts: Annotated[tuple[Alert, ...], Since(10)] = ()
 
 
 class WorkerView(NamedTuple):
@@ -267,6 +276,7 @@ class Health(NamedTuple):
     disk_spare_bytes: what running tasks may still write on this node; -1 if there is no limit.
     lacks_disk_space: the node is behind, and has no room to catch up.
     store_bytes: the size of the leader's store while another node lacks disk space; otherwise -1.
+    alerts: those that only this node can find. The leader adds them to `Stats.alerts`.
     """
 
     status: str
@@ -283,6 +293,7 @@ class Health(NamedTuple):
     disk_spare_bytes: Annotated[IntOrUnset, Since(3)] = -1
     lacks_disk_space: Annotated[bool, Since(4)] = False
     store_bytes: Annotated[IntOrUnset, Since(4)] = -1
+    alerts: Annotated[tuple[Alert, ...], Since(10)] = ()
 
     @property
     def passes(self) -> bool:

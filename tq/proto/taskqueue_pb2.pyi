@@ -535,7 +535,7 @@ class GetStatsRequest(_message.Message):
     def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
 class Stats(_message.Message):
-    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots", "longest_running", "paused_keys", "broken_keys", "closed_limits", "parked_count", "exhausted_count", "held_workers")
+    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots", "longest_running", "paused_keys", "broken_keys", "closed_limits", "parked_count", "exhausted_count", "held_workers", "alerts")
     PENDING_COUNT_FIELD_NUMBER: _ClassVar[int]
     IN_PROGRESS_COUNT_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -563,6 +563,7 @@ class Stats(_message.Message):
     PARKED_COUNT_FIELD_NUMBER: _ClassVar[int]
     EXHAUSTED_COUNT_FIELD_NUMBER: _ClassVar[int]
     HELD_WORKERS_FIELD_NUMBER: _ClassVar[int]
+    ALERTS_FIELD_NUMBER: _ClassVar[int]
     pending_count: int
     in_progress_count: int
     scheduled_count: int
@@ -590,7 +591,20 @@ class Stats(_message.Message):
     parked_count: int
     exhausted_count: int
     held_workers: _containers.RepeatedCompositeFieldContainer[HeldWorker]
-    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ..., longest_running: _Optional[_Union[RunningTask, _Mapping]] = ..., paused_keys: _Optional[int] = ..., broken_keys: _Optional[int] = ..., closed_limits: _Optional[_Iterable[str]] = ..., parked_count: _Optional[int] = ..., exhausted_count: _Optional[int] = ..., held_workers: _Optional[_Iterable[_Union[HeldWorker, _Mapping]]] = ...) -> None: ...
+    alerts: _containers.RepeatedCompositeFieldContainer[Alert]
+    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ..., longest_running: _Optional[_Union[RunningTask, _Mapping]] = ..., paused_keys: _Optional[int] = ..., broken_keys: _Optional[int] = ..., closed_limits: _Optional[_Iterable[str]] = ..., parked_count: _Optional[int] = ..., exhausted_count: _Optional[int] = ..., held_workers: _Optional[_Iterable[_Union[HeldWorker, _Mapping]]] = ..., alerts: _Optional[_Iterable[_Union[Alert, _Mapping]]] = ...) -> None: ...
+
+class Alert(_message.Message):
+    __slots__ = ("name", "subject", "severity", "text")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    SEVERITY_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    subject: str
+    severity: str
+    text: str
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., severity: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class HeldWorker(_message.Message):
     __slots__ = ("worker_id", "task_types", "error")

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from tq.messages import (
     Abort,
     AddNode,
+    Alert,
     Answer,
     AsOf,
     AwaitStep,
@@ -353,6 +354,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[Deploy, ...]": listed(st.builds(Deploy, numbers, lines, flags)),
     "Annotated[tuple[Deploy, ...], Since(3)]": listed(st.builds(Deploy, numbers, lines, flags)),
     "tuple[ReleaseView, ...]": listed(st.builds(ReleaseView, lines, *[numbers] * 3, flags, numbers, numbers)),
+    "Annotated[tuple[Alert, ...], Since(10)]": listed(st.builds(Alert, lines, lines, lines, texts)),
     "Annotated[tuple[HeldWorker, ...], Since(10)]": listed(
         st.builds(HeldWorker, lines, listed(lines), texts)
     ),

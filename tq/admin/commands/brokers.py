@@ -13,7 +13,6 @@ from tq.admin.names import check_names
 from tq.admin.output import tables
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
-from tq.admin.output.warnings import warnings_of
 from tq.admin.rollout import wait_until_settled
 from tq.admin.session import ADVICE_SECONDS, EXIT_REFUSED, call, connected_for_write, failure, options_of
 from tq.admin.values import duration_ms
@@ -22,6 +21,7 @@ from tq.errors import TqError
 from tq.json_views.cluster import CLUSTER, HEALTH, WORKERS
 from tq.json_views.stats import QUEUE_DEPTHS, STATS
 from tq.messages import AddNode, Cluster, LimitSet, RemoveNode, SetLimit, Stats, TransferLeadership, Workers
+from tq.messages.alerts import repeats_problem
 
 if TYPE_CHECKING:
     from tq.client.sync.client import Client
@@ -110,8 +110,8 @@ def health(
 ) -> None:
     """Check the broker's health.
 
-    Exits with 1 if the broker is degraded, unless only a minority of nodes is missing. Warnings, such as
-    tasks that no worker serves, do not change the exit code.
+    Exits with 1 if the broker is degraded, unless only a minority of nodes is missing. Alerts, such as
+    a held worker, are shown as warnings and do not change the exit code.
     """
     result = run_query(options_of(context), _health)
     if not result.is_healthy or (strict and result.document["problems"]):
@@ -220,10 +220,11 @@ def _cluster(reply: Cluster) -> Result:
 
 
 def _health(client: Client) -> Result:
-    reply, warnings = client.health(), []
+    reply = client.health()._replace(alerts=())
     if reply.leader:
         with suppress(TqError):  # health needs no permission, but statistics do
-            warnings = list(warnings_of(client.stats(call_timeout=ADVICE_SECONDS)))
+            reply = reply._replace(alerts=client.stats(call_timeout=ADVICE_SECONDS).alerts)
+    warnings = [each.text for each in reply.alerts if not repeats_problem(each, reply.problems)]
     document = {**HEALTH.encode(reply), "warnings": warnings}
     return Result(document, tables.of_health(reply, warnings), is_healthy=reply.passes)
 

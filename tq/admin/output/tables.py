@@ -20,7 +20,6 @@ from tq.admin.output.humanize import (
     size,
 )
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName, View
-from tq.admin.output.warnings import describe_held, slots_advice
 from tq.json_views import cause_name, iso_timestamp
 from tq.json_views.tasks import readable_task_result
 from tq.messages import (
@@ -36,6 +35,7 @@ from tq.messages import (
     TaskPage,
     Workers,
 )
+from tq.messages.alerts import slots_advice
 from tq.model import ids
 from tq.model.bounds import OptionKind
 from tq.model.options import REPORTED_OPTIONS
@@ -282,7 +282,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
 
 
 def _held(workers: Iterable[HeldWorker]) -> list[Styled]:
-    return [Styled(describe_held(each), "red") for each in workers if each.task_types]
+    return [Styled(each.describe(), "red") for each in workers if each.task_types]
 
 
 def _slots_advice(count: int) -> list[Styled]:

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from tq.broker.engine.reporting.alerts.kinds import in_order
+from tq.broker.engine.reporting.alerts.of_stats import alerts_of_stats
 from tq.broker.sessions.worker_list import SessionRow, list_workers
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.queries import where_of
@@ -169,6 +171,7 @@ class AdminHandlers:
             queues=(queue,),
             workers_needing_slots=sum(map(self._needs_slots, self._context.sessions)),
         )
+        stats = stats._replace(alerts=in_order(alerts_of_stats(stats)))
         most = sorted(pending.items(), key=lambda one: (-one[1], one[0]))[:TYPES_SHOWN_MAX]
         return stats, tuple(TypeStats(name, n, served.get(name, 0)) for name, n in most)
 

@@ -258,7 +258,6 @@ def test_unserved_types_match_on_overview_and_queues(tab: Tab, site: Site) -> No
     assert rest is not None
     assert int(rest[1]) >= 120
     assert int(rest[1]) == int(rest[2]) + 8
-    assert f"{rest[1]} types" in on_overview
     assert f"and {rest[2]} more" in on_overview
     assert "waiting in it" not in on_overview
 

@@ -26,7 +26,7 @@ def test_one_click_leads_from_the_overview_to_the_failures_of_a_bad_release(tab)
     tab.open("/", "overview")
     assert f"deploy of {BAD}" in tab.find("marks-throughput").inner_text()
     assert tab.find("chart-throughput").locator(".mark").count() == 2
-    assert "failed 100.0% of 3 attempts" in tab.find("health").inner_text()
+    tab.find("health").get_by_text("failed 100.0% of 3 attempts").wait_for()
 
     tab.find("health").get_by_text(f"Release {BAD}").click()
 
@@ -66,5 +66,6 @@ def test_the_overview_links_to_the_longest_running_task_and_to_closed_keys(tab, 
     tab.page.wait_for_url(f"**/tasks/{task_id}")
 
     tab.open("/", "overview")
-    tab.find("health").get_by_text("1 breaker has tripped and 1 key is paused").click()
+    tab.find("health").get_by_text("1 key is paused").wait_for()
+    tab.find("health").get_by_text("1 breaker has tripped").click()
     tab.page.locator("table[data-test=keys] tr", has_text="broken until").wait_for()

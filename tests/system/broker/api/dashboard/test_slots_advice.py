@@ -20,7 +20,7 @@ def test_the_advice_lasts_as_long_as_the_backlog(tab: Tab, site: Site) -> None:
     site.client.submit_tasks([Task("sleep", b"600")] * 6)
 
     tab.open("/", "overview")
-    tab.find("health").get_by_text(f"{ADVICE}. Start it with a higher --concurrency").wait_for()
+    tab.find("health").get_by_text(f"{ADVICE}; start it with a higher --concurrency").wait_for()
     tab.find("health").get_by_role("link", name="1 worker").click()
     tab.find("notice-slots").get_by_text(ADVICE).wait_for()
     tab.page.get_by_role("row", name=WORKER).get_by_text("needs more").wait_for()

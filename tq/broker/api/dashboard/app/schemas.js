@@ -4,6 +4,15 @@
  */
 
 /**
+ * A condition that needs attention.
+ * @typedef {object} AlertShown
+ * @property {string} name The kind, such as `worker_held`.
+ * @property {string} subject The worker, queue or schedule, if the kind can have several alerts.
+ * @property {string} severity `page`, `warn` or `info`.
+ * @property {string} text
+ */
+
+/**
  * @typedef {object} Alive
  * @property {string} status
  */
@@ -218,6 +227,7 @@
  * @property {boolean} takes_tasks
  * @property {boolean} is_disk_full
  * @property {boolean} is_only_missing_nodes
+ * @property {Array<AlertShown>} [alerts] The leader's list, if the caller may view tasks. Default: `[]`.
  */
 
 /**
@@ -644,6 +654,7 @@
  * @property {number} [parked_count] Tasks that wait for code that can replay them. Default: `0`.
  * @property {number} [exhausted_count] Tasks that are parked until a retry. Default: `0`.
  * @property {Array<HeldWorkerShown>} [held_workers] The first 100 by name. Default: `[]`.
+ * @property {Array<AlertShown>} [alerts] The most urgent first. Default: `[]`.
  */
 
 /**

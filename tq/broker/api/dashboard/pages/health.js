@@ -1,30 +1,48 @@
-/** @file Health summary: one status line, then problems and warnings. */
+/** @file Health summary: one status line, then this node's problems and the leader's alerts. */
 
 import { h } from '../app/dom.js';
-import { duration, pluralize, escapeName, rootCauses } from '../app/format.js';
+import { pluralize, escapeName } from '../app/format.js';
+import { address } from '../app/router.js';
 import { icon } from '../components/icon.js';
-import { releaseWarnings } from './releases.js';
-import { heldWorker } from './held_worker.js';
-import { slotsAdvice } from './slots_advice.js';
-import { unserved } from './unserved.js';
 
 /** @typedef {import('../app/schemas.js').ClusterShown} Cluster */
 /** @typedef {import('../app/schemas.js').HealthShown} Health */
 /** @typedef {import('../app/types.js').Stats} Stats */
 /** @typedef {import('../app/schemas.js').WorkerShown} Worker */
-/** @typedef {import('../app/schemas.js').ReleaseList} Releases */
+/** @typedef {import('../app/schemas.js').AlertShown} Alert */
 
-const OLD_MS = 60_000;
-const LINES_MAX = 8;
+const LINES_MAX = 20;
+/** The page that shows more about each kind of alert. @type {Record<string, (subject: string) => string>} */
+const PAGES = {
+  worker_held: (worker) => address('/workers', { worker }),
+  handlers_stuck: (worker) => address('/workers', { worker }),
+  slots_needed: () => '/workers',
+  queue_draining: () => '/workers',
+  release_suspect: (release) => address('/workers', { release }),
+  release_slow: () => '/timings',
+  attempts_failing: () => '/timings',
+  type_unserved: () => '/queues',
+  queue_paused: () => '/queues',
+  type_paused: () => '/queues',
+  tasks_waiting: () => '/queues',
+  tasks_parked: () => '/parked',
+  tasks_exhausted: () => '/parked',
+  breaker_tripped: () => '/limits',
+  keys_paused: () => '/limits',
+  schedule_failing: () => '/schedules',
+  schedule_not_starting: () => '/schedules',
+  new_dead_letters: () => '/dlq',
+  dead_letters: () => '/dlq',
+};
 /** How the broker's problem begins if one tenant has filled it. */
 const TENANT_PROBLEM = 'sends are refused: ';
 
 /**
- * @param {{health: Health, cluster: Cluster, workers: Worker[]|null, releases: Releases|null}} data null = unknown
+ * @param {{health: Health, cluster: Cluster, workers: Worker[]|null}} data null = unknown
  * @param {Stats|null} stats null = unknown
  * @param {boolean} isSilent the node stopped responding, so `health` is stale
  */
-export function healthLines({ health, cluster, workers, releases }, stats, isSilent) {
+export function healthLines({ health, cluster, workers }, stats, isSilent) {
   const unreachable = cluster.members.filter((member) => member.role === 'unreachable');
   const problems = [
     ...health.problems.filter(
@@ -32,17 +50,16 @@ export function healthLines({ health, cluster, workers, releases }, stats, isSil
     ),
     ...unreachable.map((member) => `Node ${member.node_id} is unreachable.`),
   ];
-  const stops = [...problems, ...drainedQueues(workers ?? [])];
-  const errors = [...stops.map(withRemedy), ...releaseWarnings(releases)].map((content) =>
-    h('li', { class: 'bad' }, icon('alert'), h('span', null, content)),
-  );
-  const warningContents = stats === null || workers === null ? [] : warningsFor(stats, workers.length);
-  const warnings = warningContents.map((content) => h('li', null, icon('info'), h('span', null, content)));
-  const lines = [...errors, ...warnings];
+  const known = new Set(health.problems.map(subjectOfProblem));
+  const alerts = (stats?.alerts ?? []).filter((each) => each.name !== 'problem' || !known.has(each.subject));
+  const isUrgent = problems.length > 0 || alerts.some((each) => each.severity === 'page');
+  const lines = [
+    ...problems.map((text) => h('li', { class: 'bad' }, icon('alert'), h('span', null, withRemedy(text)))),
+    ...alerts.map(alertLine),
+  ];
   const isHealthy = !isSilent && health.status === 'healthy' && unreachable.length === 0;
   // The status is the broker's, and must not read as a verdict on the problems below it.
-  const healthy =
-    lines.length === 0 ? 'Healthy' : stops.length === 0 ? 'Healthy broker' : 'Serving, with problems';
+  const healthy = lines.length === 0 ? 'Healthy' : !isUrgent ? 'Healthy broker' : 'Serving, with problems';
   return h(
     'section',
     {
@@ -102,22 +119,6 @@ function withRemedy(text) {
   return [text.replace(/; see `[^`]*`$/, '. '), link('/tasks?by=key', 'Count by key')];
 }
 
-/** A problem for each queue whose workers are all draining. @param {Worker[]} workers */
-function drainedQueues(workers) {
-  const queuesOf = (/** @type {boolean} */ isDraining) =>
-    new Set(
-      workers
-        .filter((worker) => (worker.status === 'draining') === isDraining)
-        .flatMap((worker) => worker.queues),
-    );
-  const staying = queuesOf(false);
-  return [...queuesOf(true)]
-    .filter((queue) => !staying.has(queue))
-    .map(
-      (queue) => `Every worker of queue ${escapeName(queue)} is draining, so none of its tasks can start.`,
-    );
-}
-
 /** Explain the missing leader: no quorum, or an election in progress. @param {Cluster} cluster */
 function leaderless({ members }) {
   const voters = members.filter((member) => member.role !== 'observer' && !member.is_joining);
@@ -127,66 +128,17 @@ function leaderless({ members }) {
   return `no leader (${why}). Tasks cannot be submitted or dispatched.`;
 }
 
-/**
- * Warnings that do not affect the health status.
- * @param {Stats} stats
- * @param {number} workers
- * @returns {import('../app/dom.js').Children[]}
- */
-function warningsFor(stats, workers) {
-  const waiting = stats.pending_count > 0;
-  const left = workers === 0 ? null : unserved(stats.queues);
-  const needingSlots = stats.workers_needing_slots ?? 0;
-  return [
-    ...(stats.held_workers ?? []).map(heldWorker),
-    ...(waiting && workers === 0
-      ? [
-          `${pluralize(stats.pending_count, 'task is pending', 'tasks are pending')} and no worker is connected.`,
-        ]
-      : []),
-    ...(stats.parked_count
-      ? [
-          [
-            link('/parked', pluralize(stats.parked_count, 'parked task')),
-            ", because of the workers' code or object store.",
-          ],
-        ]
-      : []),
-    ...(stats.exhausted_count
-      ? [[link('/parked', pluralize(stats.exhausted_count, 'failed task')), ', parked until a retry.']]
-      : []),
-    ...closedKeys(stats),
-    ...(left === null ? [] : [left]),
-    ...(needingSlots > 0 ? [slotsAdvice(needingSlots, (text) => link('/workers', text))] : []),
-    ...stats.queues
-      .filter((queue) => queue.paused && queue.pending > 0)
-      .map((queue) => [
-        'Queue ',
-        link('/queues', escapeName(queue.queue)),
-        ` is paused${queue.paused_reason ? ` (${queue.paused_reason})` : ''}; ${pluralize(queue.pending, 'pending task')}.`,
-      ]),
-    ...(waiting && stats.oldest_pending_age_ms > OLD_MS
-      ? [`The oldest pending task has waited for ${duration(stats.oldest_pending_age_ms)}.`]
-      : []),
-    ...(rootCauses(stats) > 0
-      ? [[link('/dlq', pluralize(rootCauses(stats), 'dead letter')), ' to review.']]
-      : []),
-  ];
+/** Its text without the figures, as in `tq/messages/alerts.py`. @param {string} problem */
+function subjectOfProblem(problem) {
+  return problem.replace(/(?<![\w-])\d[\d,.]*/g, 'N').slice(0, 200);
 }
 
-/** Tripped breakers and paused keys, which usually mean that an outside service is down. @param {Stats} stats */
-function closedKeys({ broken_keys: broken = 0, paused_keys: paused = 0, closed_limits: limits = [] }) {
-  const parts = [
-    ...(broken > 0 ? [pluralize(broken, 'breaker has tripped', 'breakers have tripped')] : []),
-    ...(paused > 0 ? [pluralize(paused, 'key is paused', 'keys are paused')] : []),
-  ];
-  if (parts.length === 0) return [];
-  return [
-    [
-      link('/limits', parts.join(' and ')),
-      `, holding back the tasks of ${limits.map(escapeName).join(', ')}.`,
-    ],
-  ];
+/** A link takes the place of the command that the alert advises. @param {Alert} alert */
+function alertLine({ name, subject, severity, text }) {
+  const href = subject === '...' ? undefined : PAGES[name]?.(subject);
+  const content = href ? link(href, escapeName(text.replace(/; see `[^`]*`$/, ''))) : escapeName(text);
+  const isInfo = severity === 'info';
+  return h('li', { class: isInfo ? null : 'bad' }, icon(isInfo ? 'info' : 'alert'), h('span', null, content));
 }
 
 /** @param {string} href @param {string} text */

@@ -155,7 +155,6 @@ function draw(view, data, state) {
     health: health ?? data.health,
     cluster: data.cluster,
     workers: numbers?.workers ?? null,
-    releases: numbers?.releases ?? null,
   };
   const stats = view.shared.stats ?? numbers?.stats ?? null;
   const title = h('h1', { class: 'unseen' }, 'Overview');

@@ -1,10 +1,10 @@
-/** @file Failure rates per release: a table, and the warning about a release that fails more than others. */
+/** @file Failure rates per release. */
 
 import { h } from '../app/dom.js';
-import { count, escapeName, pluralize } from '../app/format.js';
+import { count, pluralize } from '../app/format.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
-import { errorRate, percent } from './error_rate.js';
+import { errorRate } from './error_rate.js';
 import { releaseLink } from './links.js';
 
 /** @typedef {import('../app/schemas.js').ReleaseList} Releases */
@@ -58,19 +58,3 @@ const COLUMNS = [
   { title: 'First seen', minScreen: 'wide', cell: (row) => ago(row.first_seen) },
   { title: 'Last seen', minScreen: 'wide', cell: (row) => (row.workers > 0 ? 'now' : ago(row.last_seen)) },
 ];
-
-/** One line per suspect release that still has workers. @param {Releases|null} found */
-export function releaseWarnings(found) {
-  if (found === null) return [];
-  return found.releases
-    .filter((row) => row.is_suspect && row.workers > 0)
-    .map((row) => {
-      const failed = found.failed - row.failed;
-      const usual = failed / (failed + found.completed - row.completed);
-      return [
-        releaseLink(row.release, `Release ${escapeName(row.release)}`),
-        ` failed ${percent(row.error_rate ?? 0)} of ${pluralize(row.completed + row.failed, 'attempt')};`,
-        ` the other workers failed ${percent(usual)}.`,
-      ];
-    });
-}

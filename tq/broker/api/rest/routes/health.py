@@ -15,10 +15,12 @@ from tq.broker.api.rest.models.responses import PROBE
 from tq.broker.api.rest.openapi import route_spec
 from tq.broker.api.rest.prefix import named_namespace
 from tq.broker.api.rest.router import Router
-from tq.errors import AuthenticationFailed, BrokerUnavailable
+from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.json_views.cluster import HEALTH
-from tq.messages import GetHealth, GetStats, Health, Ping
+from tq.messages import Alert, GetHealth, GetStats, Health, Ping, Stats
 
+ALERTS_WAIT_S = 0.5
+"""Short, because a probe may ask."""
 RenderMetrics: TypeAlias = Callable[[str, str], Awaitable[tuple[str, bytes]]]
 """Maps an Accept header and a key's `namespace` setting to a content type and body."""
 
@@ -26,19 +28,27 @@ RenderMetrics: TypeAlias = Callable[[str, str], Awaitable[tuple[str, bytes]]]
 def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetrics | None) -> None:
     """`/metrics` is omitted if `render` is None."""
 
-    async def health(request: Request, query: NoParameters) -> Response:
-        """Get the broker's health. Returns 503 if it is degraded by more than a missing node.
-
-        The counts are those of the caller's namespace. Only `default` needs no key.
-        """
-        found = await _health_for(root.dispatcher, request)
+    def respond(found: Health) -> Response:
         if stopping.is_set():
             found = found.degraded("the broker is stopping")
         return json_response(HEALTH.encode(found), 200 if found.passes else 503)
 
     spec = route_spec(GetHealth, HEALTH, "Healthy", other_statuses={503: "Degraded"})
-    root.handle("GET /health", spec)(health)
-    root.handle("GET /api/v1/health", spec, name="get_health")(health)
+
+    @root.handle("GET /health", spec)
+    async def health(request: Request, query: NoParameters) -> Response:
+        """Get the broker's health. Returns 503 if it is degraded by more than a missing node.
+
+        The counts are those of the caller's namespace. Only `default` needs no key. It lists no alerts.
+        """
+        return respond((await _health_for(root.dispatcher, request))._replace(alerts=()))
+
+    @root.handle("GET /api/v1/health", spec)
+    async def get_health(request: Request, query: NoParameters) -> Response:
+        """Get the broker's health, as `/health` does, and the leader's alerts for the caller's namespace."""
+        found = await _health_for(root.dispatcher, request)
+        alerts = await _alerts_for(root.dispatcher, request) if found.leader else ()
+        return respond(found._replace(alerts=alerts))
 
     @root.handle("GET /livez", route_spec(Ping, PROBE, "Alive"))
     async def livez(request: Request, query: NoParameters) -> Response:
@@ -73,6 +83,15 @@ async def _health_for(dispatcher: RestDispatcher, request: Request) -> Health:
         with suppress(AuthenticationFailed, BrokerUnavailable):
             return await dispatcher.call(request, GetHealth(), Health)
     return await dispatcher.probe()
+
+
+async def _alerts_for(dispatcher: RestDispatcher, request: Request) -> tuple[Alert, ...]:
+    """Return none if the caller may not read them, or if the leader does not answer."""
+    if "authorization" in request.headers or not dispatcher.asks_for_keys:
+        with suppress(TqError, TimeoutError):
+            async with asyncio.timeout(ALERTS_WAIT_S):
+                return (await dispatcher.call(request, GetStats(), Stats)).alerts
+    return ()
 
 
 def _add_metrics(root: Router, render: RenderMetrics) -> None:

@@ -48,7 +48,7 @@ class HistoryReports(Component):
         return {
             GetSeries: lambda peer, request, on_reply: on_reply(self.series(*request)),
             GetTimings: lambda peer, request, on_reply: self._slices.run(self._timings(*request), on_reply),
-            ListReleases: lambda peer, request, on_reply: on_reply(self._releases(*request)),
+            ListReleases: lambda peer, request, on_reply: on_reply(self.releases(*request)),
         }
 
     def series(self, minutes: int, task_type: str = "") -> Series:
@@ -130,7 +130,7 @@ class HistoryReports(Component):
         ]
         return Timings(tuple(sorted(types, key=lambda one: (-one.total_ms, one.task_type))), window_ms)
 
-    def _releases(self, minutes: int) -> Releases:
+    def releases(self, minutes: int) -> Releases:
         ring, starts, window_ms = self._window(minutes)
         merged, log, now_ms = Activity(0), self._recorder.deploys, self._now_ms()
         for start_ms in starts if log.releases else ():
@@ -157,6 +157,11 @@ class HistoryReports(Component):
                 )
         deploys = tuple(deploy for deploy in log.deploys if deploy.at_ms >= starts[0])
         return Releases(tuple(views), deploys, window_ms, everything.completed, everything.failed)
+
+    def steps(self, minutes: int, task_types: Container[str] | None = None) -> list[Activity]:
+        """Return the steps of the last `minutes` in which something happened. See `Activity.unpack`."""
+        ring, starts, _ = self._window(minutes)
+        return [step for start_ms in starts if (step := self._recorder.read(ring, start_ms, task_types))]
 
     def _window(self, minutes: int) -> tuple[Ring, range, int]:
         """Return the steps that cover `minutes`, and their length: up to a step more, or all the history."""

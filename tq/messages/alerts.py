@@ -1,0 +1,40 @@
+"""What needs an operator's attention."""
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from tq.model.bounds import LongText
+
+SUBJECT_CHARS_MAX = 200
+
+
+class Alert(NamedTuple):
+    """A condition that needs attention.
+
+    name: its kind, such as `worker_held`.
+    subject: which worker, queue or schedule it is about, if a kind can have several alerts.
+    severity: `page`, `warn` or `info`.
+    """
+
+    name: str
+    subject: str
+    severity: str
+    text: LongText
+
+
+def subject_of_problem(problem: str) -> str:
+    """Return what identifies a problem of a health report: its text without the figures, which change."""
+    return re.sub(r"(?<![\w-])\d[\d,.]*", "N", " ".join(problem.split()))[:SUBJECT_CHARS_MAX]
+
+
+def repeats_problem(alert: Alert, problems: Iterable[str]) -> bool:
+    """Whether the alert stands for one of the problems of a health report."""
+    return alert.name == "problem" and alert.subject in map(subject_of_problem, problems)
+
+
+def slots_advice(count: int) -> str:
+    """Return the advice for this many workers that need more slots."""
+    workers, them = ("1 worker has", "it") if count == 1 else (f"{count:,} workers have", "them")
+    remedy = f"start {them} with a higher --concurrency, or none"
+    return f"{workers} full slots and an idle CPU while tasks wait; {remedy}"
