@@ -55,7 +55,7 @@ def test_the_task_is_parked_and_not_refunded(tmp_path, bug, reason):
                 client.retry_task(task_id)  # it timed out before its first step; otherwise this is refused
             return task
 
-        timeout = "1s" if bug == "hang" else None
+        timeout = "1s" if bug == "hang" else "5m"
         task_id = client.submit_task(
             "order", json.dumps({"bug": bug}).encode(), max_retries=0, timeout=timeout
         )
