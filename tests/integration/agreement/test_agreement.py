@@ -286,7 +286,7 @@ def test_json_chain_keeps_what_its_tasks_declare(world, task):
     world.app.client.call(check_request(SubmitWorkflow(*msgpack.unpackb(planned.parts[0], use_list=False))))
     handle = world.app.handle(ids.to_text(planned.workflow_id))
     assert world.finish(handle) == "(Decimal('1.50'), False, Money(cents=3))"
-    assert len(world.log.lines("limits_missing")) == 1
+    assert not world.log.lines("limits_missing")
 
 
 def test_retrying_the_root_cause_resumes_the_run(world, task, effects):
