@@ -66,7 +66,7 @@ nav:
       - Several teams and environments on one cluster: operations/namespaces.md
       - Run behind a proxy: operations/proxies.md
       - Use the dashboard: operations/dashboard.md
-      - Logs, traces, releases and history: operations/observability.md
+      - Alerts, logs, traces and history: operations/observability.md
       - Upgrade: operations/upgrading.md
       - Troubleshooting: operations/troubleshooting.md
   - Reference:

@@ -120,6 +120,8 @@ spec:
           # TQ_BACKUP_DIR=s3://bucket/backups, and its credentials. Without it, losing the volumes loses everything.
           envFrom:
             - secretRef: {name: tq-backup, optional: true}
+            # TQ_ALERTS_WEBHOOK_URL and TQ_ALERTS_HEARTBEAT_URL
+            - secretRef: {name: tq-alerts, optional: true}
           ports:
             - {name: tcp, containerPort: 6379}
             - {name: raft, containerPort: 7379}

@@ -11,6 +11,7 @@ from tests.static.sources import ROOT, name_of, sources, text_of
 from tests.support.areas import LONG_PARTS
 from tq import errors
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
+from tq.broker.engine.reporting.alerts.kinds import KINDS
 from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
 from tq.model import limits, task
 
@@ -107,6 +108,16 @@ def test_troubleshooting_covers_exactly_the_alerts() -> None:
 
     assert alerts
     assert sorted(re.findall(r"(?m)^\| `(Tq\w+)` \| [^|]+ \| [^|]+ \|$", page)) == sorted(alerts)
+
+
+def test_troubleshooting_gives_each_kind_of_alert_with_its_delay() -> None:
+    page = text_of(ROOT / "docs/operations/troubleshooting.md")
+    units_ms = {"": 0, "s": 1_000, "min": 60_000, "h": 3_600_000}
+    rows = re.findall(r"(?m)^\| `(\w+)` \| (\d+) ?(s|min|h|) \| [^|]+ \| [^|]+ \|$", page)
+
+    assert {name: int(count) * units_ms[unit] for name, count, unit in rows} == {
+        name: kind.delay_ms for name, kind in KINDS.items()
+    }
 
 
 def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> None:

@@ -9,6 +9,7 @@ together as `ConfigProblems`, each with its line and column.
 
 from tq.config.load import load_broker, load_worker
 from tq.config.models import (
+    AlertsSection,
     ApiKeySection,
     ApiSection,
     AuthSection,
@@ -28,6 +29,7 @@ from tq.config.settings import Flag, differences, flags_of
 from tq.config.values import Peer
 
 __all__ = [
+    "AlertsSection",
     "ApiKeySection",
     "ApiSection",
     "AuthSection",

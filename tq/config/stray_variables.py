@@ -14,7 +14,16 @@ from tq.config.values import InvalidSetting
 
 SIMILARITY_MIN = 0.9
 """Allows about one wrong letter in ten."""
-_GUARDED = ("auth.", "backup.", "persistence.", "api.enable_tls", "api.tls_", "raft.enabled", "raft.tls_")
+_GUARDED = (
+    "alerts.",
+    "auth.",
+    "backup.",
+    "persistence.",
+    "api.enable_tls",
+    "api.tls_",
+    "raft.enabled",
+    "raft.tls_",
+)
 _TOO_COMMON = ("directory", "keep", "interval-seconds")
 """Keys that say nothing without their section."""
 _KEY_LISTS = ("TQ_AUTH_API_KEYS", "TQ_API_KEYS")

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
+from urllib.parse import urlsplit
 
 from tq.errors import BadRequest
 from tq.model.credentials import ApiKey, damage_of, mask_address
@@ -23,6 +24,8 @@ ADDRESSES_MAX = 100
 TEXT_CHARS_MAX = 4096
 
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?"
+URL_CHARS_MAX = 2_048
+_WEB_HOST = re.compile(r"(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?|[0-9a-f.]*:[0-9a-f:.]+")
 _HOST = re.compile(rf"(?=.{{1,253}}\Z)({_LABEL}\.)*{_LABEL}|\[[0-9A-Fa-f:.]+\]")
 _NULL_WORDS = frozenset({"", "null", "none", "~"})
 _SYNONYMS = {"warn": "warning", "err": "error", "fatal": "critical"}
@@ -231,6 +234,34 @@ class ServerUrl:
         if fault := url_problem(url):
             raise InvalidSetting(fault, ESCAPING_HINT)
         return url
+
+
+@dataclass(frozen=True)
+class WebUrl:
+    """An HTTP URL that may be a secret as a whole, so that no message quotes any part of it."""
+
+    expected: str = "an http or https URL"
+
+    def read(self, text: str) -> str:
+        Text(
+            f"{self.expected} of ASCII characters, without spaces", r"[\x21-\x7e]+", True, URL_CHARS_MAX
+        ).read(text)
+        if not text.lower().startswith(("http://", "https://")):
+            raise InvalidSetting(
+                "the URL does not begin with https:// or http://", f"expected {self.expected}"
+            )
+        try:
+            parts = urlsplit(text)
+            is_port_valid = parts.port != 0
+        except ValueError:
+            raise InvalidSetting("the URL's host or port is not valid", ESCAPING_HINT) from None
+        if not is_port_valid:
+            raise InvalidSetting("the URL's port is 0", "give the receiver's port")
+        if "#" in text:
+            raise InvalidSetting("the URL has a #, after which nothing would be sent", ESCAPING_HINT)
+        if not _WEB_HOST.fullmatch(parts.hostname or ""):
+            raise InvalidSetting("the URL has no valid host", "expected a name or an address after //")
+        return text
 
 
 @dataclass(frozen=True)

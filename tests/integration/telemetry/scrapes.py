@@ -13,7 +13,7 @@ from tq.broker.engine.reporting.slices import run_now
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackupSamples, HealthSamples, Histogram, LogSamples
-from tq.messages import Cancel, Settle, SettleItem
+from tq.messages import Alert, Cancel, Settle, SettleItem
 from tq.model.task import Cause
 
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
@@ -53,6 +53,7 @@ def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Expo
         backups=lambda: BackupSamples(5_000, 1_000, 0, 2.5, 10),
         health=lambda: HealthSamples(0.5, False, False, 0),
         certificates=lambda: {"raft.tls_ca": 9},
+        alerts=lambda namespace: [Alert("worker_held", "w1", "warn", "held")],
     )
 
 

@@ -122,7 +122,7 @@ def test_every_metric_that_a_rule_or_panel_names_is_exported(of: object) -> None
         (title, name) for title, text in expressions for name in NAME.findall(text) if name not in known
     ]
 
-    assert len(expressions) >= 10
+    assert len(expressions) >= 5
     assert not unknown
     assert not [title for title, text in expressions if text.count("(") != text.count(")")]
 

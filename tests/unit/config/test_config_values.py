@@ -146,6 +146,7 @@ def test_bad_peers_in_a_flag_are_named(text, problem):
 
 def test_the_contracts_flags_are_there() -> None:
     assert set(flags_of(BrokerConfig)) == {
+        *("alerts-webhook-url", "alerts-heartbeat-url"),
         *("backup-dir", "raft-second-secret", "raft-failover-grace-seconds", "raft-form-with-all"),
         *("host", "port", "data-dir", "node-id", "rest-port", "grpc-port", "max-connections", "backend"),
         *(

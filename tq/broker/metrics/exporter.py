@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from prometheus_client import ProcessCollector
 from prometheus_client.core import Metric
@@ -12,6 +12,7 @@ from tq.broker.metrics.label_budget import SharedLabels
 from tq.broker.metrics.rendering import render_in_slices
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import BackendSamples, BackupSamples, HealthSamples, LogSamples, StoreSamples
+from tq.messages import Alert
 from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.telemetry.metrics_server import MetricsPage
 from tq.version import VERSION
@@ -38,6 +39,7 @@ class Exporter:
         backups: Callable[[], BackupSamples] | None = None,
         health: Callable[[], HealthSamples] | None = None,
         certificates: Callable[[], Mapping[str, int]] = dict,
+        alerts: Callable[[str], Iterable[Alert]] = lambda namespace: (),
     ) -> None:
         """`stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise.
 
@@ -53,6 +55,7 @@ class Exporter:
         self._backups = backups
         self._health = health
         self._certificates = certificates
+        self._alerts = alerts
         self._labels = SharedLabels()
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """By reach. Its scrapes run one at a time, so that those that wait hold no page."""
@@ -77,7 +80,7 @@ class Exporter:
             await asyncio.sleep(0)
         merged: dict[str, Metric] = {}
         for number, (namespace, samples) in enumerate(by_namespace.items(), start=1):
-            families.add_namespace(merged, namespace, samples)
+            families.add_namespace(merged, namespace, samples, self._alerts(namespace))
             if number % SLICE_NAMESPACES == 0:
                 await asyncio.sleep(0)
         if reach in ("", ANY_NAMESPACE):

@@ -1,6 +1,6 @@
 """The name, type, unit and labels of each metric. docs/reference/metrics.md documents them."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -16,6 +16,7 @@ from tq.broker.metrics.samples import (
     QuotaSamples,
     StoreSamples,
 )
+from tq.messages import Alert
 from tq.model.namespaces import DEFAULT_NAMESPACE
 
 NAMESPACE_LABEL = "tq_namespace"
@@ -25,9 +26,11 @@ NS = 1_000_000_000
 """Units per second."""
 
 
-def add_namespace(merged: dict[str, Metric], namespace: str, measures: BackendSamples) -> None:
+def add_namespace(
+    merged: dict[str, Metric], namespace: str, measures: BackendSamples, alerts: Iterable[Alert]
+) -> None:
     """Add its series to the families, which are by name. Those outside `default` get NAMESPACE_LABEL."""
-    for family in _of_namespace(measures):
+    for family in (*_of_namespace(measures), _of_alerts(alerts)):
         if namespace != DEFAULT_NAMESPACE:
             for sample in family.samples:
                 sample.labels[NAMESPACE_LABEL] = namespace
@@ -103,6 +106,15 @@ def _of_namespace(measures: BackendSamples) -> Iterator[Metric]:
         yield _gauge("tq_flow_pending_tasks", "Pending tasks that use flow control.", flow.pending)
         yield _gauge("tq_flow_overrides", "Limits set by operators.", flow.overrides)
         yield _counter("tq_flow_debounced", "Sends collapsed into a waiting task.", flow.collapsed)
+
+
+def _of_alerts(alerts: Iterable[Alert]) -> Metric:
+    family = GaugeMetricFamily(
+        "tq_alert", "1 for each alert, on the leader.", labels=("name", "subject", "severity")
+    )
+    for each in alerts:
+        family.add_metric((each.name, each.subject, each.severity), 1)
+    return family
 
 
 def _of_queues(measures: BackendSamples) -> Iterator[Metric]:

@@ -95,6 +95,9 @@ class HistoryRecorder(Component):
             step.merge(latest)
         return step
 
+    def read_row(self, name: str) -> bytes | None:
+        return self._rows.get(name)
+
     def outcomes_of(self, session_id: bytes) -> Outcomes:
         return self._sessions[session_id][2] if session_id in self._sessions else Outcomes()
 
@@ -196,6 +199,11 @@ class HistoryRecorder(Component):
             rows = tuple(islice(unsaved.rows.items(), SAVE_ROWS_MAX))
             self._saves_in_flight += 1
             self._proposer.add(SaveHistory(rows), self._on_reply)
+
+    def save_row(self, name: str, row: bytes) -> None:
+        """Save a row that is no part of the rings, for the next leader."""
+        self._rows.unsaved[name] = row
+        self.save_now()
 
     def collect_unsaved(self) -> Unsaved | None:
         """Return the rows that the log lacks, or None if they may not be stored now."""
