@@ -5,11 +5,16 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, spec, start_request
 from tests.integration.broker.engine.schedules import advance
 from tq import messages as m
+from tq.broker.admission.limits import Admission, Limits
+from tq.broker.auth.permissions import OpenAccess, principal
 from tq.broker.engine.reporting.alerts.alert_list import SURVEY_MS
-from tq.broker.engine.reporting.alerts.kinds import HOUR_MS, MINUTE_MS, SHOWN_MAX
+from tq.broker.engine.reporting.alerts.kinds import HOUR_MS, MINUTE_MS, SHOWN_MAX, alert
 from tq.broker.engine.reporting.alerts.of_schedules import CHECKED_MAX
+from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.service import Caller, Service
 from tq.model.ids import new_id
 from tq.model.task import BreakerSpec, Cause, FlowSpec
+from tq.protocol.operations import Permission
 
 
 async def alerts(engine, name):
@@ -179,3 +184,20 @@ async def test_a_namespace_has_only_its_own_alerts(engine):
 
     assert [each.name for each in of_shop.alerts] == ["no_workers", "namespace_almost_full"]
     assert [each.name for each in (await engine.call(m.GetStats())).alerts] == ["queue_paused"]
+
+
+@pytest.mark.parametrize(
+    ("namespace", "permission", "is_shown"),
+    [
+        ("default", Permission.READ_TASKS, True),
+        ("default", Permission.SUBMIT_TASKS, False),
+        ("shop", Permission.READ_TASKS, False),
+    ],
+)
+async def test_only_readers_of_default_see_a_nodes_own_alerts(engine, namespace, permission, is_shown):
+    parts = (engine.backend, OpenAccess(), Admission(Limits()), RequestCounters(), engine.fatal.append)
+    own = (alert("disk_slow", "slow"),)
+    service = Service(*parts, add_to_health=[lambda health: health._replace(alerts=own)], namespace=namespace)
+    caller = Caller(FakePeer(), principal("key", (permission,))._replace(namespace=namespace))
+
+    assert (await service.call(caller, m.GetHealth())).alerts == own * is_shown

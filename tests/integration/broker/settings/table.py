@@ -20,7 +20,15 @@ FIELDS = {".".join(path): field for path, field in settings_of(BrokerConfig)}
 TYPES = {name: field.metadata["setting"].value_type for name, field in FIELDS.items()}
 SECRET = "a-secret-of-the-test-cluster"
 TOKEN = "a-token-of-the-tests"
-_UNBOUNDED = (values.Text, values.FilePath, values.Host, values.Address, values.Peers, values.ServerUrl)
+_UNBOUNDED = (
+    values.Text,
+    values.FilePath,
+    values.Host,
+    values.Address,
+    values.Peers,
+    values.ServerUrl,
+    values.WebUrl,
+)
 
 
 def boundaries(value_type):

@@ -147,6 +147,8 @@ def changes_of(name, broker):
         "backend.stackduck.redis_url": {name: REDIS_URL, **STACKDUCK},
         "backend.stackduck.database_url": {name: DATABASE_URL, **STACKDUCK},
         "backup.directory": {name: str(broker.directory / "other")},
+        "alerts.webhook_url": {name: "http://127.0.0.1:1/hook"},
+        "alerts.heartbeat_url": {name: "http://127.0.0.1:1/ping"},
     }
     if name in written:
         return written[name]
