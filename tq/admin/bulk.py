@@ -15,11 +15,12 @@ from tq.admin.output.progress import progress
 from tq.admin.session import confirm, print_message
 from tq.clock import sleep_interruptibly
 from tq.errors import PermissionDenied, TqError, Unsupported
-from tq.messages import CancelMany, Changed, CountTasks, RetryMany, TaskCounts, TaskFilter
+from tq.messages import CancelMany, Changed, CountTasks, Purge, RetryMany, TaskCounts, TaskFilter
 from tq.messages.filters import with_filter
+from tq.model.task import COMPLETED
 
 if TYPE_CHECKING:
-    from tq.client.selection import Tally
+    from tq.client.selection import Outcome, Tally
     from tq.client.sync.client import Client
     from tq.client.sync.task_sets import Change
 
@@ -43,6 +44,7 @@ class Action(NamedTuple):
 
 
 def count(client: Client, request: CountTasks) -> Tally:
+    from tq.client.selection import describe_absent
     from tq.client.sync.task_sets import count_in_steps
 
     with progress("counting", None) as advance:
@@ -50,7 +52,10 @@ def count(client: Client, request: CountTasks) -> Tally:
         def on_step(step: TaskCounts) -> None:
             advance(step.scanned, step.candidates)
 
-        return count_in_steps(client.call, request, on_step)
+        tally = count_in_steps(client.call, request, on_step)
+    if tally.absent_arguments:
+        print_message(f"warning: {describe_absent(tally.absent_arguments)}")
+    return tally
 
 
 def run(
@@ -62,39 +67,45 @@ def run(
     yes: bool,
     per_s: float = 0,
     counted: TaskFilter | None = None,
-) -> Changed:
+) -> Outcome:
     """Return the sum of all steps, in which a counted task that no longer matched is skipped.
 
     counted: the filter of the count, if the request implies more than `wanted`.
     """
+    from tq.client.selection import Outcome
+
     check_names(client, wanted.queue, wanted.task_type)
     is_retry = isinstance(request, RetryMany)
+    is_deletion = isinstance(request, Purge) and request.state >= COMPLETED
+    with_runs = bool(action.in_runs) and (is_retry or not yes)
+    name = "retry" if is_retry else "delete" if is_deletion else "cancel"
     try:
-        tally = count(
-            client, CountTasks(counted or wanted, with_runs=bool(action.in_runs) and (is_retry or not yes))
-        )
+        tally = count(client, CountTasks(counted or wanted, with_runs=with_runs, action=name))
     except PermissionDenied, Unsupported:
         if not yes:
             raise
         return change(client, with_filter(request, wanted), action, None, per_s)
-    tasks = f"{number(tally.total)} {action.noun}{'' if tally.total == 1 else 's'}"
+    spared = tally.running if isinstance(request, CancelMany) and not request.force else 0
+    total = tally.total - spared
+    tasks = f"{number(total)} {action.noun}{'' if total == 1 else 's'}"
+    runs = _describe_runs(tally, action, is_exact=not spared)
     if yes:
-        print_message(f"tq-admin: found {tasks}{'.' * bool(tally.runs)}{_describe_runs(tally, action)}")
-    elif tally.total:
+        print_message(f"tq-admin: found {tasks}{'.' * bool(runs)}{runs}")
+    elif total:
         report_unreadable(tally.unreadable)
-        question = action.question.replace("{}", tasks, 1) + _describe_runs(tally, action)
+        more = f" {number(spared)} more are running, and are left to finish." if spared else ""
+        question = action.question.replace("{}", tasks, 1) + more + runs
         confirm(question, f"nothing was {action.done}", client.namespace())
-    if not (tally.total or yes):
-        return Changed(0, 0, 0, unreadable=tally.unreadable)
+    else:
+        return Outcome(skipped=spared, unreadable=tally.unreadable, running=spared)
     changed = change(
         client, with_filter(request, wanted._replace(as_of=tally.as_of)), action, tally.total, per_s
     )
-    return changed._replace(
-        skipped=max(changed.skipped, tally.total - changed.done), unreadable=tally.unreadable
-    )
+    skipped = max(changed.skipped, tally.total - changed.done - changed.cancelled)
+    return changed._replace(skipped=skipped, unreadable=tally.unreadable)
 
 
-def change(client: Client, request: Change, action: Action, total: int | None, per_s: float = 0) -> Changed:
+def change(client: Client, request: Change, action: Action, total: int | None, per_s: float = 0) -> Outcome:
     """Send all steps, at most `per_s` tasks a second unless that is 0. On failure, report what was done."""
     from tq.client.sync.task_sets import change_in_steps
 
@@ -103,14 +114,8 @@ def change(client: Client, request: Change, action: Action, total: int | None, p
     done, due_s = 0, time.monotonic()
     with progress(action.doing, total) as advance:
 
-        def on_step(step: Changed | None) -> None:
+        def on_step(step: Changed) -> None:
             nonlocal done, due_s
-            if step is None:
-                lost = (
-                    f"up to {number(request.limit)} more tasks may have been {action.done} than are reported"
-                )
-                print_message(f"tq-admin: the reply to a step was lost, so {lost}")
-                return
             done += step.done
             advance(step.done + step.skipped)
             if per_s and step.next_cursor:
@@ -118,17 +123,22 @@ def change(client: Client, request: Change, action: Action, total: int | None, p
                 sleep_interruptibly(due_s - time.monotonic())
 
         try:
-            return change_in_steps(client.call, request, on_step)
+            outcome = change_in_steps(client.call, request, on_step)
         except TqError, KeyboardInterrupt:
             print_message(f"tq-admin: {number(done)} tasks were {action.done} before the failure")
             raise
+    if outcome.is_partial:
+        lost = f"up to {number(request.limit)} more tasks may have been {action.done} than are reported"
+        print_message(f"tq-admin: the reply to a step was lost, so {lost}")
+    return outcome
 
 
-def result_of(changed: Changed, action: Action) -> Result:
+def result_of(changed: Outcome, action: Action) -> Result:
     """Also prints why tasks were left out."""
     if changed.reason:
         print_message(f"tq-admin: for example, {escape_line(changed.reason)}")
-    facts = KeyValues([(action.done, number(changed.done)), ("skipped", number(changed.skipped))])
+    rest = f"{action.done} or skipped" if changed.is_partial else "skipped"
+    facts = KeyValues([(action.done, number(changed.done)), (rest, number(changed.skipped))])
     return with_unreadable(
         Result({"done": changed.done, "skipped": changed.skipped}, [facts]), changed.unreadable
     )
@@ -146,11 +156,16 @@ def report_unreadable(unreadable: int) -> None:
         print_message(f"tq-admin: {describe_unreadable(unreadable)}")
 
 
-def _describe_runs(tally: Tally, action: Action) -> str:
+def _describe_runs(tally: Tally, action: Action, *, is_exact: bool) -> str:
     runs = tally.runs.values()
     if not runs:
         return ""
     workflows = "1 workflow" if len(runs) == 1 else f"{number(len(runs))} workflows"
-    tasks, incomplete = sum(run.tasks for run in runs), sum(run.incomplete for run in runs)
-    effect = action.in_runs.format(tasks=number(tasks), incomplete=number(incomplete))
+    affected = sum(run.affected if run.is_exact else run.affected or run.incomplete for run in runs)
+    bound = "" if is_exact and all(run.is_exact for run in runs) else "up to "
+    effect = action.in_runs.format(
+        tasks=number(sum(run.tasks for run in runs)),
+        matched=number(sum(run.matched for run in runs)),
+        affected=bound + number(affected),
+    )
     return f" This reaches {workflows}: {effect}."

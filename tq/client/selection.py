@@ -2,16 +2,16 @@
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict
 
 from tq.errors import BadRequest
-from tq.messages import AsOf, CountTasks, RunSize, TaskCounts, TaskFilter
+from tq.messages import AsOf, Changed, CountTasks, RunSize, TaskCounts, TaskFilter
 from tq.model.parsing import Timestamp, fit_key, parse_status, to_epoch_ms
 from tq.protocol.validate import check_request
 from tq.telemetry.logs import get_logger
 
-UNREADABLE = "encrypted, offloaded, over 64 KiB, or positional without names from a worker"
+UNREADABLE = "encrypted, offloaded, over 64 KiB, or positional or omitted and not declared by a worker"
 
 _log = get_logger("client")
 
@@ -19,7 +19,8 @@ _log = get_logger("client")
 class ContentFilters(TypedDict, total=False):
     """Every filter but `status`. An empty text or None is an error.
 
-    argument: an exact `name=value`. Quotes are optional, so `order=7` matches 7 and "7".
+    argument: an exact `name=value`. The name may be that of a field, as in `order.id`. An omitted argument
+    has its default. Quotes are optional, so `order=7` matches 7 and "7".
     metadata, published: an exact `name` or `name=value`. Like `argument`, each may be a list of up to 8.
     key: the `fair_by` key, or the key of any limit.
     release: that of the last failed attempt.
@@ -111,11 +112,64 @@ def warn_of_unreadable(count: int) -> None:
         _log.warning("arguments_unreadable", describe_unreadable(count), tasks=count)
 
 
+def describe_absent(names: Iterable[str]) -> str:
+    return f"no selected task has an argument named {' or '.join(map(repr, sorted(names)))}; check the name"
+
+
+def warn_of_absent(names: set[str]) -> None:
+    if names:
+        _log.warning("argument_absent", describe_absent(names))
+
+
+def describe_running(count: int) -> str:
+    tasks = "1 task was" if count == 1 else f"{count:,} tasks were"
+    return f"{tasks} left running or with running members, which only force stops"
+
+
+def describe_cancelled_members(count: int) -> str:
+    tasks = "1 task was" if count == 1 else f"{count:,} tasks were"
+    return f"{tasks} cancelled and kept, because a member or child is deleted only with its workflow"
+
+
+def warn_of_left_tasks(changed: Outcome) -> None:
+    warn_of_unreadable(changed.unreadable)
+    if changed.running:
+        _log.warning("tasks_left", describe_running(changed.running), tasks=changed.running)
+    if changed.cancelled:
+        _log.warning("tasks_left", describe_cancelled_members(changed.cancelled), tasks=changed.cancelled)
+
+
+class Outcome(NamedTuple):
+    """The sum of the steps of an action. See `Changed` and `Purged`.
+
+    is_partial: a reply was lost, so `done` may be too low.
+    """
+
+    done: int = 0
+    skipped: int = 0
+    reason: str = ""
+    unreadable: int = 0
+    running: int = 0
+    cancelled: int = 0
+    is_partial: bool = False
+
+    def plus(self, step: Changed, cancelled: int) -> Outcome:
+        return self._replace(
+            done=self.done + step.done,
+            skipped=self.skipped + step.skipped,
+            reason=self.reason or step.reason,
+            unreadable=self.unreadable + step.unreadable,
+            running=self.running + step.running,
+            cancelled=self.cancelled + cancelled,
+        )
+
+
 class Tally:
     """The sum of the steps of a count. `as_of` is None until the first."""
 
     def __init__(self) -> None:
-        self.total = self.unreadable = 0
+        self.total = self.unreadable = self.running = 0
+        self.absent_arguments: set[str] = set()
         self.groups: Counter[str] = Counter()
         self.runs: dict[bytes, RunSize] = {}
         self.as_of: AsOf | None = None
@@ -124,6 +178,9 @@ class Tally:
         self.total += step.total
         self.unreadable += step.unreadable
         self.groups.update(dict(step.groups))
+        self.running += step.running
+        absent = set(step.absent_arguments)
+        self.absent_arguments = absent if self.as_of is None else absent & self.absent_arguments
         self.as_of = step.as_of
         for run in step.runs:
             earlier = self.runs[run.run_id].matched if run.run_id in self.runs else 0

@@ -257,6 +257,13 @@ CHANGED = View[Changed](
     Field("next_cursor", CURSOR),
     Field("reason", TEXT, description="Why one of the tasks was skipped.", default="", only_if="reason"),
     _UNREADABLE,
+    Field(
+        "running",
+        INTEGER,
+        description="Skipped tasks that only `force` cancels.",
+        default=0,
+        only_if="running",
+    ),
     description="`skipped` counts missing or ineligible tasks. `next_cursor` is null after the last step.",
 )
 COUNTED_GROUP = View[tuple[str, int]](
@@ -268,6 +275,8 @@ RUN_SIZE = View[RunSize](
     Field("matched", INTEGER),
     Field("tasks", INTEGER),
     Field("incomplete", INTEGER),
+    Field("affected", INTEGER, description="Its tasks that the action ends or runs; 0 may mean unknown."),
+    Field("is_exact", BOOLEAN, description="False: `affected`, or else `incomplete`, is an upper bound."),
     description="A workflow with `tasks` tasks in all, of which this step counted `matched`.",
 )
 TASK_COUNTS = View[TaskCounts](
@@ -285,6 +294,20 @@ TASK_COUNTS = View[TaskCounts](
     Field("scanned", INTEGER),
     Field("candidates", INTEGER, description="How many tasks all steps will scan."),
     Field("runs", array(RUN_SIZE), default=[], only_if="runs"),
+    Field(
+        "running",
+        INTEGER,
+        description="Counted tasks that only `force` cancels.",
+        default=0,
+        only_if="running",
+    ),
+    Field(
+        "absent_arguments",
+        array(TEXT),
+        description="The argument names that no task of this step has.",
+        default=[],
+        only_if="absent_arguments",
+    ),
     description="One step of a count. Add up the steps until `next_cursor` is null.",
 )
 PURGED = View[Purged](
@@ -293,6 +316,13 @@ PURGED = View[Purged](
     Field("more", BOOLEAN),
     _UNREADABLE,
     Field("kept", INTEGER, description="Matches that another task still needs.", default=0, only_if="kept"),
+    Field(
+        "cancelled",
+        INTEGER,
+        description="Members of workflows, which were cancelled and stay.",
+        default=0,
+        only_if="cancelled",
+    ),
     description="Repeat the request while `more` is true.",
 )
 

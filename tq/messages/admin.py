@@ -66,7 +66,7 @@ class CancelMany(NamedTuple):
     task_ids: only these tasks, of which those that fail a filter are skipped.
     state: 0 for any unfinished task.
     cursor: `next_cursor` of the previous reply; 0 starts at the newest task.
-    force: include running tasks.
+    force: include running tasks, and the tasks whose members or children are running.
     unstarted: skip running tasks, durable tasks that have started and all their descendants. Chains and
     groups are skipped too, and end when their members have.
     compensate: see `Cancel`.
@@ -304,6 +304,7 @@ class Changed(NamedTuple):
     skipped: tasks that are missing or in the wrong state; for an import, tasks that already exist.
     next_cursor: 0 after the last step.
     reason: why one of the tasks was skipped, unless it was just missing or in the wrong state.
+    running: the skipped tasks that a cancel ends only with `force`.
     """
 
     done: int
@@ -311,3 +312,4 @@ class Changed(NamedTuple):
     next_cursor: int
     reason: Annotated[LongText, Since(3)] = ""
     unreadable: Annotated[int, Since(9)] = 0
+    running: Annotated[int, Since(10)] = 0

@@ -78,12 +78,14 @@ class Purged(NamedTuple):
     `more` can be true even if nothing was purged, because each request scans a bounded number of tasks.
 
     kept: the matching tasks that stay, because another task still needs their results.
+    cancelled: the waiting tasks that were cancelled but stay, as members do until their workflow is deleted.
     """
 
     purged: int
     more: bool
     unreadable: Annotated[int, Since(9)] = 0
     kept: Annotated[int, Since(10)] = 0
+    cancelled: Annotated[int, Since(10)] = 0
 
 
 class QueueStats(NamedTuple):

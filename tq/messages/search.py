@@ -4,15 +4,16 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.errors import BadRequest
 from tq.messages.admin import BulkIds
-from tq.messages.filters import SEARCH_CHARS_MAX, AsOf, Where
+from tq.messages.filters import SEARCH_CHARS_MAX, AsOf, TaskFilter, Where
 from tq.messages.history import Minutes, failure_rate
 from tq.messages.requests import StateFilter
 from tq.model.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Since, Uuid
-from tq.model.task import NameOrEmpty, TaskView
+from tq.model.task import DEAD_LETTER, ENDED_STATES, LIVE_STATES, RETRIABLE_STATES, NameOrEmpty, TaskView
 
 SEARCH_TASKS_MAX = 100
 """Matches per page, which keeps a reply small."""
 GROUPINGS = ("status", "type", "queue", "key", "release", "argument:NAME", "metadata:NAME")
+ACTIONS = ("cancel", "retry", "delete")
 
 _SearchText: TypeAlias = Annotated[str, Bounds(0, SEARCH_CHARS_MAX)]
 
@@ -46,13 +47,15 @@ class SearchTasks(NamedTuple):
 
 
 class CountTasks(NamedTuple):
-    """Count the tasks that match. Without a state or a fingerprint, those are unfinished tasks.
+    """Count the tasks that match.
 
+    Without a state, those are the tasks of `action`, or all if `by` is status, or else the unfinished.
     One request does a bounded amount of work. Repeat it with `next_cursor` and `as_of`, and add up.
 
     by: empty, or one of GROUPINGS. `key` is the fairness key, or else the first key of a limit.
     task_ids: count only among these.
     with_runs: also measure the workflows that the tasks are part of.
+    action: empty, or the one of ACTIONS that the count is for.
     """
 
     where: Where = None
@@ -60,6 +63,20 @@ class CountTasks(NamedTuple):
     cursor: int = 0
     task_ids: BulkIds = ()
     with_runs: bool = False
+    action: Annotated[_SearchText, Since(10, is_hint=True)] = ""
+
+
+def counted_states(request: CountTasks, wanted: TaskFilter) -> tuple[int, ...]:
+    """Return the states to count if the filter names none. Raises BadRequest."""
+    if request.action not in ("", *ACTIONS):
+        raise BadRequest(f"action: {request.action!r} is not one of {', '.join(ACTIONS)}")
+    if wanted.fingerprint:
+        return (DEAD_LETTER,)
+    if request.action == "retry":
+        return RETRIABLE_STATES
+    if request.action == "delete" or wanted.uncompensated:
+        return ENDED_STATES
+    return (*LIVE_STATES, *ENDED_STATES) if request.by == "status" and not request.action else LIVE_STATES
 
 
 def check_grouping(by: str) -> None:
@@ -107,12 +124,16 @@ class RunSize(NamedTuple):
 
     matched: its tasks that the request counted.
     tasks, incomplete: all its tasks, and those that have not completed. A large run may have more.
+    affected: those that the cancel ends or the retry runs, without chains and groups. Unless `is_exact`, that
+    is an upper bound, or 0 if only `incomplete` is one.
     """
 
     run_id: Uuid
     matched: int
     tasks: int
     incomplete: int
+    affected: Annotated[int, Since(10)] = 0
+    is_exact: Annotated[bool, Since(10)] = False
 
 
 class TaskCounts(NamedTuple):
@@ -122,6 +143,8 @@ class TaskCounts(NamedTuple):
     as_of: in a filter, it keeps an action to the tasks that were counted.
     unreadable: the tasks that are left out because their arguments cannot be read.
     scanned, candidates: the tasks that this step examined, and those that all steps will.
+    running: for a cancel with `with_runs`, the tasks of `total` that it ends only with `force`.
+    absent_arguments: the names in the filter or in `by` that no task of this step has.
     """
 
     total: int
@@ -132,6 +155,8 @@ class TaskCounts(NamedTuple):
     scanned: int = 0
     candidates: int = 0
     runs: tuple[RunSize, ...] = ()
+    running: Annotated[int, Since(10)] = 0
+    absent_arguments: Annotated[tuple[str, ...], Since(10)] = ()
 
 
 class TypeTimings(NamedTuple):

@@ -3,11 +3,15 @@
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
-from tq.model.bounds import Bounds
+from tq.model.bounds import Bounds, Columns, Since
 from tq.model.limits import PARAMETER_CHARS_MAX, PARAMETERS_MAX, TEXT_CHARS_MAX
 
 NamedArguments: TypeAlias = list[tuple[str, Any]]
 _Name: TypeAlias = Annotated[str, Bounds(0, PARAMETER_CHARS_MAX)]
+DEFAULT_CHARS_MAX = 64
+_Default: TypeAlias = Annotated[
+    tuple[_Name, Annotated[str, Bounds(0, DEFAULT_CHARS_MAX)]], Columns("name", "json")
+]
 
 
 class Parameters(NamedTuple):
@@ -17,6 +21,7 @@ class Parameters(NamedTuple):
     rest: the name of `*args`, if the function has it.
     takes_list: its only parameter is a collection, so a JSON array is that one argument.
     call_key: the payload is a JSON object that has `[args, kwargs, ...]` under this key.
+    defaults: the plain defaults of its parameters as JSON, which filters compare for omitted arguments.
     """
 
     names: Annotated[tuple[_Name, ...], Bounds(0, PARAMETERS_MAX)] = ()
@@ -24,10 +29,17 @@ class Parameters(NamedTuple):
     rest: _Name = ""
     takes_list: bool = False
     call_key: Annotated[str, Bounds(0, TEXT_CHARS_MAX)] = ""
+    defaults: Annotated[
+        tuple[_Default, ...], Bounds(0, PARAMETERS_MAX), Since(10, cluster_version=9, is_hint=True)
+    ] = ()
+
+    def without_defaults(self) -> Parameters:
+        return self._replace(defaults=())
 
     def without_first(self) -> Parameters:
         """Return the parameters that are left once a workflow has supplied the previous result."""
-        return self._replace(names=self.names[1:], required=max(0, self.required - 1))
+        defaults = tuple(each for each in self.defaults if each[0] not in self.names[:1])
+        return self._replace(names=self.names[1:], required=max(0, self.required - 1), defaults=defaults)
 
 
 UNKNOWN = Parameters()

@@ -50,7 +50,7 @@ def _options_of(task_type: str, definition: Definition) -> DeclaredOptions:
     if not (fields := list(dict.fromkeys(_fields_of(declared)))):
         return declared
     defaults = tuple(_defaults(definition, fields))[:DECLARED_DEFAULTS_MAX]
-    return declared._replace(parameters=definition.parameters, defaults=defaults)
+    return declared._replace(parameters=definition.parameters.without_defaults(), defaults=defaults)
 
 
 def _fields_of(declared: DeclaredOptions) -> Iterator[str]:

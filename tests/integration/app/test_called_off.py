@@ -56,7 +56,7 @@ def test_a_retry_says_how_many_tasks_of_the_failed_run_will_run(tq_app, admin, c
     handle = (charge.si("declined") | charge.si("second") | charge.si("third")).send()
     tq_app.drain()
 
-    assert "up to 4 of their 4 tasks run" in admin.run("retry-all", "--yes").errors
+    assert ": 3 of their tasks run" in admin.run("retry-all", "--yes").errors
     assert tq_app.finish(handle) == "third"
 
 

@@ -355,13 +355,13 @@ CASES = [
     Case(SearchTasks("a", "b", "c", "k=v", 7, "mail", 5, 9, 20, 12),
          "00000017 53 9b01a161a162a163a36b3d7607a46d61696c0509140c"),
     Case(CountTasks(TaskFilter(7, "echo", "mail", ("n=1",), ("k",), ("p",), "acme", "r1", 5, 9, "00ff", True,
-                               True, "go", True, 3, AsOf(8, 2), True), "key", 12, (A,), True),
-         "0000004f 55 9601dc001207a46563686fa46d61696c91a36e3d3191a16b91a170a461636d65a2723105"
+                               True, "go", True, 3, AsOf(8, 2), True), "key", 12, (A,), True, "retry"),
+         "00000055 55 9701dc001207a46563686fa46d61696c91a36e3d3191a16b91a170a461636d65a2723105"
          "09a430306666c3c3a2676fc303920802c3a36b65790c91c410000102030405060708090a0b"
-         "0c0d0e0fc3"),
-    Case(TaskCounts(3, (("acme", 3),), AsOf(8, 2), 1, 12, 4, 9, (RunSize(A, 1, 5, 2),)),
-         "0000002a 05 9901039192a461636d6503920802010c04099194c410000102030405060708090a0b0c0d"
-         "0e0f010502",
+         "0c0d0e0fc3a57265747279"),
+    Case(TaskCounts(3, (("acme", 3),), AsOf(8, 2), 1, 12, 4, 9, (RunSize(A, 1, 5, 2, 4, True),), 2, ("n",)),
+         "00000030 05 9b01039192a461636d6503920802010c04099196c410000102030405060708090a0b0c0d"
+         "0e0f01050204c30291a16e",
          asked=CountTasks()),
     Case(LimitSet(LimitOverride("queue", "work", 5, 0, 0, 0, "gold", 3, True)),
          "0000001a 05 920199a57175657565a4776f726b05000000a4676f6c6403c3",

@@ -372,6 +372,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     | st.builds(LimitOverride, lines, lines, *[numbers] * 4, lines),
     "Annotated[int, Since(9)]": numbers,
     "Annotated[int, Since(10)]": numbers,
+    "Annotated[tuple[str, ...], Since(10)]": listed(names),
     "Annotated[bool, Since(10)]": flags,
     "AsOf": st.builds(AsOf, st.integers(0, 2**40), numbers),
     "tuple[RunSize, ...]": listed(st.builds(RunSize, ids, *[numbers] * 3)),

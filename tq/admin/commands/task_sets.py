@@ -40,6 +40,7 @@ from tq.model.task import (
 )
 
 if TYPE_CHECKING:
+    from tq.client.selection import Outcome
     from tq.client.sync.client import Client
 
 LIST_REQUESTS_MAX = 20
@@ -48,12 +49,9 @@ GROUPS_SHOWN_MAX = 50
 """Rows in the table of `count`. JSON and YAML have every group."""
 WAITING_STATES = (SCHEDULED, BLOCKED, PENDING, RETRYING)
 
-_CANCEL = Action(
-    "Cancel {}?", "task", "cancelling", "cancelled", "up to {incomplete} of their {tasks} tasks end"
-)
-_RETRY = Action(
-    "Retry {}?", "dead letter", "retrying", "retried", "up to {incomplete} of their {tasks} tasks run"
-)
+_CANCEL = Action("Cancel {}?", "task", "cancelling", "cancelled", "{affected} of their tasks end")
+_RETRY = Action("Retry {}?", "dead letter", "retrying", "retried", "{affected} of their tasks run")
+_PURGE_OF_MEMBERS = "{affected} of their tasks end. Members and children are cancelled and kept"
 _REPLAY = Action("", "task", "replaying", "replayed")
 
 OptionalId = Annotated[
@@ -108,6 +106,8 @@ def list_tasks(
     def query(client: Client) -> Result:
         page = _fill_page(client, request)
         bulk.report_unreadable(page.unreadable)
+        if wanted.argument and not (page.tasks or page.next_cursor or cursor):
+            bulk.count(client, messages.CountTasks(wanted, "status"))  # it warns of a name that no task has
         table_of = parked_tables.of_page if wanted.parked else tables.of_page
         return Result(TASK_PAGE.encode(page), table_of(page, SystemClock().now_ms()))
 
@@ -142,8 +142,8 @@ def count(
 ) -> None:
     """Count tasks, in all or by a field.
 
-    Without --status, unfinished tasks are counted. The field `key` is the fair_by key, or else the first key
-    of a limit.
+    Without --status, unfinished tasks are counted, or all with --by status. The field `key` is the fair_by
+    key, or else the first key of a limit.
     """
     with values.usage_errors():
         check_grouping(by)
@@ -219,9 +219,10 @@ def cancel(
     with connected_for_write(options) as client:
         changed = bulk.run(client, request, wanted, _CANCEL, yes=yes, per_s=rate or 0)
     show(bulk.result_of(changed, _CANCEL), options)
-    if changed.skipped:
-        running = "" if force else "are running, which needs --force, or "
-        print_message(f"tq-admin: the skipped tasks {running}have changed or ended since the count")
+    if changed.running:
+        print_message(f"tq-admin: {number(changed.running)} skipped tasks are running, which needs --force")
+    if (others := changed.skipped - changed.running) and not changed.is_partial:
+        print_message(f"tq-admin: {number(others)} skipped tasks have changed or ended since the count")
 
 
 @with_selector
@@ -308,7 +309,7 @@ def _retry_matches(
         print_message(f"tq-admin: {text}")
 
 
-def _advise_on_parked(client: Client, wanted: TaskFilter, changed: messages.Changed) -> list[str]:
+def _advise_on_parked(client: Client, wanted: TaskFilter, changed: Outcome) -> list[str]:
     advice = []
     if not changed.done and not changed.reason and _total(client, wanted):
         advice.append(
@@ -391,7 +392,7 @@ def purge(
     where = f" in queue {wanted.queue!r}" if wanted.queue else ""
     of_type = f" of type {wanted.task_type!r}" if wanted.task_type else ""
     age = f", unchanged for {humanize.duration(older_than)}" if older_than else ""
-    in_runs = "their {tasks} tasks are deleted" if is_finished else _CANCEL.in_runs
+    in_runs = "their {tasks} tasks are deleted" if is_finished else _PURGE_OF_MEMBERS
     question = f"Permanently delete {{}}{where}{of_type}{age}?"
     action = Action(question, f"{status.text} task", "purging", "purged", in_runs)
     selected = wanted._replace(older_than_ms=older_than)
@@ -404,6 +405,8 @@ def purge(
             _total(client, wanted._replace(state=state)) for state in (SCHEDULED, RETRYING) if is_pending
         )
     pairs: list[tuple[str, Cell]] = [("status", status), ("purged", number(changed.done))]
+    if changed.cancelled:
+        pairs.append(("cancelled", f"{number(changed.cancelled)}: kept until their workflows are deleted"))
     if kept:
         advice = "belong to a workflow, and are deleted with it; cancel it if necessary, and purge its status"
         pairs.append(("kept", f"{number(kept)}: another task needs them, or they are newer or {advice}"))
@@ -412,7 +415,9 @@ def purge(
     if delayed:
         advice = f"purge their status too, or cancel them with `tq-admin empty {wanted.queue or 'QUEUE'}`"
         pairs.append(("remaining", f"{number(delayed)} scheduled or retrying; {advice}"))
-    result = Result({"status": STATUS_OF_STATE[wanted.state], "purged": changed.done}, [KeyValues(pairs)])
+    document = {"status": STATUS_OF_STATE[wanted.state], "purged": changed.done}
+    document |= {"cancelled": changed.cancelled} if changed.cancelled else {}
+    result = Result(document, [KeyValues(pairs)])
     show(bulk.with_unreadable(result, changed.unreadable), options)
 
 

@@ -10,10 +10,11 @@ from typing import NamedTuple
 from zlib import crc32
 
 from tq.broker.machine.commands import DeclareParameters
+from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows.rows import pack, unpack
 from tq.messages import Done
-from tq.model.limits import PARAMETER_PERIODS_MAX
+from tq.model.limits import INT_MAX, PARAMETER_PERIODS_MAX
 from tq.model.parameters import UNKNOWN, Parameters
 
 BUCKETS = 4_096
@@ -36,13 +37,13 @@ def read_periods(read: Callable[[bytes], bytes | None], task_type: str) -> list[
 
 
 def in_force(periods: Sequence[ParameterPeriod], created_ms: int, ended_ms: int) -> tuple[Parameters, ...]:
-    """Return the parameters that a task's sender or worker may have meant. ended_ms: 0 for a live task."""
-    found = (
-        each.parameters
-        for each in periods
-        if not (0 < ended_ms < each.since_ms or 0 < each.until_ms < created_ms)
-    )
-    return tuple(dict.fromkeys(found))
+    """Return the parameters that a task's sender or worker may have meant. ended_ms: 0 for a live task.
+
+    The last is the newest of those that were in use longest.
+    """
+    found = [each for each in periods if not (0 < ended_ms < each.since_ms or 0 < each.until_ms < created_ms)]
+    found.sort(key=lambda each: min(each.until_ms or INT_MAX, ended_ms or INT_MAX))
+    return tuple(reversed(dict.fromkeys(each.parameters for each in reversed(found))))
 
 
 def declare_parameters(state: MachineState, command: DeclareParameters) -> Done:
@@ -50,10 +51,11 @@ def declare_parameters(state: MachineState, command: DeclareParameters) -> Done:
     for task_type, in_use in command.types:
         periods = read_periods(table.read, task_type)
         updated = _update(periods, in_use, command.is_complete, state.clock_ms)
+        stored = [(as_of_version(each.parameters, state.version), *each[1:]) for each in updated]
         key = _bucket_key(task_type)
         row = table.read(key)
         others = [] if row is None else [pair for pair in unpack(row).items() if pair[0] != task_type]
-        table.rows[key] = pack(dict([*others, (task_type, updated)][-BUCKET_TYPES_MAX:]))
+        table.rows[key] = pack(dict([*others, (task_type, stored)][-BUCKET_TYPES_MAX:]))
     return Done()
 
 
@@ -70,10 +72,12 @@ def _update(
     updated += [ParameterPeriod(parameters, now_ms) for parameters in in_use if parameters not in current]
     if len(updated) <= PARAMETER_PERIODS_MAX:
         return updated
-    # The period of the oldest ones stays known as one without names.
+    # The oldest periods become one, which keeps its names only if they differ in nothing but defaults.
     oldest, kept = updated[: 1 - PARAMETER_PERIODS_MAX], updated[1 - PARAMETER_PERIODS_MAX :]
     ends_ms = [each.until_ms for each in oldest]
-    return [ParameterPeriod(UNKNOWN, oldest[0].since_ms, max(ends_ms) if all(ends_ms) else 0), *kept]
+    names, *others = {each.parameters.without_defaults() for each in oldest}
+    merged = UNKNOWN if others or not any(each.parameters.defaults for each in oldest) else names
+    return [ParameterPeriod(merged, oldest[0].since_ms, max(ends_ms) if all(ends_ms) else 0), *kept]
 
 
 def _bucket_key(task_type: str) -> bytes:

@@ -50,6 +50,8 @@ LATE_OPTIONS_VERSION = 9
 """A task that was waiting when its type was first declared got only the timeout and the retries."""
 SHARED_RESULTS_VERSION = 9
 """Each task that waited for another's result stored a copy of it, however large."""
+DECLARED_DEFAULTS_VERSION = 9
+"""`Parameters.defaults` was not stored."""
 
 
 def require_supported(version: int) -> None:

@@ -5,6 +5,7 @@ Generated from `tq/client/aio/task_sets.py` by `scripts/unasync.py`. Do not edit
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
 from typing import Any, TypeAlias, Unpack
@@ -15,17 +16,20 @@ from tq.client.info import SearchResult, TaskInfo, TaskList
 from tq.client.selection import (
     ContentFilters,
     Filters,
+    Outcome,
     Tally,
     TaskCount,
     task_filter,
+    warn_of_absent,
+    warn_of_left_tasks,
     warn_of_unreadable,
 )
 from tq.errors import BadRequest, OutcomeUnknown, PermissionDenied, TqError, Unsupported
 from tq.messages import AsOf, Changed, CountTasks, Purged, TaskCounts, TaskFilter
-from tq.messages.filters import with_filter
+from tq.messages.filters import filter_of, with_filter
 from tq.model import ids
 from tq.model.parsing import Duration, Timestamp, duration_ms
-from tq.model.task import DEAD_LETTER
+from tq.model.task import CANCELLED, DEAD_LETTER
 
 STEP_TRIES_MAX = 3
 """How often a step is sent while its outcome is unknown."""
@@ -75,6 +79,9 @@ class TaskSets:
         )
         page = self._read(with_filter(request, wanted), messages.TaskPage, call_timeout)
         warn_of_unreadable(page.unreadable)
+        if wanted.argument and not (page.tasks or page.next_cursor or cursor):
+            call = partial(self.call, call_timeout=call_timeout)
+            _check_argument_names(call, CountTasks(wanted, "status"))
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
     def search_tasks(
@@ -113,12 +120,16 @@ class TaskSets:
     def count_tasks(
         self, *, by: str = "", call_timeout: Duration | None = None, **filters: Unpack[Filters]
     ) -> TaskCount:
-        """Count the tasks that match every filter. Without `status`, count unfinished tasks.
+        """Count the tasks that match every filter.
+
+        Without `status`, count unfinished tasks, or all tasks if `by` is `status`.
 
         by: `status`, `type`, `queue`, `key`, `release`, `argument:NAME` or `metadata:NAME`.
         """
         request = CountTasks(task_filter(filters), by)
-        return (count_in_steps(partial(self.call, call_timeout=call_timeout), request)).count
+        tally = count_in_steps(partial(self.call, call_timeout=call_timeout), request)
+        warn_of_absent(tally.absent_arguments)
+        return tally.count
 
     def cancel_tasks(
         self,
@@ -130,7 +141,8 @@ class TaskSets:
     ) -> int:
         """Cancel the unfinished tasks that match every filter, of which there must be one. Return the count.
 
-        Tasks that are sent during the call stay. After a failover, the count can be too low by up to 500.
+        Tasks that are sent during the call stay. Without `force`, so do running tasks and their workflows,
+        and a warning says how many.
 
         force, compensate: see `cancel_task`.
         """
@@ -201,7 +213,9 @@ class TaskSets:
         if not isinstance(request, messages.ReplayMany):
             wanted = wanted._replace(as_of=find_moment(call))
         changed = change_in_steps(call, with_filter(request, wanted))
-        warn_of_unreadable(changed.unreadable)
+        warn_of_left_tasks(changed)
+        if wanted.argument and not (changed.done or changed.skipped or changed.cancelled):
+            _check_argument_names(call, CountTasks(wanted))
         return changed.done
 
 
@@ -209,6 +223,12 @@ def _required(wanted: TaskFilter) -> TaskFilter:
     if not wanted.given:
         raise BadRequest("give at least one filter, such as queue, task_type, key or status")
     return wanted
+
+
+def _check_argument_names(call: Call, request: CountTasks) -> None:
+    """Warn if a filter has matched nothing because of a name."""
+    with suppress(TqError):  # the request has succeeded, and this is only advice
+        warn_of_absent((count_in_steps(call, request)).absent_arguments)
 
 
 def find_moment(call: Call) -> AsOf | None:
@@ -235,28 +255,48 @@ def count_in_steps(
 
 
 def change_in_steps(
-    call: Call, request: Change, on_step: Callable[[Changed | None], None] = lambda step: None
-) -> Changed:
-    """Return the sum of all steps. `on_step` gets each, and None for one whose reply was lost."""
-    done = skipped = unreadable = 0
-    reason = ""
+    call: Call, request: Change, on_step: Callable[[Changed], None] = lambda step: None
+) -> Outcome:
+    """Return the sum of all steps. `on_step` gets each."""
+    outcome = Outcome()
     while True:  # the cursor only advances
-        reply = _send_step(call, request, on_step)
+        reply, is_repeat = _send_step(call, request)
+        if is_repeat:
+            outcome = outcome._replace(is_partial=True)
+        cancelled = 0
         if isinstance(reply, Purged):
+            cancelled = reply.cancelled
             reply = Changed(reply.purged, 0, reply.more, unreadable=reply.unreadable)
-        done += reply.done
-        skipped += reply.skipped
-        unreadable += reply.unreadable
-        reason = reason or reply.reason
+        outcome = outcome.plus(reply, cancelled)
         on_step(reply)
         if not reply.next_cursor:
-            return Changed(done, skipped, 0, reason, unreadable)
+            break
         if not isinstance(request, messages.Purge):
             request = request._replace(cursor=reply.next_cursor)
+    if outcome.is_partial and isinstance(request, messages.CancelMany):
+        return _recount_cancelled(call, filter_of(request), outcome)
+    return outcome
 
 
-def _send_step(call: Call, request: Change, on_step: Callable[[None], None]) -> Changed | Purged:
-    """A step that is bound to a moment may be sent again: what it has changed no longer matches."""
+def _recount_cancelled(call: Call, wanted: TaskFilter, outcome: Outcome) -> Outcome:
+    """Make up for a lost reply by counting the matches that have been cancelled since `as_of`."""
+    if wanted.as_of is None or wanted.state or wanted.parked or wanted.awaited_signal:
+        return outcome  # a cancelled task does not show whether it matched these
+    earlier = wanted._replace(state=CANCELLED)
+    with suppress(TqError):
+        now = find_moment(call) or wanted.as_of
+        so_far = earlier._replace(as_of=AsOf(now.time_ms, wanted.as_of.seq))
+        done = (count_in_steps(call, CountTasks(so_far))).total
+        done -= (count_in_steps(call, CountTasks(earlier))).total
+        return outcome._replace(done=max(done, outcome.done), is_partial=False)
+    return outcome
+
+
+def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
+    """Return the reply, and whether an earlier one was lost.
+
+    A step that is bound to a moment may be sent again: what it has changed no longer matches.
+    """
     unknown = None
     for _ in range(STEP_TRIES_MAX if request.where and request.where.as_of else 1):
         try:
@@ -268,8 +308,6 @@ def _send_step(call: Call, request: Change, on_step: Callable[[None], None]) -> 
             if unknown is None:
                 raise
             break
-        if unknown is not None:
-            on_step(None)
-        return reply
+        return reply, unknown is not None
     assert unknown is not None
     raise unknown

@@ -116,7 +116,7 @@ def test_one_retry_resumes_whole_runs_and_counts_each_root_cause(http, admin, se
     )
     assert (done.out.split(), done.errors) == (
         ["retried", "4", "skipped", "0"],
-        "tq-admin: found 4 dead letters. This reaches 2 workflows: up to 12 of their 14 tasks run.\n",
+        "tq-admin: found 4 dead letters. This reaches 2 workflows: up to 8 of their tasks run.\n",
     )
     assert [finished(http, run)["result_decoded"]["value"] for run in runs] == [4, 2]
     assert http.get("/stats").json()["propagated_count"] == 0

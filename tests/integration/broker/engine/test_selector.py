@@ -78,6 +78,43 @@ async def test_a_named_argument_is_exact(engine, argument, value, is_match):
     assert len((await engine.call(m.SearchTasks(argument=argument))).tasks) == 2 * is_match
 
 
+async def declare(engine, default):
+    """Register a worker of `echo(customer, report=default, layout=<undeclared>)`, and return its peer."""
+    engine.clock.advance(1)
+    peer, names = FakePeer(), ("customer", "report", "layout")
+    declared = (("echo", Parameters(names, 1, defaults=(("report", json.dumps(default)),))),)
+    await engine.call(m.Register(new_id(), "w", ("default",), ("echo",), 0, parameters=declared), peer)
+    await engine.call(m.CancelMany((new_id(),)))  # its entry follows the declaration
+    return peer
+
+
+async def test_an_omitted_argument_matches_the_newest_declared_default(engine):
+    payloads = call_of("acme"), call_of("acme", "daily"), call_of("acme", report="weekly")
+    await engine.submit(*(spec(payload=each) for each in payloads))
+    await declare(engine, "daily")
+
+    assert await count(engine, "argument:report") == (3, {"daily": 2, "weekly": 1}, 0)
+    assert await count(engine, argument="layout=wide") == (0, {}, 3)
+    wanted = task_filter({"argument": "report=weekly"})
+    as_of = (await engine.call(m.CountTasks(wanted))).as_of
+    await declare(engine, "weekly")
+    assert (await count(engine, argument="report=weekly")).total == 2
+    assert (await change_in_steps(engine.call, m.CancelMany(where=wanted._replace(as_of=as_of)))).done == 1
+
+
+async def test_a_field_of_a_record_matches_and_a_name_that_no_task_has_is_reported(engine):
+    await engine.submit(*(spec(payload=call_of(order={"id": n})) for n in range(9)), spec(payload=call_of()))
+
+    async def absent(*entries, by=""):
+        tally = await count_in_steps(engine.call, m.CountTasks(m.TaskFilter(argument=entries), by))
+        return tally.total, tally.absent_arguments
+
+    assert await absent("order.id=7") == (1, set())
+    assert await absent("order.id=70") == (0, set())
+    assert await absent("order.id=70", "ordr=1", "order.no=1") == (0, {"ordr", "order.no"})
+    assert await absent(by="argument:ordr") == (10, {"ordr"})
+
+
 async def test_a_key_is_exact(engine):
     await engine.submit(*(spec(flow=FlowSpec(fair_key=key)) for key in ("acme", "acme2", "Acme", "acm")))
 
@@ -199,7 +236,7 @@ async def test_a_count_measures_the_workflows_of_its_tasks(engine, measured, mon
 
     tally = await count_in_steps(engine.call, m.CountTasks(m.TaskFilter(queue="default"), with_runs=True))
 
-    assert (tally.total, [run[1:] for run in tally.runs.values()]) == (6, [(5, 7, 6)])
+    assert (tally.total, [run[1:4] for run in tally.runs.values()]) == (6, [(5, 7, 6)])
 
 
 @pytest.mark.parametrize(
@@ -212,6 +249,7 @@ async def test_a_count_measures_the_workflows_of_its_tasks(engine, measured, mon
         (m.Purge(PENDING, where=m.TaskFilter(since_ms=9, until_ms=5)), "since"),
         (m.ListTasks(where=m.TaskFilter(published=("=",))), "published"),
         (m.CountTasks(by="tenant"), "by"),
+        (m.CountTasks(action="purge"), "action"),
         (m.CountTasks(by="argument:"), "by"),
         (m.PauseQueue(WORKFLOW_QUEUE), "pause the queues of their tasks"),
     ],

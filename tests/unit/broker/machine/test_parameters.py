@@ -4,6 +4,7 @@ from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.machine import parameters
 from tq.broker.machine.commands import DeclareParameters, TypeParameters
 from tq.broker.machine.parameters import BUCKET_TYPES_MAX, in_force, read_periods
+from tq.broker.machine.versions import DECLARED_DEFAULTS_VERSION
 from tq.model.limits import PARAMETER_PERIODS_MAX
 from tq.model.parameters import UNKNOWN, Parameters
 
@@ -51,3 +52,30 @@ def test_a_full_bucket_drops_its_oldest_type(monkeypatch):
         declare(run, OLD, task_type=name)
 
     assert [name for name in names if stored(run, name)] == names[1:]
+
+
+def with_default(number):
+    return OLD._replace(defaults=(("b", str(number)),))
+
+
+def test_after_a_rollback_the_defaults_in_use_come_last():
+    run = Workflows()
+    sent_ms = declare(run, with_default(1))
+    declare(run, with_default(2), is_complete=False)
+    declare(run, with_default(1))
+
+    assert in_force(stored(run), sent_ms, 0) == (with_default(2), with_default(1))
+
+
+def test_defaults_that_change_often_cost_no_names():
+    run = Workflows()
+    times_ms = [declare(run, with_default(number)) for number in range(PARAMETER_PERIODS_MAX + 2)]
+
+    assert in_force(stored(run), times_ms[0], times_ms[0] + 1) == (OLD,)
+
+
+def test_defaults_are_not_stored_before_their_version():
+    run = Workflows(version=DECLARED_DEFAULTS_VERSION - 1)
+    declare(run, with_default(1))
+
+    assert [each.parameters for each in stored(run)] == [OLD]

@@ -314,7 +314,8 @@ class Purger(Component):
                 if found.next_cursor and not reply.more:
                     self._cursors[request] = self._now_ms(), found.next_cursor
                 kept = sum(task_id in self._state.dependency_counts for _, task_id in found.rows)
-                reply = Purged(reply.purged, reply.more or bool(found.next_cursor), found.unreadable, kept)
+                more = reply.more or bool(found.next_cursor)
+                reply = reply._replace(more=more, unreadable=found.unreadable, kept=kept)
             on_reply(reply)
 
         def on_found(found: Found | TqError) -> None:
@@ -523,10 +524,16 @@ class Purger(Component):
         if is_waiting:
             task_ids = self._newest_first(task_ids)
 
+        cancels: list[Reply | TqError] = []
+
+        def result(purged: int, more: bool) -> Purged:
+            cancelled = sum(not isinstance(reply, TqError) for reply in cancels)
+            return Purged(purged, more, cancelled=max(0, cancelled - purged))
+
         def delete_from(start: int, purged: int) -> None:
             chunk = tuple(task_ids[start : start + DELETE_CHUNK_TASKS])
             if not chunk:
-                on_reply(Purged(purged, more))
+                on_reply(result(purged, more))
                 return
 
             def on_deleted(reply: Reply | TqError) -> None:
@@ -535,11 +542,11 @@ class Purger(Component):
                     delete_from(start + DELETE_CHUNK_TASKS, purged + reply.purged)
                 else:
                     # Report the partial progress; the client's next request gets the error.
-                    on_reply(Purged(purged, True) if purged else reply)
+                    on_reply(result(purged, True) if purged else reply)
 
             if is_waiting:
                 for task_id in chunk:
-                    self._proposer.add(CancelTask(task_id, False), ignore_reply)
+                    self._proposer.add(CancelTask(task_id, False), cancels.append)
             command = DeleteTasks(chunk, CANCELLED if is_waiting else state, not is_waiting)
             self._proposer.add(command, on_deleted, tasks=len(chunk))
 

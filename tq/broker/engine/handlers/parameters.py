@@ -11,6 +11,7 @@ from tq.broker.engine.component import Component
 from tq.broker.machine.commands import DeclareParameters, TypeParameters
 from tq.broker.machine.parameters import read_periods
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DECLARED_DEFAULTS_VERSION
 from tq.errors import TqError
 from tq.messages import Register, Registered, Reply
 from tq.model.limits import PARAMETER_PERIODS_MAX
@@ -37,6 +38,7 @@ class ParameterDeclarations(Component):
         self._known: set[bytes] = set()
         self._in_use: dict[str, Counter[Parameters]] = {}
         self._unchecked: set[str] = set()
+        self._checked_version = state.version
 
     def handlers(self) -> HandlerTable:
         return {Register: self._on_register}
@@ -56,6 +58,9 @@ class ParameterDeclarations(Component):
     def sweep(self) -> None:
         if closed := self._known - self._state.sessions.keys():
             self._remove(closed)
+        if self._checked_version != self._state.version:
+            self._checked_version = self._state.version
+            self._unchecked |= self._in_use.keys()
         self._check()
 
     def _add(self, request: Register) -> None:
@@ -91,6 +96,8 @@ class ParameterDeclarations(Component):
         for task_type in unchecked:
             in_use = set(self._in_use[task_type])
             periods = read_periods(self._state.archive.kv_row, task_type)
+            if len(in_use) >= PARAMETER_PERIODS_MAX or self._state.version < DECLARED_DEFAULTS_VERSION:
+                in_use = {each.without_defaults() for each in in_use}
             if len(in_use) >= PARAMETER_PERIODS_MAX:
                 in_use = {UNKNOWN}
             current = {each.parameters for each in periods if not each.until_ms} or {UNKNOWN}

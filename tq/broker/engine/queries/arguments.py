@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from tq.broker.engine.commit.codec import unpack_ended
@@ -13,7 +14,7 @@ from tq.broker.storage.store import Store
 from tq.broker.tables import KV_TABLE, Table
 from tq.messages.workflows import AS_ARGUMENT
 from tq.model.limits import INT_MAX
-from tq.model.parameters import Parameters, name_arguments, render_call, render_value
+from tq.model.parameters import UNKNOWN, NamedArguments, Parameters, name_arguments, render_call, render_value
 from tq.model.payloads import (
     DISPLAY_BYTES_MAX,
     Readable,
@@ -50,7 +51,8 @@ class DeclaredParameters:
         """Return those that apply to the view's payload, or to the stored one if it has none."""
         found = in_force(self._periods_of(task.task_type), task.created_ms, task.ended_ms)
         member = self._find_member(task.task_id)[0] if found and task.run_id else None
-        return _without_input(found, member, is_delivered=task.payload is not None)
+        shown = tuple(dict.fromkeys(each.without_defaults() for each in found))
+        return _without_input(shown, member, is_delivered=task.payload is not None)
 
     def of_stored(self, task_id: bytes, task_type: str, created_ms: int) -> tuple[Parameters, ...]:
         if not (periods := self._periods_of(task_type)):
@@ -61,7 +63,11 @@ class DeclaredParameters:
     def _periods_of(self, task_type: str) -> list[ParameterPeriod]:
         if task_type not in self._periods:
             periods = read_periods(partial(self._store.get, KV_TABLE), task_type)
-            self._periods[task_type] = [each for each in periods if each.since_ms <= self._as_of_ms]
+            self._periods[task_type] = [
+                each._replace(until_ms=0) if each.until_ms > self._as_of_ms else each
+                for each in periods
+                if each.since_ms <= self._as_of_ms
+            ]
         return self._periods[task_type]
 
     def _find_member(self, task_id: bytes) -> tuple[Member | None, int]:
@@ -84,24 +90,49 @@ def _without_input(
 
 
 class UnreadableArguments(Exception):
-    """They are encrypted, offloaded, too large, no call, or positional without declared names."""
+    """The arguments are encrypted, offloaded, too large, no call, unnamed, or an undeclared default."""
 
 
 def find_argument(payload: bytes, parameters: Sequence[Parameters], name: str) -> list[object]:
-    """Return the argument of this name, or nothing if the call has none. Raises UnreadableArguments."""
+    """Return the argument or field of this name, such as `order.id`, or nothing if the call has none.
+
+    An omitted argument has the default of the last `parameters`. Raises UnreadableArguments.
+    """
+    named, has_unnamed = _named_arguments(payload, parameters)
+    arguments = {each.removesuffix("[]"): value for each, value in named}
+    first, *fields = [name] if name in arguments else name.split(".")
+    if first in arguments:
+        return _find_field(arguments[first], fields)
+    if has_unnamed:
+        raise UnreadableArguments
+    newest = parameters[-1] if parameters else UNKNOWN
+    if (default := dict(newest.defaults).get(first)) is not None:
+        with suppress(ValueError):
+            return _find_field(json.loads(default), fields)
+    if first in newest.names[newest.required :]:
+        raise UnreadableArguments
+    return []
+
+
+def _named_arguments(payload: bytes, parameters: Sequence[Parameters]) -> tuple[NamedArguments, bool]:
+    """Return the arguments whose names are known, and whether there are others."""
     if not payload:
-        return []
+        return [], False
     readable = readable_payload(payload)
     if readable is None or readable.format in ("encrypted", "offloaded", "text"):
         raise UnreadableArguments
-    named, has_unnamed = name_arguments(*readable, parameters), False
-    if named is None:
-        _, args, kwargs = split_call(readable.value)
-        named, has_unnamed = list(kwargs.items()), bool(args)
-    found = [value for each, value in named if each.removesuffix("[]") == name]
-    if any(map(is_opaque, found)) or (has_unnamed and not found):
+    if (named := name_arguments(*readable, parameters)) is not None:
+        return named, False
+    _, args, kwargs = split_call(readable.value)
+    return list(kwargs.items()), bool(args)
+
+
+def _find_field(value: object, fields: list[str]) -> list[object]:
+    if is_opaque(value):
         raise UnreadableArguments
-    return found
+    if not fields:
+        return [value]
+    return _find_field(value[fields[0]], fields[1:]) if isinstance(value, dict) and fields[0] in value else []
 
 
 def value_text(value: object) -> str:

@@ -35,7 +35,7 @@ from tq.messages.workflows import SIGNAL, WAITING
 from tq.model.limits import INT_MAX, TIMELINE_RECORDS_MAX
 from tq.model.parameters import Parameters
 from tq.model.payloads import pack_uuid, without_class
-from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, LIVE_STATES, Attempt, Cause
+from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, LIVE_STATES, PENDING, SCHEDULED, Attempt, Cause
 
 ATTEMPTS_SEARCHED_MAX = 10
 """A task's latest attempts whose errors and releases are searched."""
@@ -142,6 +142,8 @@ class Matcher:
     ) -> None:
         """is_count: a live task counts even if it has changed since `as_of`. warm: those in warm waits."""
         self.unreadable = 0
+        self.absent_arguments = {entry.partition("=")[0] for entry in wanted.argument if "=" in entry}
+        """The names that no examined task has had."""
         self._rows = rows
         self._wanted = wanted
         self._states = states
@@ -182,7 +184,17 @@ class Matcher:
         state = found.task.state
         if state == IN_PROGRESS and (wait := self._warm.get(found.task_id)) is not None:
             state, found = wait.state, found._replace(updated_ms=wait.since_ms)
+        elif state == PENDING and self._states == (SCHEDULED,) and self._was_delayed(found):
+            state, found = SCHEDULED, found._replace(updated_ms=found.task.created_ms)
         return state in self._states and all(test(found) for test in self._tests)
+
+    def _was_delayed(self, found: Candidate) -> bool:
+        """Whether nothing but its start time has come since `as_of`, so that it was counted as scheduled."""
+        extras = found.extras
+        if self._is_count or extras is None or extras.schedule_at_ms <= self._as_of_ms or found.task.attempts:
+            return False
+        is_debounced = extras.flow is not None and extras.flow.debounce_ms
+        return not (extras.dependencies or extras.member or extras.timeline_records or is_debounced)
 
     def _was_counted(self, found: Candidate) -> bool:
         """Whether a task that matches now also did at `as_of`."""
@@ -258,19 +270,23 @@ class Matcher:
 
     def _has_arguments(self, found: Candidate) -> bool:
         call = self._rows.call(found)
-        for entry in self._wanted.argument:
-            name, equals, text = entry.partition("=")
-            if not equals:
-                if entry.casefold() not in searchable_text(*call).casefold():
-                    return False
-                continue
-            try:
-                if not any(spells(text, value) for value in find_argument(*call, name)):
-                    return False
-            except UnreadableArguments:
-                self.unreadable += 1
-                return False
-        return True
+        outcomes = [self._has_argument(call, entry) for entry in self._wanted.argument]
+        self.unreadable += None in outcomes and False not in outcomes
+        return all(outcomes)
+
+    def _has_argument(self, call: tuple[bytes, tuple[Parameters, ...]], entry: str) -> bool | None:
+        """Return None if the argument is unreadable."""
+        name, equals, text = entry.partition("=")
+        if not equals:
+            return entry.casefold() in searchable_text(*call).casefold()
+        try:
+            values = find_argument(*call, name)
+        except UnreadableArguments:
+            self.absent_arguments.discard(name)
+            return None
+        if values:
+            self.absent_arguments.discard(name)
+        return any(spells(text, value) for value in values)
 
 
 def _is_top_level(found: Candidate) -> bool:

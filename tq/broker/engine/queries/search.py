@@ -10,14 +10,15 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.group_commit import GroupCommit
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import UnreadableArguments, find_argument, summarize, value_text
-from tq.broker.engine.queries.matching import Candidate, TaskRows
+from tq.broker.engine.queries.matching import Candidate
 from tq.broker.engine.queries.pagination import STEP_QUEUE_TYPES
-from tq.broker.engine.queries.runs import measure_run
+from tq.broker.engine.queries.run_effects import find_running, predict
+from tq.broker.engine.queries.runs import MEASURED_TASKS_MAX, measure_run
 from tq.broker.engine.queries.scan import Query, Scan, Scanner
 from tq.broker.engine.queries.views import PageViews, ViewReader
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.workflows.rows import owner_key
+from tq.broker.machine.workflows.rows import Owner, owner_key
 from tq.errors import BadRequest
 from tq.messages import (
     AsOf,
@@ -30,11 +31,11 @@ from tq.messages import (
     TaskFilter,
 )
 from tq.messages.filters import filter_of
-from tq.messages.search import check_grouping
+from tq.messages.search import check_grouping, counted_states
 from tq.model import ids
 from tq.model.limits import TEXT_CHARS_MAX
 from tq.model.parsing import fit_key
-from tq.model.task import DEAD_LETTER, ENDED_STATES, LIVE_STATES, STATUS_OF_STATE, TaskView
+from tq.model.task import DEAD_LETTER, STATUS_OF_STATE, TaskView
 
 GROUPS_MAX = 1_000
 """A count replies with a cursor once it has this many groups, or this many runs."""
@@ -129,12 +130,10 @@ class TaskSearcher(Component):
         try:
             wanted = filter_of(request)
             check_grouping(request.by)
+            states = counted_states(request, wanted)
         except BadRequest as error:
             on_reply(error)
             return
-        states = (
-            (DEAD_LETTER,) if wanted.fingerprint else ENDED_STATES if wanted.uncompensated else LIVE_STATES
-        )
         reads_content = request.by not in _INDEXED
         query = Query(wanted, states, request.cursor, task_ids=request.task_ids, reads_content=reads_content)
         self._scanner.start(query._replace(is_count=True), partial(self._count, request), on_reply)
@@ -150,7 +149,8 @@ class TaskSearcher(Component):
                 candidates=groups.total(), next_cursor=next_cursor
             )
         scan = Scan(self._scanner, query._replace(wanted=wanted._replace(as_of=as_of)))
-        tally = _Tally(scan.rows, request)
+        running = find_running(self._state, self._scanner.warm) if request.action == "cancel" else set()
+        tally = _Tally(scan, request, running)
         await scan.run(tally.take)
         return _counts(tally.groups, request.by, as_of)._replace(
             unreadable=scan.matcher.unreadable + tally.unreadable,
@@ -158,6 +158,8 @@ class TaskSearcher(Component):
             scanned=scan.scanned,
             candidates=scan.candidates,
             runs=tuple(tally.runs.values()),
+            running=tally.running,
+            absent_arguments=tuple(sorted(scan.matcher.absent_arguments | tally.absent_arguments)),
         )
 
     def _next_queue_types(self, request: CountTasks, wanted: TaskFilter) -> tuple[list[ReadyQueue], int]:
@@ -196,19 +198,28 @@ class TaskSearcher(Component):
 class _Tally:
     """Adds up the matches of one request, on the disk thread."""
 
-    def __init__(self, rows: TaskRows, request: CountTasks) -> None:
+    def __init__(self, scan: Scan, request: CountTasks, running: set[bytes]) -> None:
+        """running: the tasks that only a forced cancel ends."""
         self.groups: Counter[str] = Counter()
         self.runs: dict[bytes, RunSize] = {}
         self.unreadable = 0
-        self._rows = rows
+        self.running = 0
+        self._running = running
+        self._rows = scan.rows
+        self._matcher = scan.new_matcher()
+        self._action = request.action
+        self._task_ids = set(request.task_ids)
         self._by, _, self._name = request.by.partition(":")
         self._with_runs = request.with_runs
+        self.absent_arguments = {self._name} if self._by == "argument" else set()
 
     def take(self, found: Candidate) -> bool:
         try:
             self.groups[self._value_of(found)] += 1
         except UnreadableArguments:
             self.unreadable += 1
+            self.absent_arguments.clear()
+        self.running += found.task_id in self._running
         if self._with_runs:
             self._add_run(found)
         return max(len(self.groups), len(self.runs)) < GROUPS_MAX
@@ -222,7 +233,9 @@ class _Tally:
             case "metadata":
                 return fit_key(self._rows.metadata(found).get(self._name, ""))
             case "argument":
-                return fit_key("".join(map(value_text, find_argument(*self._rows.call(found), self._name))))
+                if values := find_argument(*self._rows.call(found), self._name):
+                    self.absent_arguments.clear()
+                return fit_key("".join(map(value_text, values)))
         return _indexed_value(self._by, found.queue_type, found.task.state)
 
     def _add_run(self, found: Candidate) -> None:
@@ -235,8 +248,21 @@ class _Tally:
             return
         run = workflows.run_of(extras.member) or workflows.owner(seq)
         if run.members:
-            size = self.runs.get(run.task_id) or RunSize(run.task_id, 0, *measure_run(self._rows.store, run))
+            size = self.runs.get(run.task_id) or self._measure(run)
             self.runs[run.task_id] = size._replace(matched=size.matched + 1)
+
+    def _measure(self, run: Owner) -> RunSize:
+        size = RunSize(run.task_id, 0, *measure_run(self._rows.store, run))
+        if self._action not in ("cancel", "retry") or size.tasks > MEASURED_TASKS_MAX:
+            return size
+        is_named = bool(self._task_ids)
+        affected, is_exact = predict(
+            self._rows, run.task_id, self._action, self._is_selected, is_named=is_named
+        )
+        return size._replace(affected=affected, is_exact=is_exact)
+
+    def _is_selected(self, found: Candidate) -> bool:
+        return (not self._task_ids or found.task_id in self._task_ids) and self._matcher.matches(found)
 
 
 def _indexed_value(by: str, queue_type: ReadyQueue, state: int) -> str:

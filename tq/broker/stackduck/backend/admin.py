@@ -40,7 +40,7 @@ from tq.messages import (
     WorkerView,
 )
 from tq.messages.filters import filter_of
-from tq.messages.search import check_grouping
+from tq.messages.search import check_grouping, counted_states
 from tq.model.task import (
     CANCELLED,
     COMPLETED,
@@ -261,15 +261,19 @@ class AdminHandlers:
             now_us = max(now_us, row["now"])
         as_of = wanted.as_of or AsOf(now_us // 1000, now_us)
         values: list[object] = []
-        where = where_of(wanted, LIVE_STATES, values, as_of.time_ms)
+        where = where_of(wanted, counted_states(request, wanted), values, as_of.time_ms)
         if request.task_ids:
             values.append(request.task_ids)
             where += f" AND id = ANY(${len(values)}::uuid[])"
         groups: Counter[str] = Counter()
+        running = 0
         for row in await self._context.rows.fetch(_MATCHES.format(where), *values):
             status, task_type = STATUS_OF_STATE[_state(dict(row.items()))], task_type_of(row["job_type"])
             groups[{"status": status, "type": task_type}.get(request.by, QUEUE)] += row["n"]
-        return TaskCounts(groups.total(), tuple(groups.most_common()) if request.by else (), as_of)
+            running += row["n"] * (request.action == "cancel" and status == STATUS_OF_STATE[IN_PROGRESS])
+        return TaskCounts(
+            groups.total(), tuple(groups.most_common()) if request.by else (), as_of, running=running
+        )
 
     async def cancel_many(self, request: CancelMany) -> Changed:
         """Raises StoreUnavailable, Unsupported."""

@@ -56,6 +56,7 @@
  * @property {string|null} next_cursor
  * @property {string} [reason] Why one of the tasks was skipped. Default: `""`.
  * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
+ * @property {number} [running] Skipped tasks that only `force` cancels. Default: `0`.
  */
 
 /**
@@ -85,6 +86,8 @@
  * @property {number} matched
  * @property {number} tasks
  * @property {number} incomplete
+ * @property {number} affected Its tasks that the action ends or runs; 0 may mean unknown.
+ * @property {boolean} is_exact False: `affected`, or else `incomplete`, is an upper bound.
  */
 
 /**
@@ -98,6 +101,9 @@
  * @property {number} scanned
  * @property {number} candidates How many tasks all steps will scan.
  * @property {Array<CountedRun>} [runs] Default: `[]`.
+ * @property {number} [running] Counted tasks that only `force` cancels. Default: `0`.
+ * @property {Array<string>} [absent_arguments] The argument names that no task of this step has. Default:
+ * `[]`.
  */
 
 /**
@@ -423,6 +429,7 @@
  * @property {boolean} more
  * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
  * @property {number} [kept] Matches that another task still needs. Default: `0`.
+ * @property {number} [cancelled] Members of workflows, which were cancelled and stay. Default: `0`.
  */
 
 /**

@@ -293,6 +293,9 @@ class ManyBody(StrictBody):
 
 
 class CountManyBody(ManyBody):
+    action: Annotated[
+        Literal["cancel", "retry", "delete"] | None, Field(description="Count what this would change.")
+    ] = None
     root_causes: Annotated[
         bool, Field(description="Leave out the dead letters that only passed on a failure."), OR_NULL
     ] = False
