@@ -81,7 +81,7 @@ class Jobs:
             "tq-worker", f"{__package__}.jobs:app", *place, *flags, directory=self._directory, env=env
         )
 
-    def send(self, name, *, timeout="5m", **arguments):
+    def send(self, name, *, timeout=None, **arguments):
         options = {"queue": self._directory.name, "max_retries": 0, "timeout": timeout or 2 * DEADLINE_S}
         return self.client.submit_task(name, json.dumps(arguments).encode(), **options)
 
