@@ -12,7 +12,7 @@ from tq import messages as m
 from tq.client.aio.task_sets import change_in_steps, count_in_steps
 from tq.errors import OutcomeUnknown, TqError
 from tq.messages.workflows import CHAIN, GROUP
-from tq.model.task import BLOCKED, CANCELLED, COMPLETED, IN_PROGRESS, PENDING, SCHEDULED, Cause
+from tq.model.task import BLOCKED, CANCELLED, COMPLETED, IN_PROGRESS, PENDING, SCHEDULED, Cause, FlowSpec
 from tq.workflows.tree import Composite
 
 
@@ -164,3 +164,12 @@ async def test_messages_are_told_apart_but_not_by_their_ids(engine, common, rare
     assert (await engine.call(m.ForgetMany(fingerprint=first.fingerprint))).done == 8
 
     assert (await states(engine)).keys() == set(others)
+
+
+async def test_an_override_of_another_kind_than_its_limit_is_reported_as_unused(engine):
+    await engine.submit(spec(flow=FlowSpec(2, "acme")))
+    (key,) = (await engine.call(m.ListLimits())).keys
+    target = m.SetLimit("limit", key.name, key="acme")
+
+    assert not (await engine.call(target._replace(concurrency=1))).override.is_unused
+    assert (await engine.call(target._replace(rate_count=5, rate_period_ms=1_000))).override.is_unused

@@ -120,13 +120,16 @@ def _build_limits(state: MachineState, errors: BreakerErrors, limit: int) -> Job
 def _override_of(state: MachineState, target: OverrideId) -> LimitOverride:
     scope, name, key = (*target, "")[:3]
     size, weight = state.flow.overrides.get(target, UNLIMITED), state.flow.weights.get(target, 0)
-    is_unused = not _is_used(state, scope, name, key)
+    # The override of a named limit resizes its keys, so each value needs a key of its own kind.
+    roles = [role for role, value in zip(RESIZABLE_ROLES, size, strict=False) if value and scope == LIMIT]
+    wanted = [(role,) for role in roles] or [(FAIRNESS,) if scope == QUEUE else RESIZABLE_ROLES]
+    is_unused = not all(_is_used(state, scope, name, key, each) for each in wanted)
     return LimitOverride(scope, name, *size[:3], size.overridden_burst, key, weight, is_unused)
 
 
-def _is_used(state: MachineState, scope: str, name: str, key: str) -> bool:
+def _is_used(state: MachineState, scope: str, name: str, key: str, roles: tuple[str, ...]) -> bool:
     """A limit and a key exist only while tasks use them."""
-    flow, roles = state.flow, (FAIRNESS,) if scope == QUEUE else RESIZABLE_ROLES
+    flow = state.flow
     if key:
         return any((role, name, key) in flow.keys for role in roles)
     if scope == LIMIT:
