@@ -234,3 +234,83 @@ def test_count_by_leads_to_cancel_all_and_retry_all(tab, site):
     tab.find("retry-all").click()
     tab.confirm()
     assert finished(tab, 2) == 70
+
+
+def test_cancel_all_takes_a_filter_that_was_typed_without_enter_while_the_list_is_slow(tab, site):
+    submit(site, "typed", 4, fair_by="acme")
+    submit(site, "typed", 9, fair_by="other")
+    tab.open("/tasks?queue=typed", "tasks")
+    held = []
+    tab.page.route("**/api/v1/tasks?*key=acme*", lambda route: held.append(route), times=1)
+
+    tab.page.locator("input[name=key]").press_sequentially("acme")
+    tab.find("cancel-all").click()
+
+    assert "Cancel 4 tasks?" in dialog(tab).inner_text() and "key acme" in dialog(tab).inner_text()
+    tab.confirm()
+    assert finished(tab) == 4
+    assert site.client.count_tasks(queue="typed").total == 9
+
+
+def test_delete_all_dead_letters_takes_and_names_a_filter_that_was_typed_without_enter(tab, site):
+    dead_letters(site, "dead-a", "HTTP 503", "HTTP 503", "HTTP 401")
+    (other,) = dead_letters(site, "dead-b", "HTTP 503")
+    tab.open("/dlq", "dlq")
+
+    tab.page.locator("input[name=queue]").press_sequentially("dead-a")
+    tab.find("delete-all").click()
+
+    assert "queue dead-a" in dialog(tab).inner_text()
+    tab.confirm(typed="3")
+    assert (finished(tab), site.status(other)) == (3, "dead_letter")
+
+
+def test_the_count_of_cancel_all_follows_the_choice_about_running_tasks(tab, site):
+    sleeper = site.client.submit_task("sleep", b"600", queue="busy")
+    submit(site, "busy", 2)
+    with working(site, "busy", "--queues", "busy"):
+        site.wait_for_status("in_progress", sleeper)
+        tab.open("/tasks?queue=busy", "tasks")
+        tab.find("cancel-all").click()
+
+        for choice, label in (("stop", "Cancel 3 tasks"), ("keep", "Cancel 2 tasks")):
+            dialog(tab).locator("[name=running]").select_option(choice)
+            expect(tab.find("confirm")).to_have_text(label)
+        tab.confirm()
+
+        assert (finished(tab), site.status(sleeper)) == (2, "in_progress")
+
+
+def test_a_purge_and_a_resume_say_what_happens_to_the_members_of_a_chain(tab, site):
+    members = [{"task": {"task_type": "unserved", "queue": "members"}}] * 3
+    root = site.call("POST", "/workflows", {"chain": members})["task_id"]
+    tab.open("/queues", "queues")
+
+    tab.row("queues", "members").locator("[data-test=purge]").click()
+    assert "cancelled and kept" in dialog(tab).inner_text()
+    tab.confirm(typed="members")
+    assert finished(tab) == 0
+    assert "0 purged, 3 cancelled and kept" in tab.find("progress").inner_text()
+
+    site.wait_for_status("dead_letter", root)
+    tab.open(f"/tasks/{root}", "task")
+    tab.find("resume").click()
+    assert "1 workflow: 3 tasks run" in dialog(tab).inner_text()
+
+
+def test_a_dialog_cannot_be_dismissed_while_its_request_is_on_its_way(tab, site):
+    (task_id,) = submit(site, "on-its-way", 1)
+    tab.open(f"/tasks/{task_id}", "task")
+    held = []
+    tab.find("cancel").click()
+    tab.page.route(
+        f"**/api/v1/tasks/{task_id}*",
+        lambda route: held.append(route) if route.request.method == "DELETE" else route.continue_(),
+    )
+
+    tab.find("confirm").click()
+    tab.page.keyboard.press("Escape")
+
+    expect(tab.find("dismiss")).to_be_disabled()
+    wait_until(lambda: tab.find("dismiss").is_visible() and held)[0].continue_()
+    tab.find("toast").get_by_text("Cancelled").wait_for()

@@ -45,6 +45,7 @@ def test_change_fills_in_a_row_and_changes_only_what_is_edited(tab, site):
 
     row.get_by_text("Change").click()
     assert tab.page.locator("dialog [name=rate]").input_value() == "100/h"
+    assert tab.page.locator("dialog [name=concurrency]").count() == 0
     tab.confirm(rate="200/h")
     row.get_by_text("200/h (burst 100)").wait_for()
     change = tab.find("overrides").locator("tr", has_text="hourly").get_by_text("Change")

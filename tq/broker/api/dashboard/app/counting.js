@@ -9,6 +9,9 @@ export class Tally {
     this.onStep = onStep;
     this.total = 0;
     this.unreadable = 0;
+    this.running = 0;
+    /** The argument names that no task has. @type {string[]|null} */
+    this.absent = null;
     this.asOf = '';
     /** @type {Map<string, number>} */
     this.groups = new Map();
@@ -25,24 +28,29 @@ export class Tally {
       const step = await request(this.asOf === '' ? {} : { as_of: this.asOf }, cursor);
       this.total += step.total;
       this.unreadable += step.unreadable;
+      this.running += step.running ?? 0;
+      this.absent = (step.absent_arguments ?? []).filter((name) => this.absent?.includes(name) ?? true);
       this.asOf = step.as_of;
       for (const { value, count } of step.groups)
         this.groups.set(value, count + (this.groups.get(value) ?? 0));
-      for (const run of step.runs ?? [])
-        this.runs.set(run.run_id, {
-          ...run,
-          matched: run.matched + (this.runs.get(run.run_id)?.matched ?? 0),
-        });
+      for (const run of step.runs ?? []) this.addRun(run);
       cursor = step.next_cursor;
       this.onStep?.(this);
     } while (cursor !== null);
   }
 
-  /** The counted tasks, and the others of their workflows. @param {'tasks'|'incomplete'} members */
-  reach(members) {
-    return [...this.runs.values()].reduce(
-      (sum, run) => sum + Math.max(0, run[members] - run.matched),
-      this.total,
-    );
+  /** @param {import('./schemas.js').CountedRun} run */
+  addRun(run) {
+    const earlier = this.runs.get(run.run_id);
+    this.runs.set(run.run_id, {
+      ...run,
+      matched: run.matched + (earlier?.matched ?? 0),
+      affected: Math.max(run.affected, earlier?.affected ?? 0),
+    });
+  }
+
+  /** Add up a figure of each workflow. @param {(run: import('./schemas.js').CountedRun) => number} figure */
+  sum(figure) {
+    return [...this.runs.values()].reduce((sum, run) => sum + figure(run), 0);
   }
 }

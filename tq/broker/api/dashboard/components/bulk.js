@@ -22,7 +22,8 @@ export const STEP_TASKS = 500;
  * @property {number} total the tasks that were confirmed; those that are not changed count as skipped
  * @property {number|null} perSecond null = unlimited
  * @property {(limit: number, signal: AbortSignal) => Promise<{done: number, skipped: number, reason?: string,
- *   isOver: boolean}>} step processes at most `limit` tasks. Must be idempotent: it is retried after
+ *   kept?: number, isOver: boolean}>} step processes at most `limit` tasks, and `kept` are those that a purge
+ *   could only cancel. Must be idempotent: it is retried after
  *   *unavailable* and *unknown* errors.
  * @property {() => void} [after] called once on success, failure or stop
  */
@@ -35,6 +36,7 @@ class Run {
     this.job = job;
     this.number = number;
     this.done = 0;
+    this.kept = 0;
     this.skipped = 0;
     this.skipReason = '';
     this.hasLostReply = false;
@@ -67,6 +69,7 @@ async function go(run) {
       const began = performance.now();
       const step = await withRetries(() => job.step(limit, stop.signal), run);
       run.done += step.done;
+      run.kept += step.kept ?? 0;
       run.skipped += step.skipped;
       run.skipReason ||= step.reason ?? '';
       isOver = step.isOver;
@@ -74,7 +77,7 @@ async function go(run) {
       if (job.perSecond !== null && !isOver)
         await pause((limit / job.perSecond) * SECOND_MS - (performance.now() - began), stop.signal);
     }
-    run.skipped = Math.max(run.skipped, job.total - run.done);
+    run.skipped = Math.max(run.skipped, job.total - run.done - run.kept);
     run.state = 'done';
   } catch (error) {
     run.state = stop.signal.aborted ? 'stopped' : 'failed';
@@ -195,6 +198,7 @@ function whySkipped({ hasLostReply, skipReason, skipped, job }) {
 /** @param {Run} run @param {number} all */
 function summary(run, all) {
   const done = `${count(run.done)}${run.state === 'running' ? ` of ${count(all)}` : ''} ${run.job.done}`;
+  const kept = run.kept === 0 ? '' : `, ${count(run.kept)} cancelled and kept`;
   const skipped =
     run.skipped === 0
       ? ''
@@ -202,7 +206,7 @@ function summary(run, all) {
   const rate =
     run.state === 'running' && run.job.perSecond !== null ? `, ${run.job.perSecond} per second` : '';
   const end = run.state === 'stopped' ? ', then stopped' : run.state === 'failed' ? ', then failed.' : '';
-  return `${done}${skipped}${rate}${end}${run.state === 'running' ? '. Keep this tab open.' : ''}`;
+  return `${done}${kept}${skipped}${rate}${end}${run.state === 'running' ? '. Keep this tab open.' : ''}`;
 }
 
 /** Warn before closing a tab with a running bulk action. */

@@ -5,6 +5,7 @@ import { h } from '../app/dom.js';
 import { shownNamespace } from '../app/namespace.js';
 import { escapeText, escapeName } from '../app/format.js';
 import { errorMessage } from './notice.js';
+import { toast, toastError } from './toast.js';
 
 /** @typedef {import('../app/dom.js').Children} Children */
 /** @typedef {Record<string, string>} Values field values by name */
@@ -31,6 +32,7 @@ import { errorMessage } from './notice.js';
  * @property {Children} [body]
  * @property {Field[]} [fields]
  * @property {string} [confirm] button label naming the action; without one there is no button
+ * @property {(values: Values) => {title: string, confirm: string}} [relabel] follows the fields as they change
  * @property {boolean} [isDanger]
  * @property {string} [typed] text to type before the button is enabled
  * @property {string} [test]
@@ -62,9 +64,13 @@ export function showDialog(spec) {
     const dialog = build(spec, finish);
     const leave = () => finish(null);
     // Browsers let a second Escape close any dialog.
-    dialog.addEventListener('close', () => (spec.isRequired ? dialog.showModal() : leave()), {
-      signal: over.signal,
-    });
+    dialog.addEventListener(
+      'close',
+      () => (spec.isRequired || isBusy(dialog) ? dialog.showModal() : leave()),
+      {
+        signal: over.signal,
+      },
+    );
     if (!spec.isRequired) window.addEventListener('popstate', leave, { signal: over.signal });
     spec.until?.addEventListener('abort', leave, { signal: over.signal });
     document.body.append(dialog);
@@ -72,6 +78,9 @@ export function showDialog(spec) {
     first(dialog)?.focus();
   });
 }
+
+/** A request that is on its way cannot be taken back. @param {HTMLElement} dialog */
+const isBusy = (dialog) => dialog.querySelector('form[aria-busy=true]') !== null;
 
 /** @param {HTMLElement} dialog @returns {HTMLElement|null} */
 function first(dialog) {
@@ -90,10 +99,11 @@ function build(spec, finish) {
     { type: 'submit', class: spec.isDanger ? 'danger' : 'primary', 'data-test': 'confirm' },
     spec.confirm,
   );
+  const title = h('h2', { id: 'dialog-title' }, spec.title);
   const form = h(
     'form',
     { novalidate: true },
-    h('h2', { id: 'dialog-title' }, spec.title),
+    title,
     // The prompts to sign in and the help act on no namespace.
     ['key', 'sign-in', 'help-dialog'].includes(spec.test ?? '') || shownNamespace() === ''
       ? null
@@ -118,13 +128,19 @@ function build(spec, finish) {
     event.preventDefault();
     if (form.reportValidity() && !confirm.disabled) void run(spec, form, confirm, problem, finish);
   };
-  form.oninput = () => showFields(spec, form);
+  form.oninput = () => {
+    showFields(spec, form);
+    const labels = spec.relabel?.(valuesOf(form));
+    if (labels === undefined) return;
+    title.textContent = escapeText(labels.title);
+    confirm.textContent = labels.confirm;
+  };
   showFields(spec, form);
   if (spec.typed !== undefined) guard(form, confirm, spec.typed);
   const dialog = h('dialog', { 'aria-labelledby': 'dialog-title', 'data-test': spec.test ?? null }, form);
   dialog.oncancel = (event) => {
     event.preventDefault();
-    if (!spec.isRequired) finish(null);
+    if (!spec.isRequired && !isBusy(dialog)) finish(null);
   };
   return dialog;
 }
@@ -140,14 +156,25 @@ async function run(spec, form, confirm, problem, finish) {
   const values = valuesOf(form);
   confirm.disabled = true;
   problem.textContent = '';
+  setBusy(form, true);
   try {
     await spec.act?.(values);
+    // The browser's own Back button has closed the dialog.
+    if (!form.isConnected) toast(`Done: ${spec.confirm}`);
     finish(values);
   } catch (error) {
+    if (!form.isConnected) toastError(error);
+    setBusy(form, false);
     problem.textContent = escapeText(errorMessage(error));
     problem.scrollIntoView({ block: 'nearest' });
     confirm.disabled = Boolean(spec.isOnce) && isUnknownOutcome(error);
   }
+}
+
+/** @param {HTMLFormElement} form @param {boolean} isWaiting */
+function setBusy(form, isWaiting) {
+  form.setAttribute('aria-busy', String(isWaiting));
+  form.querySelector('[data-test=dismiss]')?.toggleAttribute('disabled', isWaiting);
 }
 
 /** @param {HTMLFormElement} form @returns {Values} */

@@ -3,7 +3,7 @@
 import * as calls from '../app/calls.js';
 import { Tally } from '../app/counting.js';
 import { h } from '../app/dom.js';
-import { count, pluralize } from '../app/format.js';
+import { count, escapeName, pluralize } from '../app/format.js';
 import { showDialog } from '../components/dialog.js';
 import { toastError } from '../components/toast.js';
 
@@ -94,17 +94,28 @@ function inSteps({ task_ids: ids, filter }) {
 }
 
 /**
- * What a confirmation adds to the count: the rest of the workflows, and the tasks that could not be compared.
+ * Say how many tasks of the counted workflows end or run.
  * @param {Tally} tally
- * @param {string} effect says what happens to `reach` tasks
- * @param {number} reach
+ * @param {'end'|'run'} verb
+ * @param {boolean} [mayBeFewer]
  */
-export function countNotes(tally, effect, reach) {
-  const runs = `This reaches ${pluralize(tally.runs.size, 'workflow')}: ${effect.replace('{}', count(reach))}.`;
-  return [
-    reach > tally.total ? h('p', { 'data-test': 'reach' }, h('strong', null, runs)) : null,
-    tally.unreadable > 0 ? h('p', null, unreadableNote(tally.unreadable)) : null,
-  ];
+export function effectNote(tally, verb, mayBeFewer = false) {
+  const isExact = !mayBeFewer && tally.sum((run) => Number(!run.is_exact)) === 0;
+  const total = tally.sum((run) => (run.is_exact ? run.affected : run.affected || run.incomplete));
+  return reachNote(tally, `${isExact ? '' : 'up to '}${pluralize(total, `task ${verb}s`, `tasks ${verb}`)}`);
+}
+
+/** @param {Tally} tally @param {string} effect */
+export function reachNote({ runs }, effect) {
+  if (runs.size === 0) return null;
+  const text = `This reaches ${pluralize(runs.size, 'workflow')}: ${effect}.`;
+  return h('p', { 'data-test': 'reach' }, h('strong', null, text));
+}
+
+/** The warning about argument names that no task has, or nothing. @param {Tally} tally */
+export function absentNote({ absent }) {
+  if (!absent?.length) return '';
+  return `No selected task has an argument named ${absent.map(escapeName).join(' or ')}. Check the name.`;
 }
 
 /** @param {number} total */

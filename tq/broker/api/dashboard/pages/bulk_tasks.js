@@ -1,4 +1,4 @@
-/** @file Bulk cancel, retry and delete. Each counts its tasks, confirms, and changes only those. */
+/** @file The dialog of every action on a set of tasks. It counts them, confirms, and changes only those. */
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
@@ -6,16 +6,27 @@ import { count, escapeName, pluralize } from '../app/format.js';
 import { STEP_TASKS, startBulk } from '../components/bulk.js';
 import { showDialog } from '../components/dialog.js';
 import { toast } from '../components/toast.js';
-import { countNotes, countParts, idsWith, listExcept, partsByStatus } from './bulk_selection.js';
+import {
+  absentNote,
+  countParts,
+  effectNote,
+  idsWith,
+  listExcept,
+  partsByStatus,
+  reachNote,
+  unreadableNote,
+} from './bulk_selection.js';
 import { COMPENSATIONS, ENDED } from './task_actions.js';
 
 /** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
-/** @typedef {import('../app/types.js').BulkAction} BulkAction */
+/** @typedef {import('../app/types.js').BulkAction|'purge'} Action */
 /** @typedef {import('../app/counting.js').Tally} Tally */
 /** @typedef {import('../components/dialog.js').Field} Field */
+/** @typedef {import('../components/dialog.js').Values} Values */
 /** @typedef {import('./bulk_selection.js').Part} Part */
 
-export const WAITING = ['pending', 'scheduled', 'blocked', 'failed'];
+/** Later members come first, or the failure of their chain would cancel them. */
+const WAITING = ['blocked', 'scheduled', 'failed', 'pending'];
 
 export const ACTIONS = {
   cancel: {
@@ -23,7 +34,6 @@ export const ACTIONS = {
     now: 'Cancelling',
     done: 'cancelled',
     statuses: [...WAITING, 'in_progress'],
-    inRuns: 'up to {} tasks end in all',
     none: 'No selected task can be cancelled: each has finished or changed.',
   },
   retry: {
@@ -31,7 +41,6 @@ export const ACTIONS = {
     now: 'Retrying',
     done: 'retried',
     statuses: ['dead_letter', 'cancelled'],
-    inRuns: 'up to {} tasks run in all',
     none: 'No selected task is dead-lettered or cancelled.',
   },
   delete: {
@@ -39,28 +48,18 @@ export const ACTIONS = {
     now: 'Deleting',
     done: 'deleted',
     statuses: [...ENDED],
-    inRuns: '{} tasks are deleted in all',
     none: 'No selected task can be deleted: it must be finished, and a member or child goes only with its top-level task.',
   },
+  purge: { verb: 'Purge', now: 'Purging', done: 'purged', statuses: WAITING, none: 'No task is waiting.' },
 };
 
 /** The permission that each action requires. */
-export const PERMISSIONS = /** @type {Record<BulkAction, import('../app/schemas.js').Permission>} */ ({
-  cancel: 'cancel_tasks',
-  retry: 'submit_tasks',
-  delete: 'admin',
-});
-
-/** @type {Field} */
-const RUNNING = {
-  name: 'running',
-  label: 'Running tasks',
-  type: 'select',
-  options: [
-    ['keep', 'Let them finish'],
-    ['stop', 'Stop them'],
-  ],
-};
+export const PERMISSIONS =
+  /** @type {Record<import('../app/types.js').BulkAction, import('../app/schemas.js').Permission>} */ ({
+    cancel: 'cancel_tasks',
+    retry: 'submit_tasks',
+    delete: 'admin',
+  });
 
 /**
  * @typedef {object} Targets
@@ -69,27 +68,32 @@ const RUNNING = {
  * @property {Set<string>} [except] ids to leave out of the matches
  * @property {string} noun `task`, `dead letter`
  * @property {boolean} [isByCause] they are root causes, which stand for their runs
+ * @property {boolean} [isUpperBound] the action may not apply to some that are counted
  * @property {string} [where] qualifier for the dialog title
  * @property {Node|null} [details] shown in the dialog
  */
 
 /**
  * Confirm and start a bulk action. Returns whether it started.
- * @param {BulkAction} action
+ * @param {Action} action
  * @param {Targets} selected
  * @param {() => void} after once it has ended
  */
 export async function actOnTasks(action, selected, after) {
   const targets = { ...selected };
   const byCause = targets.isByCause ? { root_causes: true } : {};
-  const tally = await countParts(async (signal) => {
-    if (targets.except?.size) targets.ticked = await listExcept(targets.filter, targets.except, signal);
-    return countedParts(action, targets);
-  }, byCause);
+  const tally = await countParts(
+    async (signal) => {
+      if (targets.except?.size) targets.ticked = await listExcept(targets.filter, targets.except, signal);
+      const level = action === 'delete' && !targets.isByCause ? { top_level: true } : {};
+      return partsOf(action, targets).map((part) => ({ ...part, filter: { ...part.filter, ...level } }));
+    },
+    { ...byCause, action: action === 'purge' ? 'cancel' : action },
+  );
   if (tally === null) return false;
   const { now, done, none } = ACTIONS[action];
   if (tally.total === 0) {
-    toast(none, { isBad: true });
+    toast(absentNote(tally) || none, { isBad: true });
     after();
     return false;
   }
@@ -97,15 +101,16 @@ export async function actOnTasks(action, selected, after) {
   if (values === null) return false;
   const perSecond = Number(values['rate'] || 0);
   const retries = values['max_retries'] ?? '';
+  const total = totalOf(action, targets, tally, values);
   startBulk({
-    title: `${now} ${pluralize(tally.total, targets.noun)}`,
+    title: `${now} ${pluralize(total, targets.noun)}`,
     done,
-    total: targets.ticked?.size ?? tally.total,
+    total: targets.ticked?.size ?? total,
     perSecond: perSecond > 0 ? perSecond : null,
-    step: stepper(action, changedParts(action, targets), tally, {
+    step: stepper(action, partsOf(action, targets), tally, {
       ...byCause,
       // The broker stops a running task only if the part's status is that, or none.
-      ...(action === 'cancel' ? { force: values['running'] !== 'keep' } : {}),
+      ...(action === 'cancel' ? { force: isForced(targets, values) } : {}),
       ...(retries === '' ? {} : { max_retries: Number(retries) }),
       ...(values['steps'] === 'restart' ? { restart: true } : {}),
       ...(values['compensations'] === 'skip' ? { compensate: false } : {}),
@@ -118,93 +123,100 @@ export async function actOnTasks(action, selected, after) {
 /** Whether it selects the matches of a filter in every status. @param {Targets} targets */
 const isOfAnyStatus = ({ ticked, filter }) => ticked === null && filter.status === undefined;
 
-/** @param {BulkAction} action @param {Targets} targets @returns {Part[]} */
-function changedParts(action, targets) {
+/** Whether running tasks were selected as such, or are to be stopped. @param {Targets} targets @param {Values} values */
+function isForced({ ticked, filter }, values = {}) {
+  if (values['running'] === 'stop') return true;
+  return ticked === null ? filter.status === 'in_progress' : idsWith(ticked, ['in_progress']).length > 0;
+}
+
+/** How many tasks change. @param {Action} action @param {Targets} targets @param {Tally} tally @param {Values} values */
+function totalOf(action, targets, { total, running }, values) {
+  return action === 'cancel' && !isForced(targets, values) ? total - running : total;
+}
+
+/** @param {Action} action @param {Targets} targets @returns {Part[]} */
+function partsOf(action, targets) {
   const { ticked, filter } = targets;
   const { statuses } = ACTIONS[action];
-  if (isOfAnyStatus(targets)) return [{ filter }];
+  if (action !== 'purge' && (isOfAnyStatus(targets) || (ticked === null && filter.parked)))
+    return [{ filter }];
   // A dead letter may depend on a cancelled task, and the reverse, so they are retried together.
-  if (action === 'retry' && ticked !== null) return [{ task_ids: idsWith(ticked, statuses), filter: {} }];
+  if (action === 'retry' && ticked !== null) {
+    const ids = idsWith(ticked, statuses);
+    return ids.length === 0 ? [] : [{ task_ids: ids, filter: {} }];
+  }
   return partsByStatus(ticked, filter, statuses);
 }
 
-/** A count without a status is of unfinished tasks. @param {BulkAction} action @param {Targets} targets */
-function countedParts(action, targets) {
-  const parts = changedParts(action, targets);
-  if (action === 'cancel') return parts;
-  const level = action === 'delete' && !targets.isByCause ? { top_level: true } : {};
-  return parts.flatMap((part) =>
-    partsByStatus(null, { ...part.filter, ...level }, ACTIONS[action].statuses).map(({ filter }) => ({
-      ...part,
-      filter,
-    })),
-  );
-}
-
 /**
- * @param {BulkAction} action
+ * @param {Action} action
  * @param {Targets} targets
  * @param {Tally} tally
  * @param {boolean} isByFilter
  * @returns {import('../components/dialog.js').DialogSpec}
  */
 function confirmation(action, targets, tally, isByFilter) {
-  const { verb, inRuns } = ACTIONS[action];
-  const what = pluralize(tally.total, targets.noun);
-  const reach = tally.reach(action === 'delete' ? 'tasks' : 'incomplete');
-  const deletesMore = action === 'delete' && reach > tally.total;
+  const { verb } = ACTIONS[action];
+  const deleted = tally.total + tally.sum((run) => Math.max(0, run.tasks - run.matched));
+  const deletesMore = action === 'delete' && deleted > tally.total;
   const others = (targets.ticked?.size ?? 0) - tally.total;
-  const filters = Object.entries(targets.filter).map(
-    ([name, value]) => `${name} ${escapeName(String(value))}`,
-  );
-  const cancelFields = isOfAnyStatus(targets) ? [RUNNING, COMPENSATIONS] : [COMPENSATIONS];
+  /** @param {Values} values */
+  const relabel = (values) => {
+    const total = totalOf(action, targets, tally, values);
+    const what = `${targets.isUpperBound ? 'up to ' : ''}${pluralize(total, targets.noun)}`;
+    return {
+      title: `${verb} ${what}${targets.where ?? ''}?`,
+      confirm: `${verb} ${deletesMore ? pluralize(deleted, 'task') : what}`,
+    };
+  };
   return {
-    title: `${verb} ${what}${targets.where ?? ''}?`,
-    confirm: `${verb} ${deletesMore ? pluralize(reach, 'task') : what}`,
+    ...relabel({}),
+    relabel,
     isDanger: action !== 'retry',
     test: `bulk-${action}`,
     body: [
-      isByFilter && !targets.isByCause
-        ? h(
-            'p',
-            { 'data-test': 'filters' },
-            h('strong', null, filters.length ? `With ${filters.join(', ')}.` : 'No filter is set.'),
-          )
-        : null,
+      isByFilter ? filterNote(targets.filter) : null,
       targets.details,
       h('p', null, explanation(action, targets)),
-      ...countNotes(tally, inRuns, reach),
+      action === 'delete'
+        ? deletesMore && reachNote(tally, `${count(deleted)} tasks are deleted in all`)
+        : effectNote(tally, action === 'retry' ? 'run' : 'end', tally.running > 0),
+      action === 'purge' && keptNote(tally),
+      tally.unreadable > 0 ? h('p', null, unreadableNote(tally.unreadable)) : null,
       others > 0 ? h('p', null, `${count(others)} more of the selected tasks will be skipped.`) : null,
     ],
-    fields: action === 'retry' ? retryFields(tally.total) : action === 'cancel' ? cancelFields : [],
-    ...(action === 'delete' && (isByFilter || deletesMore) ? { typed: String(reach) } : {}),
+    fields:
+      action === 'retry' ? retryFields(tally.total) : action === 'cancel' ? cancelFields(targets, tally) : [],
+    ...(action === 'delete' && (isByFilter || deletesMore) ? { typed: String(deleted) } : {}),
+    ...(action === 'purge' ? { typed: targets.filter.queue ?? '' } : {}),
   };
 }
 
-/**
- * Confirm and retry the matching tasks that are parked until a retry.
- * @param {TaskFilter} filter
- * @param {() => void} after
- */
-export async function retryParked(filter, after) {
-  const parts = [{ filter: { ...filter, status: 'blocked', parked: true } }];
-  const tally = await countParts(() => parts);
-  if (tally === null) return;
-  const values = await showDialog({
-    title: `Retry up to ${pluralize(tally.total, 'parked task')}?`,
-    confirm: 'Retry the tasks',
-    body: h('p', null, 'Those that wait for a retry resume, and their failed steps run again.'),
-  });
-  if (values === null) return;
-  const step = stepper('retry', parts, tally, { parked: true });
-  startBulk({
-    title: 'Retrying parked tasks',
-    done: 'retried',
-    total: tally.total,
-    perSecond: null,
-    step,
-    after,
-  });
+/** The dialog's details show a group of dead letters by its messages. @param {TaskFilter} filter */
+function filterNote(filter) {
+  const named = Object.entries(filter)
+    .filter(([name]) => name !== 'fingerprint')
+    .map(([name, value]) => `${name} ${escapeName(String(value))}`);
+  const text = named.length ? `With ${named.join(', ')}.` : 'No filter is set.';
+  return h('p', { 'data-test': 'filters' }, h('strong', null, text));
+}
+
+/** @param {Tally} tally */
+function keptNote(tally) {
+  if (tally.runs.size === 0) return null;
+  return h('p', null, 'Members and children are cancelled and kept. Their workflows become dead letters.');
+}
+
+/** @param {Targets} targets @param {Tally} tally @returns {Field[]} */
+function cancelFields(targets, { running }) {
+  if (isForced(targets) || !(isOfAnyStatus(targets) || running > 0)) return [COMPENSATIONS];
+  /** @type {[string, string][]} */
+  const options = [
+    ['keep', 'Let them finish'],
+    ['stop', 'Stop them'],
+  ];
+  const hint = `${pluralize(running, 'selected task runs or has', 'selected tasks run or have')} running members.`;
+  return [{ name: 'running', label: 'Running tasks', type: 'select', options, hint }, COMPENSATIONS];
 }
 
 /** @param {number} total @returns {Field[]} */
@@ -242,14 +254,14 @@ function retryFields(total) {
   ];
 }
 
-/** @param {BulkAction} action @param {Targets} targets */
+/** @param {Action} action @param {Targets} targets */
 function explanation(action, targets) {
-  const stops =
-    targets.ticked === null
-      ? targets.filter.status === 'in_progress'
-      : idsWith(targets.ticked, ['in_progress']).length > 0;
+  if (action === 'purge')
+    return 'Waiting tasks are cancelled and deleted with their payloads. Running tasks continue. This cannot be undone.';
+  if (action === 'retry' && targets.filter.parked)
+    return 'Those that wait for a retry resume, and their failed steps run again.';
   if (action === 'cancel')
-    return `${stops ? 'Running tasks are stopped' : 'Waiting tasks will not run'}. A cancelled task can be retried.`;
+    return `${isForced(targets) ? 'Running tasks are stopped' : 'Waiting tasks will not run'}. A cancelled task can be retried.`;
   if (action === 'retry' && targets.isByCause)
     return 'The tasks are requeued and their retry counters reset. The runs that they are part of resume.';
   if (action === 'retry')
@@ -262,7 +274,7 @@ function explanation(action, targets) {
 
 /**
  * Each step is bound to the count, so repeating one changes no task twice.
- * @param {BulkAction} action
+ * @param {Action} action
  * @param {Part[]} parts
  * @param {Tally} tally
  * @param {object} more more fields of the request
@@ -275,11 +287,18 @@ function stepper(action, parts, { asOf }, more) {
   let cursor = null;
   return async (limit, signal) => {
     const { task_ids: ids, filter } = /** @type {Part} */ (parts[part]);
+    const bound = { ...filter, as_of: asOf };
+    if (action === 'purge') {
+      const { purged, cancelled = 0, more: hasMore } = await calls.purge({ ...bound, limit }, signal);
+      if (!hasMore) part += 1;
+      return { done: purged, kept: cancelled, skipped: 0, isOver: part === parts.length };
+    }
     const next = ids === undefined ? { limit, cursor } : { task_ids: ids.slice(at, at + limit) };
-    const step = await calls.bulk(action, { ...next, filter: { ...filter, as_of: asOf }, ...more }, signal);
+    const step = await calls.bulk(action, { ...next, filter: bound, ...more }, signal);
     at += limit;
     cursor = step.next_cursor;
     if (ids === undefined ? cursor === null : at >= ids.length) [part, at] = [part + 1, 0];
-    return { ...step, isOver: part === parts.length };
+    const reason = step.running ? 'running tasks and their workflows are left to finish' : '';
+    return { reason, ...step, isOver: part === parts.length };
   };
 }

@@ -31,23 +31,23 @@ export function messageList({ messages = [], count: total }, show) {
 export function groupActions(view, group, chosen) {
   const { task_type, queue } = group;
   const text = (/** @type {Message} */ message) => h('span', { class: 'error' }, message.error);
-  return actionButtons(view, {
+  return actionButtons(view, () => ({
     ticked: null,
     filter: { status: 'dead_letter', task_type, queue, fingerprint: chosen.fingerprint },
     where: ` of ${escapeName(task_type)}`,
     details: (chosen === group ? messageList(group, text) : null) ?? h('p', null, text(chosen)),
-  });
+  }));
 }
 
-/** @param {View} view @param {Omit<import('./bulk_tasks.js').Targets, 'noun'>} targets */
-export function actionButtons(view, targets, isAll = false) {
+/** @param {View} view @param {() => Omit<import('./bulk_tasks.js').Targets, 'noun'>} select runs on a click */
+export function actionButtons(view, select, isAll = false) {
   /** @param {'retry'|'delete'} action @param {string} kind */
   const properties = (action, kind) => ({
     type: 'button',
     class: isAll ? kind || 'primary' : `small ${kind}`,
     'data-test': isAll ? `${action}-all` : action,
-    onclick: () =>
-      void actOnTasks(action, { ...targets, noun: 'dead letter', isByCause: true }, () => void view.reload()),
+    onclick: async () =>
+      actOnTasks(action, { ...select(), noun: 'dead letter', isByCause: true }, () => void view.reload()),
   });
   const all = isAll ? ' all' : '';
   return h(

@@ -81,7 +81,8 @@ function columns(view, hasRuns) {
       title: 'Actions',
       isSticky: true,
       isHidden: !view.may('submit_tasks') && !view.may('admin'),
-      cell: (task) => actionButtons(view, { ticked: new Map([[task.task_id, task.status]]), filter: {} }),
+      cell: (task) =>
+        actionButtons(view, () => ({ ticked: new Map([[task.task_id, task.status]]), filter: {} })),
     },
   ];
 }

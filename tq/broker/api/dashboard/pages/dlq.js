@@ -11,7 +11,7 @@ import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/t
 import { ago } from '../components/time.js';
 import { actionButtons, groupActions, messageList } from './dead_actions.js';
 import { deadList } from './dead_list.js';
-import { deadLetterFilterBar, filterOf } from './filters.js';
+import { deadLetterFilterBar, shownFilter } from './filters.js';
 import { queueLink, runLink, typeLink } from './links.js';
 
 /** @typedef {import('../app/schemas.js').DeadLetterGroupShown} DeadGroup */
@@ -214,6 +214,6 @@ function groupLink(view, group) {
 
 /** @param {View} view */
 function allActions(view) {
-  const filter = { ...filterOf(view.route.query), status: 'dead_letter' };
-  return actionButtons(view, { ticked: null, filter }, true);
+  const select = () => ({ ticked: null, filter: { ...shownFilter(), status: 'dead_letter' } });
+  return actionButtons(view, select, true);
 }

@@ -54,6 +54,18 @@ export function filterOf(query) {
   return Object.fromEntries(given.map((name) => [name, FLAGS.includes(name) || query.get(name)]));
 }
 
+/**
+ * The filters in the page's fields, for an action. A view has those of the rows that were last drawn.
+ * Leaving a field stores its value in the URL.
+ */
+export function shownFilter() {
+  const fields = /** @type {HTMLInputElement[]} */ ([...document.querySelectorAll('main .filters input')]);
+  for (const input of fields) input.blur();
+  const partial = fields.find((input) => input.validity.badInput);
+  if (partial !== undefined) throw new Error(`The filter ${partial.name} is incomplete. Finish or clear it.`);
+  return filterOf(new URLSearchParams(location.search));
+}
+
 /** @param {View} view */
 export function filterBar(view) {
   const { query } = view.route;

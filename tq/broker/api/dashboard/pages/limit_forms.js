@@ -78,16 +78,24 @@ export async function setOverride(view, keys) {
   });
 }
 
+/** An override resizes a named limit, and cannot add one of another kind. @param {Key|Override} row @param {string} name */
+function isEnforced(row, name) {
+  if (!('role' in row) || scopeOf(row) !== 'limit') return true;
+  return (row.role === 'concurrency') === (name === 'concurrency');
+}
+
 /** Edit the values of a row. @param {View} view @param {Key|Override} row */
 export async function changeLimit(view, row) {
   const target = { scope: 'role' in row ? scopeOf(row) : row.scope, name: row.name, key: row.key ?? '' };
   const hasWeight = target.scope === 'queue' && target.key !== '';
   const present = /** @type {Record<string, unknown>} */ (row);
   /** @type {Field[]} */
-  const fields = VALUES.filter((field) => hasWeight || field.name !== 'weight').map((field) => ({
-    ...field,
-    value: String(present[field.name] ?? ''),
-  }));
+  const fields = VALUES.filter(({ name }) => (name === 'weight' ? hasWeight : isEnforced(row, name))).map(
+    (field) => ({
+      ...field,
+      value: String(present[field.name] ?? ''),
+    }),
+  );
   if ('role' in row && target.scope === 'limit' && target.key !== '') {
     /** @type {[string, string][]} */
     const options = [
@@ -120,8 +128,9 @@ async function edit(view, title, fields, targetOf) {
     const target = targetOf(input);
     /** @type {Override} */
     const { unused } = await call('PUT', pathOf(target), { query: { key: target.key }, body });
+    const advice = body['weight'] ? 'Weights need fair_by.' : 'Check the name.';
     if (unused)
-      toast(`The override is set, but ${describe(target)} matches nothing yet. Check the name.`, {
+      toast(`The override is set, but ${describe(target)} matches nothing yet. ${advice}`, {
         isBad: true,
       });
     else toast('The override is set');

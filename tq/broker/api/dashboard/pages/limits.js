@@ -33,7 +33,9 @@ export const limits = {
 
 /** @param {View} view @param {Limits} data */
 function draw(view, data) {
-  const summary = `${pluralize(data.total_keys, 'key')} in use`;
+  const listed =
+    data.keys.length < data.total_keys ? `; the busiest ${count(data.keys.length)} are listed` : '';
+  const summary = `${pluralize(data.total_keys, 'key')} in use${listed}`;
   return [
     h(
       'header',

@@ -8,8 +8,8 @@ import { isExhausted } from '../components/badge.js';
 import { emptyState, notice } from '../components/notice.js';
 import { validName } from '../components/query_validation.js';
 import { dataTable } from '../components/table.js';
-import { retryParked } from './bulk_tasks.js';
-import { filterOf, parkedFilterBar } from './filters.js';
+import { actOnTasks } from './bulk_tasks.js';
+import { parkedFilterBar, shownFilter } from './filters.js';
 import { taskLink, typeLink } from './links.js';
 
 /** @typedef {import('../app/schemas.js').TaskList} TaskList */
@@ -117,7 +117,11 @@ function draw(view, page) {
 /** @param {View} view @param {number} listed the tasks on the page that wait for a retry */
 function retryAdvice(view, listed) {
   if (listed === 0) return h('span', { key: 'no-retry-advice' });
-  const onclick = () => void retryParked(filterOf(view.route.query), () => void view.reload());
+  const onclick = async () => {
+    const filter = { ...shownFilter(), status: 'blocked', parked: true };
+    const targets = { ticked: null, filter, noun: 'parked task', isUpperBound: true };
+    await actOnTasks('retry', targets, () => void view.reload());
+  };
   return notice(
     'warn',
     'retry-advice',

@@ -6,15 +6,13 @@ import { compactCount, count, duration, rate, pluralize, escapeName } from '../a
 import { address } from '../app/router.js';
 import { oneOf } from '../components/query_validation.js';
 import { badge } from '../components/badge.js';
-import { startBulk } from '../components/bulk.js';
 import { actionButton } from '../components/button.js';
 import { showDialog } from '../components/dialog.js';
 import { icon } from '../components/icon.js';
 import { emptyState, notice } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { toast } from '../components/toast.js';
-import { countNotes, countParts, partsByStatus } from './bulk_selection.js';
-import { ACTIONS, WAITING } from './bulk_tasks.js';
+import { actOnTasks } from './bulk_tasks.js';
 import { queueLink } from './links.js';
 import { typeSection } from './queue_types.js';
 import { unserved } from './unserved.js';
@@ -254,39 +252,7 @@ async function resumeQueue({ queue }) {
 }
 
 /** @param {View} view @param {Queue} queue */
-async function purgeQueue(view, queue) {
-  const tally = await countParts(() => partsByStatus(null, { queue: queue.queue }, WAITING));
-  if (tally === null) return;
-  const { total, asOf } = tally;
-  const values = await showDialog({
-    title: `Purge ${escapeName(queue.queue)}?`,
-    confirm: `Purge ${pluralize(total, 'task')}`,
-    isDanger: true,
-    typed: queue.queue,
-    body: [
-      h(
-        'p',
-        null,
-        `This cancels and deletes ${pluralize(total, 'waiting task')}, including payloads. Running tasks continue. This cannot be undone.`,
-      ),
-      ...countNotes(tally, ACTIONS.cancel.inRuns, tally.reach('incomplete')),
-    ],
-  });
-  if (values === null) return;
-  let at = 0;
-  startBulk({
-    title: `Purging ${escapeName(queue.queue)}`,
-    done: 'purged',
-    total,
-    perSecond: null,
-    after: () => void view.reload(),
-    step: async (limit, signal) => {
-      const { purged, more } = await calls.purge(
-        { status: WAITING[at], queue: queue.queue, as_of: asOf, limit },
-        signal,
-      );
-      if (!more) at += 1;
-      return { done: purged, skipped: 0, isOver: at >= WAITING.length };
-    },
-  });
+function purgeQueue(view, { queue }) {
+  const targets = { ticked: null, filter: { queue }, noun: 'task', where: ` of ${escapeName(queue)}` };
+  return actOnTasks('purge', targets, () => void view.reload());
 }

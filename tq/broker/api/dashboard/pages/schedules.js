@@ -50,6 +50,7 @@ function draw(view, data) {
       caption: 'Schedules',
       id: (schedule) => schedule.name,
       rows: data.schedules,
+      rowClass: () => 'folds',
       empty: emptyState('No schedules', 'Declare one with ', h('code', null, '@app.cron'), '.'),
       columns: columns(view),
     }),

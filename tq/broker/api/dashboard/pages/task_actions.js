@@ -10,12 +10,14 @@ import { showDialog } from '../components/dialog.js';
 import { isJson, toBase64 } from '../components/payload.js';
 import { newId, submitTask } from '../components/task_form.js';
 import { toast, toastError } from '../components/toast.js';
+import { countParts, effectNote } from './bulk_selection.js';
 import { withLinks } from './links.js';
 
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('../components/dialog.js').DialogSpec} DialogSpec */
 
+const WORKFLOW_QUEUE = 'tq.workflows';
 const RESTART =
   'The task’s saved steps, signals and children are discarded, and it runs from the beginning. Its side effects happen again.';
 /** Words that are often typed for a JSON literal. Quoting them would send a string, which is always true. */
@@ -72,6 +74,22 @@ async function showDialogWhile(state, appliesTo, spec) {
   const values = await showDialog({ ...spec, act, until: controller.signal });
   state.dialog = null;
   return values;
+}
+
+/**
+ * Show the dialog of a cancel or retry, with the broker's count if it reaches a workflow.
+ * @param {'cancel'|'retry'} action
+ * @param {Task} task
+ * @param {DialogState} state
+ * @param {(status: string) => boolean} appliesTo
+ * @param {DialogSpec} spec
+ */
+async function showCounted(action, task, state, appliesTo, spec) {
+  if (!task.run_id && task.queue !== WORKFLOW_QUEUE) return showDialogWhile(state, appliesTo, spec);
+  const tally = await countParts(() => [{ task_ids: [task.task_id], filter: {} }], { action });
+  if (tally === null) return null;
+  const body = [spec.body, effectNote(tally, action === 'retry' ? 'run' : 'end')].flat();
+  return showDialogWhile(state, appliesTo, { ...spec, body });
 }
 
 /**
@@ -167,14 +185,14 @@ export async function cancel(view, task, state, hasSteps) {
     act: (input) => calls.cancel(task.task_id, runs, input['compensations'] !== 'skip'),
   };
   const appliesTo = (/** @type {string} */ status) => canCancel(status) && (runs || status !== 'in_progress');
-  if ((await showDialogWhile(state, appliesTo, spec)) === null) return;
+  if ((await showCounted('cancel', task, state, appliesTo, spec)) === null) return;
   toast('Cancelled');
   void view.reload();
 }
 
 /** @param {View} view @param {Task} task @param {DialogState} state */
 export async function cancelWorkflow(view, task, state) {
-  const values = await showDialogWhile(state, canCancel, {
+  const values = await showCounted('cancel', task, state, canCancel, {
     title: 'Cancel this workflow?',
     confirm: 'Cancel the workflow',
     isDanger: true,
@@ -215,39 +233,39 @@ async function retryOrRestart(view, task, state, done, spec) {
       refusal = error.message;
     });
   const appliesTo = isExhausted(task) ? (/** @type {string} */ status) => status === 'blocked' : canRetry;
-  if ((await showDialogWhile(state, appliesTo, { ...spec, act, isOnce: true })) === null) return;
+  if ((await showCounted('retry', task, state, appliesTo, { ...spec, act, isOnce: true })) === null) return;
   if (refusal === '') {
     toast(done);
     void view.reload();
     return;
   }
   const body = [h('p', null, 'The retry was refused: ', withLinks(refusal), '.'), h('p', null, RESTART)];
-  await confirmRestart(view, task.task_id, state, 'Restart instead?', body);
+  await confirmRestart(view, task, state, 'Restart instead?', body);
 }
 
 /** @param {View} view @param {Task} task @param {DialogState} state */
 export function restart(view, task, state) {
-  return confirmRestart(view, task.task_id, state, 'Restart this task?', h('p', null, RESTART));
+  return confirmRestart(view, task, state, 'Restart this task?', h('p', null, RESTART));
 }
 
 /** @param {View} view @param {Task} task @param {DialogState} state */
 export function restartWorkflow(view, task, state) {
   const text =
     'Failed and cancelled members lose their saved steps and run again. Completed ones keep their results.';
-  return confirmRestart(view, task.task_id, state, 'Restart this workflow?', h('p', null, text));
+  return confirmRestart(view, task, state, 'Restart this workflow?', h('p', null, text));
 }
 
 /**
  * @param {View} view
- * @param {string} id
+ * @param {Task} task
  * @param {DialogState} state
  * @param {string} title
  * @param {import('../app/dom.js').Children} body
  */
-async function confirmRestart(view, id, state, title, body) {
-  const act = () => calls.restart(id);
+async function confirmRestart(view, task, state, title, body) {
+  const act = () => calls.restart(task.task_id);
   const spec = { title, confirm: 'Restart', isDanger: true, isOnce: true, test: 'restart-form', body, act };
-  if ((await showDialogWhile(state, canRetry, spec)) === null) return;
+  if ((await showCounted('retry', task, state, canRetry, spec)) === null) return;
   toast('Restarted');
   void view.reload();
 }

@@ -47,6 +47,7 @@ export function facts(task, node) {
     ['Backoff', backOff(task)],
     ['Failures', causes(task)],
     ['Payload', bytes(task.payload_bytes ?? 0)],
+    ['Fairness key', task.fair_key ? h('code', null, escapeName(task.fair_key)) : null],
     ['Unique key', task.unique_key === null ? null : h('code', null, escapeName(task.unique_key))],
     ['Depends on', dependencies.length === 0 ? null : dependencyList(dependencies)],
   ]);

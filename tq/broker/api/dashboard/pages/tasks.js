@@ -11,9 +11,9 @@ import { emptyState, notice } from '../components/notice.js';
 import { nextOrder } from '../components/table.js';
 import { submitTask } from '../components/task_form.js';
 import { icon } from '../components/icon.js';
-import { unreadableNote } from './bulk_selection.js';
+import { absentNote, unreadableNote } from './bulk_selection.js';
 import { ACTIONS, actOnTasks, PERMISSIONS } from './bulk_tasks.js';
-import { filterBar, filterOf, STATUSES } from './filters.js';
+import { filterBar, filterOf, shownFilter, STATUSES } from './filters.js';
 import { countTable, groupingOf, GROUPINGS, readCounts } from './task_counts.js';
 import { refreshMs, sortNote, readRows, SORTS, taskOrder } from './task_list.js';
 import { taskTable } from './task_table.js';
@@ -30,7 +30,8 @@ const PARAMETERS = {
   task_type: validName,
   queue: validName,
   key: validName,
-  argument: matching(/^[^=]+=/, 'name=value'),
+  argument: (/** @type {string} */ value) =>
+    /^[^=]+=/.test(value) ? null : 'is not a valid name=value; the search box finds a value under any name',
   metadata: validName,
   published: validName,
   release: validName,
@@ -120,8 +121,9 @@ async function submit(view) {
 
 /** @param {View} view @param {Rows|Tally} data @param {State} state */
 function draw(view, data, state) {
+  const { query } = view.route;
   const isCount = data instanceof Tally;
-  const noun = isCount && !view.route.query.get('status') ? 'unfinished task' : 'task';
+  const noun = isCount && !query.get('status') && query.get('by') !== 'status' ? 'unfinished task' : 'task';
   return [
     h(
       'header',
@@ -147,6 +149,7 @@ function draw(view, data, state) {
     data.unreadable
       ? notice('warn', 'unreadable', unreadableNote(data.unreadable))
       : h('span', { key: 'readable' }),
+    isCount && absentNote(data) ? notice('warn', 'absent', absentNote(data)) : h('span', { key: 'present' }),
     ...(isCount ? countTable(view, data) : list(view, data, state)),
   ];
 }
@@ -157,8 +160,8 @@ function allButton(view, name) {
   const { verb, statuses } = ACTIONS[name];
   const applies = filter.status === undefined || statuses.includes(filter.status);
   if (!view.may(PERMISSIONS[name]) || !applies || Object.keys(filter).length === 0) return null;
-  const onclick = () =>
-    void actOnTasks(name, { ticked: null, filter, noun: 'task' }, () => void view.reload());
+  const onclick = async () =>
+    actOnTasks(name, { ticked: null, filter: shownFilter(), noun: 'task' }, () => void view.reload());
   const kind = name === 'retry' ? null : 'danger-quiet';
   return h('button', { type: 'button', class: kind, 'data-test': `${name}-all`, onclick }, `${verb} all`);
 }
@@ -283,7 +286,7 @@ function action(view, state, name) {
   const act = async () => {
     const { ticked, except } = state;
     const targets = {
-      filter: filterOf(view.route.query),
+      filter: shownFilter(),
       noun: 'task',
       ...(except === null ? { ticked } : { ticked: null, except }),
     };

@@ -208,7 +208,7 @@ function slotsOf(worker) {
     'span',
     { class: 'slots', title: `${busy} of ${worker.capacity} slots busy` },
     bar,
-    `${busy}/${worker.capacity}`,
+    worker.capacity === 0 && busy > 0 ? `${busy} finishing` : `${busy}/${worker.capacity}`,
     worker.needs_slots ? h('span', { class: 'faint' }, 'needs more') : null,
     worker.abandoned ? h('span', { class: 'bad-text' }, `${worker.abandoned} abandoned`) : null,
   );

@@ -2,7 +2,7 @@
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { count, duration, escapeName, pluralize } from '../app/format.js';
+import { count, duration, escapeName, firstLine, pluralize } from '../app/format.js';
 import { taskBadge } from '../components/badge.js';
 import { taskLink, typeName } from './links.js';
 
@@ -14,6 +14,7 @@ import { taskLink, typeName } from './links.js';
  *   user has opened or paged; isFiltered: only members with a failed task are listed
  */
 
+const ERROR_CHARS_MAX = 60;
 const PAGE_MEMBERS = 20;
 const EXPANDED_MEMBERS_MAX = 8;
 /** The failed members that a collapsed group still shows. */
@@ -108,6 +109,13 @@ function draw(branch, paging) {
     'div',
     { class: 'node', 'data-role': node.role, 'data-kind': node.status, 'data-id': node.task_id },
     heading(node),
+    node.role === 'task' && node.status === 'dead_letter'
+      ? h(
+          'p',
+          { class: 'bad-text', 'data-test': 'member-error' },
+          firstLine(node.state_reason, ERROR_CHARS_MAX),
+        )
+      : null,
     node.role === 'task' ? null : progress(node),
     node.failed_task_id === null || node.failed_task_id === node.task_id || showsFailure
       ? null
