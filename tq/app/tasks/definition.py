@@ -103,6 +103,10 @@ class Definition:
             return UNKNOWN
         return parameters_of(self.function) if self.batch is None else item_parameters(self.sent_function)
 
+    def declared_parameters(self, encryption: object | None) -> Parameters:
+        """Return what a worker tells the broker. Encryption hides the defaults, as it does the arguments."""
+        return self.parameters if encryption is None else self.parameters.without_defaults()
+
     @cached_property
     def result_hint(self) -> object:
         """The type to which its result is converted. A Python task's result keeps its own."""

@@ -38,7 +38,7 @@ class ParameterDeclarations(Component):
         self._known: set[bytes] = set()
         self._in_use: dict[str, Counter[Parameters]] = {}
         self._unchecked: set[str] = set()
-        self._checked_version = state.version
+        self._stores_defaults = False
 
     def handlers(self) -> HandlerTable:
         return {Register: self._on_register}
@@ -58,8 +58,8 @@ class ParameterDeclarations(Component):
     def sweep(self) -> None:
         if closed := self._known - self._state.sessions.keys():
             self._remove(closed)
-        if self._checked_version != self._state.version:
-            self._checked_version = self._state.version
+        if not self._stores_defaults and self._state.version >= DECLARED_DEFAULTS_VERSION:
+            self._stores_defaults = True
             self._unchecked |= self._in_use.keys()
         self._check()
 
