@@ -60,6 +60,7 @@ ONLINE = [
         "search",
         "count",
         "timings",
+        "profile t",
         "history",
         "releases",
         "dead-letters",

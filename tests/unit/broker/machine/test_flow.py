@@ -185,7 +185,7 @@ def test_weighted_choice_finds_a_queue_that_gains_work_during_the_entry(sliced):
     sliced.apply(open_command(capacity=0, queues=("a", "b")), SetQueueWeights(b"w1", (("a", 2),)))
     state = sliced.machine.state
     session = state.sessions[b"w1"]
-    selector = Selector(state, session.group)
+    selector = Selector(state, session.group, None, 0)
     submit(sliced, (1,), queue="a")
     assert selector.choose(session).peek() is sliced.task(1)
 

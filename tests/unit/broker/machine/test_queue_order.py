@@ -78,7 +78,7 @@ def test_a_queue_that_gains_work_during_the_entry_is_found():
     it.apply(RaiseVersion(8))
     it.apply(opening(IN_TURN, capacity=0))
     session = it.machine.state.sessions[b"w1"]
-    selector = Selector(it.machine.state, session.group)
+    selector = Selector(it.machine.state, session.group, None, 0)
     it.submit(spec(1, queue="a"))
     assert selector.choose(session).peek() is it.task(1)
 
