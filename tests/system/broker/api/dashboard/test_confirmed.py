@@ -314,3 +314,15 @@ def test_a_dialog_cannot_be_dismissed_while_its_request_is_on_its_way(tab, site)
     expect(tab.find("dismiss")).to_be_disabled()
     wait_until(lambda: tab.find("dismiss").is_visible() and held)[0].continue_()
     tab.find("toast").get_by_text("Cancelled").wait_for()
+
+
+def test_ticked_rows_outlast_a_visit_to_a_task_which_shows_its_fairness_key(tab, site):
+    first, second = submit(site, "visited", 2, fair_by="gold")
+    tab.open("/tasks?queue=visited", "tasks")
+    tick(tab, first)
+
+    tab.row("tasks", second).locator("a.id").click()
+    tab.find("facts").get_by_text("gold").wait_for()
+    tab.page.go_back()
+
+    tab.find("bulk-bar").get_by_text("1 selected").wait_for()

@@ -94,8 +94,13 @@ export function workerLink(worker) {
   if (worker === null || worker === '') return h('span', { class: 'faint' }, '–');
   return h(
     'a',
-    { class: 'name', href: address('/workers', { worker }), 'data-link': true, title: escapeName(worker) },
-    escapeName(worker),
+    {
+      class: 'name worker-id',
+      href: address('/workers', { worker }),
+      'data-link': true,
+      title: escapeName(worker),
+    },
+    h('bdi', { dir: 'ltr' }, escapeName(worker)),
   );
 }
 

@@ -57,6 +57,8 @@ const PARAMETERS = {
 
 /** Cursors of the earlier pages visited. They outlast a visit to a task. @type {string[]} */
 let trail = [];
+/** The selection outlasts it too. @type {State} */
+const selection = { ticked: new Map(), except: null, filterShown: '' };
 
 /** @type {import('../app/types.js').Page<Rows|Tally, State>} */
 export const tasks = {
@@ -68,7 +70,7 @@ export const tasks = {
     ['Tasks', statusLabel(query.get('status') ?? ''), escapeName(query.get('task_type') ?? '')]
       .filter(Boolean)
       .join(' · '),
-  state: () => ({ ticked: new Map(), except: null, filterShown: '' }),
+  state: () => selection,
   refreshMs: (data) => (data instanceof Tally ? COUNT_REFRESH_MS : refreshMs(data)),
   changeKey: statsKey,
   load,
