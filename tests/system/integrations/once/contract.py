@@ -125,7 +125,8 @@ class Contract(Forms):
 
         async def body(step):
             result = await step("record", write, unpaid[0])
-            if unpaid.pop(0) == "a":
+            if unpaid[0] == "a":
+                del unpaid[0]
                 raise Fatal
             return result
 
