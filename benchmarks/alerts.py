@@ -10,10 +10,9 @@ import sys
 import time
 from functools import partial
 
+from tq import messages as m
 from tq.broker.alerts.ledger import Ledger
 from tq.broker.alerts.monitor import EVALUATE_S
-
-from tq import messages as m
 from tq.broker.awaiting import awaited
 from tq.broker.backend import NullPeer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
