@@ -26,7 +26,7 @@ from tq.messages.filters import with_filter
 from tq.model.ids import new_id
 from tq.model.parameters import Parameters
 from tq.model.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, OFFLOADED_PREFIX
-from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, LIVE_STATES, PENDING, Cause, FlowSpec
+from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, LIVE_STATES, PENDING, SCHEDULED, Cause, FlowSpec
 from tq.protocol.operations import Permission
 from tq.workflows.tree import GROUP, WORKFLOW_QUEUE, Call, Composite, plan
 
@@ -286,6 +286,7 @@ ACTIONS = {
     "delete": (m.ForgetMany(limit=3), DEAD_LETTER),
     "purge": (m.Purge(COMPLETED, limit=3), COMPLETED),
     "purge pending": (m.Purge(PENDING, limit=3), PENDING),
+    "purge scheduled": (m.Purge(SCHEDULED, limit=3), SCHEDULED),
 }
 
 

@@ -122,7 +122,8 @@ def _override_of(state: MachineState, target: OverrideId) -> LimitOverride:
     size, weight = state.flow.overrides.get(target, UNLIMITED), state.flow.weights.get(target, 0)
     # The override of a named limit resizes its keys, so each value needs a key of its own kind.
     roles = [role for role, value in zip(RESIZABLE_ROLES, size, strict=False) if value and scope == LIMIT]
-    wanted = [(role,) for role in roles] or [(FAIRNESS,) if scope == QUEUE else RESIZABLE_ROLES]
+    any_role: tuple[str, ...] = (FAIRNESS,) if scope == QUEUE else RESIZABLE_ROLES
+    wanted: list[tuple[str, ...]] = [(role,) for role in roles] if roles else [any_role]
     is_unused = not all(_is_used(state, scope, name, key, each) for each in wanted)
     return LimitOverride(scope, name, *size[:3], size.overridden_burst, key, weight, is_unused)
 
