@@ -1,6 +1,7 @@
 """A replay restores what a step changed in its inputs, and compares what the step got."""
 
 import asyncio
+import io
 import threading
 from collections import Counter, deque
 from concurrent.futures import ThreadPoolExecutor
@@ -382,3 +383,56 @@ def test_a_step_that_0_10_0_saved_is_compared_as_a_whole(deploys, monkeypatch):
     deploys.serve(version(user="ada"))
 
     assert handle.status() == "completed"
+
+
+@pytest.mark.parametrize("row", [dict, lambda price: Order(price)], ids=["dicts", "records"])
+def test_a_change_in_the_middle_of_many_rows_is_restored(tq_app, deploys, row):
+    def pay(rows, at):
+        (rows[at] if row is dict else vars(rows[at]))["price"] = 0
+
+    def code(ctx):
+        rows = [row(price=1) for _ in range(CONTAINERS_MAX + 1)]
+        for at in range(20, 23):
+            ctx.step(f"pay {at}", pay, rows, at)
+            ctx.step(f"count {at}", len, rows)
+        ctx.sleep("replay", 1)
+        return [at for at, each in enumerate(rows) if each == row(price=0)]
+
+    handle = deploys.start(code)
+
+    assert tq_app.finish(handle) == [20, 21, 22]
+    assert all(each.value_bytes < 10 for each in tq_app.client.list_steps(handle.id) if "count" in each.name)
+
+
+def test_an_object_that_a_step_stores_twice_stays_one(tq_app, deploys):
+    def add(lines, by_sku):
+        by_sku["a"] = line = {"cents": 100}
+        lines.append(line)
+
+    def code(ctx):
+        lines, by_sku = [], {}
+        ctx.step("add", add, lines, by_sku)
+        by_sku["a"]["cents"] = 90
+        ctx.sleep("replay", 1)
+        return lines
+
+    assert tq_app.finish(deploys.start(code)) == [{"cents": 90}]
+
+
+def test_a_record_that_connects_on_first_use_is_a_client(tq_app, deploys):
+    @dataclass
+    class Database:
+        connection: object = None
+
+        def query(self):
+            self.connection = self.connection or io.StringIO()
+
+    def code(ctx):
+        database = Database()
+        for name in ("a", "b", "c"):
+            ctx.step(name, database.query)
+            ctx.step(f"{name} again", database.query)
+            ctx.sleep(f"after {name}", 1)
+        return "done"
+
+    assert tq_app.finish(deploys.start(code)) == "done"

@@ -13,16 +13,17 @@ from operator import is_
 from typing import Any
 
 from tq.app.steps.inputs import edits, shapes
+from tq.app.steps.inputs.checksums import checksum_of
 from tq.app.steps.inputs.edits import Changes, Edit, Path
 from tq.app.steps.inputs.lasting import Lasting
 from tq.app.steps.inputs.shapes import DICT, LIST, MUTABLE, RECORD, SET, SIMPLE_TYPES, TUPLE, shape_of
 from tq.app.values.classes import ValueTypes
 from tq.errors import TqError
 
-ITEMS_MAX = 2_000
+ITEMS_MAX = 5_000
 """Of a longer collection, only the length and the ends are watched."""
 CONTAINERS_MAX = 500
-"""Containers in one input. Beyond that, only those at the ends of a collection are watched."""
+"""Containers in one input. Beyond that, a collection has a checksum, and any change saves all of it."""
 END_ITEMS = 2
 FEW_ITEMS = 10
 """So many containers in one collection are always watched."""
@@ -49,11 +50,12 @@ class _Copy:
 
     contents: a shallow copy or, if `is_long`, a dict of the items at its ends.
     children: the watched containers in it, by key. is_partial: it has others.
+    checksum: that of `contents` with all that is inside, if it has others and is not long.
     is_client: its own attributes are not watched. is_optional: see `Edit`.
     """
 
     __slots__ = (
-        *("children", "contents", "holders", "is_client", "is_long", "is_optional", "is_partial"),
+        *("checksum", "children", "contents", "holders", "is_client", "is_long", "is_optional", "is_partial"),
         *("shape", "size", "value"),
     )
 
@@ -69,6 +71,7 @@ class _Copy:
     def renew(self) -> None:
         value, shape = self.value, self.shape
         self.size = len(value) if shape in (LIST, DICT, SET, TUPLE) else 0
+        self.checksum: int | None = None
         self.is_long = self.is_partial = self.size > ITEMS_MAX
         self.contents: Any = _ends(value, shape) if self.is_long else shapes.contents_of(value, shape)
 
@@ -212,6 +215,8 @@ class _Copier:
         elif len(children) > max(self._room, FEW_ITEMS) and not is_record:
             children = children[:END_ITEMS] + children[-END_ITEMS:]
             copy.is_partial = True
+        if copy.is_partial and not copy.is_long and copy.checksum is None:
+            copy.checksum = checksum_of(copy.contents)
         self._room -= len(children)
         copy.children = children
         for key, child in children:
@@ -251,6 +256,7 @@ class _Finder:
         for key, child in copy.children:
             has_changed |= self._visit(_inside(path, copy, key), child)
         if id(value) not in self._compared:
+            has_changed |= copy.checksum is not None and copy.checksum != checksum_of(copy.contents)
             has_changed |= self._compare(path, copy, is_whole=has_changed and copy.is_partial)
             self._compared[id(value)] = has_changed
         return self._compared[id(value)]
@@ -268,6 +274,8 @@ class _Finder:
     def _compare(self, path: Path, copy: _Copy, *, is_whole: bool) -> bool:
         if copy.is_client or (copy.shape is TUPLE and not is_whole):
             return False
+        if copy.shape is RECORD and _has_connected(copy):
+            return False
         if is_whole:
             self._forget_partial(copy, DEPTH_MAX)
             edit: Edit | None = _whole(path, copy)
@@ -284,6 +292,15 @@ class _Finder:
                 edit = edit._replace(expected=[edits.checksum(old, key) for key, _ in edit.added])
         self.found.append((copy, edit._replace(is_shared=self._is_shared, is_optional=copy.is_optional)))
         return True
+
+
+def _has_connected(copy: _Copy) -> bool:
+    """Whether a record has become a client, by opening a connection in an attribute that was None."""
+    now = shapes.attributes_of(copy.value)
+    changed = {name: each for name, each in now.items() if copy.contents.get(name) is not each}
+    return all(
+        copy.contents.get(name) is None and hasattr(each, "close") for name, each in changed.items()
+    ) and shapes.is_client(changed)
 
 
 def _inside(path: Path, copy: _Copy, key: object) -> Path:
@@ -343,24 +360,27 @@ def _edit_of_long(path: Path, copy: _Copy) -> Edit | None:
 
 def _packed(found: list[Edit], paths: Mapping[int, Path], types: ValueTypes) -> Changes | None:
     packed = []
+    shared = edits.find_shared(found, paths)
     for edit in found:
         try:
-            packed.append(_pack_public_part(edit, paths, types))
+            packed.append(_pack_public_part(edit, paths, shared, types))
         except TqError as error:
             if not edit.is_optional:
                 return Changes((), edit.path[0], error.text[:PROBLEM_CHARS_MAX])
     return Changes(packed, found[0].path[0]) if packed else None
 
 
-def _pack_public_part(edit: Edit, paths: Mapping[int, Path], types: ValueTypes) -> bytes:
+def _pack_public_part(
+    edit: Edit, paths: Mapping[int, Path], shared: Mapping[int, int], types: ValueTypes
+) -> bytes:
     """Serialize an edit, if necessary without a record's private attributes, such as a connection."""
     if edit.shape is TUPLE:
         raise TqError("it is inside a long tuple")
     try:
-        return edits.pack(edit, paths, types)
+        return edits.pack(edit, paths, shared, types)
     except TqError:
         if edit.shape is not RECORD:
             raise
     is_public = [not name.startswith("_") for name, _ in edit.added]
     added, expected = (list(compress(each, is_public)) for each in (edit.added, edit.expected))
-    return edits.pack(edit._replace(added=added, expected=expected), paths, types)
+    return edits.pack(edit._replace(added=added, expected=expected), paths, shared, types)

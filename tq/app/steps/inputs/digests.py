@@ -198,6 +198,8 @@ class Digester:
         if shape_of(type(value)) is SCALAR:
             digest = of_parts([_part_of(value)], keys)
             return (name, digest) if is_argument else (name, b"", digest)
+        if shape_of(type(value)) is RECORD and shapes.is_client(shapes.fields_of(value)):
+            return (name,)  # a replay may not have connected it yet
         lasting = self.lasting().names
         flat = Flat(value, lasting, is_full=not is_argument)
         plain = of_parts(flat.parts, keys) if is_argument else b""

@@ -33,6 +33,8 @@ _SPARE_BYTES = 512
 """Room for the bytes around the changes, and for encryption."""
 _REFERENCE_CODE = 127
 """An extension that holds the path of an object that the step has only moved."""
+_SHARED_CODE = 126
+"""An extension that holds the number and the value of a new object that is in several places."""
 
 
 class Edit(NamedTuple):
@@ -83,25 +85,51 @@ def split(value: bytes, _types: object = None) -> tuple[Changes, bytes]:
     return Changes(*msgpack.unpackb(value[start:end])[: len(Changes._fields)]), value[end + len(_OUTCOME) :]
 
 
-def pack(edit: Edit, paths: Mapping[int, Path], types: ValueTypes) -> bytes:
+def find_shared(found: Sequence[Edit], paths: Mapping[int, Path]) -> dict[int, int]:
+    """Number the new containers that a step has stored in several places, by their ids."""
+    shared: dict[int, int] = {}
+    seen: set[int] = set()
+    pending: list[Any] = [edit.added for edit in found]
+    for value in pending:
+        shape = shape_of(type(value))
+        if id(value) in paths or (shape not in shapes.MUTABLE and type(value) is not tuple):
+            continue
+        if id(value) in seen and shape in shapes.MUTABLE:
+            shared.setdefault(id(value), len(shared))
+        elif id(value) not in seen and type(value) in (dict, list, tuple):
+            pending += value.values() if type(value) is dict else value
+        seen.add(id(value))
+    return shared
+
+
+def pack(edit: Edit, paths: Mapping[int, Path], shared: Mapping[int, int], types: ValueTypes) -> bytes:
     """Serialize an edit. Raises TqError if a replay would not get equal values.
 
-    paths: by id, those of the objects that a replay has already.
+    paths: by id, those of the objects that a replay has already. shared: see `find_shared`.
     """
 
     def refer(value: Any) -> Any:
-        if (path := paths.get(id(value))) is None:
+        if (path := paths.get(id(value))) is not None:
+            return msgpack.ExtType(_REFERENCE_CODE, pack_step_value(path, types, "a key"))
+        if id(value) not in shared:
             return value
-        return msgpack.ExtType(_REFERENCE_CODE, pack_step_value(path, types, "a key"))
+        inner = _mapped(value, lambda each: each if each is value else refer(each))
+        return msgpack.ExtType(_SHARED_CODE, _pack_checked([shared[id(value)], inner], 1, types))
 
     try:
         added = _mapped(edit.added, refer)
     except RecursionError:
         raise BadRequest("a new value contains itself") from None
-    packed = pack_step_value(list(edit._replace(added=added)), types, "the change", OFFLOADED_BYTES_MAX)
-    read = _unpack(packed, types).added
+    return _pack_checked(list(edit._replace(added=added)), Edit._fields.index("added"), types)
+
+
+def _pack_checked(fields: list[Any], at: int, types: ValueTypes) -> bytes:
+    """Serialize a list, and check that its item at this index is read back as it is."""
+    packed = pack_step_value(fields, types, "the change", OFFLOADED_BYTES_MAX)
+    read: Any = unpack_result(packed, types)
     if any(
-        Flat(added, {}, is_full=each).parts != Flat(read, {}, is_full=each).parts for each in (False, True)
+        Flat(fields[at], {}, is_full=each).parts != Flat(read[at], {}, is_full=each).parts
+        for each in (False, True)
     ):
         raise BadRequest("a new value would be read as another type; name its class in an annotation")
     return packed
@@ -203,9 +231,15 @@ def _resolved(
 ) -> Iterator[tuple[Any, Edit]]:
     """Yield each edit with its container, unless that outlives the run."""
 
+    shared: dict[int, object] = {}
+
     def resolve(value: Any) -> Any:
-        is_reference = type(value) is msgpack.ExtType and value.code == _REFERENCE_CODE
-        return _follow(roots, unpack_result(value.data, types))[-1] if is_reference else value
+        if type(value) is not msgpack.ExtType or value.code not in (_REFERENCE_CODE, _SHARED_CODE):
+            return value
+        held: Any = unpack_result(value.data, types)
+        if value.code == _REFERENCE_CODE:
+            return _follow(roots, held)[-1]
+        return shared.setdefault(held[0], _mapped(held[1], resolve))
 
     for edit in [_unpack(each, types) for each in changes.edits]:
         try:
