@@ -730,6 +730,7 @@ requests = st.one_of(
         numbers,
         listed(st.tuples(ids, st.integers(0, 1000), texts)),
         slots=st.integers(0, 10_000),
+        abandoned=st.integers(0, 10_000),
     ),
     st.builds(
         SetCapacity, st.integers(0, 10_000), type_limits=listed(st.tuples(names, st.integers(1, 10_000)))
