@@ -47,7 +47,7 @@ SECTIONS = {
     "Clients": """tq.Client tq.AsyncClient tq.TaskQueueClient tq.TaskQueueAsyncClient tq.Task tq.TaskInfo
         SendOptions TaskList SearchResult TaskCount Filters
         tq.client.tls.client_context tq.client.tls.context_of_environment""",
-    "Key-value store and topics": "KeyValue Topics Stream tq.client.sync.watches.Watch Change Subscription",
+    "Key-value store and topics": "KeyValue Topics Stream Watch Change Subscription",
     "Values": "tq.Priority tq.State tq.Cause tq.RetryPolicy tq.__version__",
     "Errors": """tq.TqError tq.Outcome tq.TaskFailed tq.OutcomeUnknown tq.BrokerUnavailable tq.NotLeader
         tq.TooManyConnections tq.QueueFull tq.RateLimited tq.BadRequest tq.PayloadTooLarge tq.TaskNotFound

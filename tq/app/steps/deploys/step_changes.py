@@ -6,7 +6,7 @@ from typing import Any
 from tq.app.steps.deploys.checker import ReplayChecker
 from tq.app.steps.deploys.other_inputs import Use
 from tq.app.steps.inputs import edits
-from tq.app.steps.inputs.changes import DEPS, WATCHED_DEPS, ChangeTracker, Watch
+from tq.app.steps.inputs.changes import DEPS, WATCHED_DEPS, ChangeTracker, InputWatch
 from tq.app.steps.inputs.digests import NAME_CHARS_MAX, OTHERS
 from tq.app.steps.inputs.given import Inputs
 from tq.app.steps.inputs.shapes import SIMPLE_TYPES
@@ -39,11 +39,11 @@ class StepChanges:
         self._tracker = ChangeTracker(replay.digester.lasting)
         self._restorer = edits.Restorer()
 
-    def start(self, op: Operation, inputs: Inputs) -> Watch:
+    def start(self, op: Operation, inputs: Inputs) -> InputWatch:
         """Call before a step's function."""
         return self._tracker.start(_scope_of(op), _roots_of(inputs), is_alone=_is_alone(op))
 
-    def finish(self, op: Operation, watch: Watch, types: ValueTypes) -> None:
+    def finish(self, op: Operation, watch: InputWatch, types: ValueTypes) -> None:
         """Call as soon as the function has ended. Its operation then has the changes."""
         op.changes = self._tracker.finish(_scope_of(op), watch, types, is_alone=_is_alone(op))
         fingerprint = self._replay.fingerprint(self._replay.stored(op.key))

@@ -64,7 +64,7 @@ class _Copy:
         self.shape = shape
         self.is_optional = is_optional
         self.is_client = False
-        self.holders: set[Watch] = set()
+        self.holders: set[InputWatch] = set()
         self.children: list[tuple[Any, Any]] = []
         self.renew()
 
@@ -97,7 +97,7 @@ def _ends(value: Any, shape: str) -> dict[Any, Any]:
     return {at: value[at] for at in indexes}
 
 
-class Watch:
+class InputWatch:
     """Watches the inputs of one step while its function runs.
 
     unsteady: the inputs that other branches may change, so that a replay may see them in another state.
@@ -124,10 +124,10 @@ class ChangeTracker:
         self._changed: dict[int, object] = {}
         """The containers that any step has changed."""
 
-    def start(self, scope: object, roots: Mapping[str, Any], *, is_alone: bool) -> Watch:
+    def start(self, scope: object, roots: Mapping[str, Any], *, is_alone: bool) -> InputWatch:
         """Call before a step's function. scope: the step around it."""
         with self._lock:
-            watch = Watch(roots, self._copies.setdefault(scope, {}), was_alone=is_alone)
+            watch = InputWatch(roots, self._copies.setdefault(scope, {}), was_alone=is_alone)
             self._running[scope] = self._running.get(scope, 0) + 1
             for name, value in roots.items():
                 copier = _Copier(watch.copies, {watch}, self._lasting().names)
@@ -136,7 +136,9 @@ class ChangeTracker:
                     watch.unsteady.add(name)
         return watch
 
-    def finish(self, scope: object, watch: Watch, types: ValueTypes, *, is_alone: bool) -> Changes | None:
+    def finish(
+        self, scope: object, watch: InputWatch, types: ValueTypes, *, is_alone: bool
+    ) -> Changes | None:
         """Call as soon as the function has ended. is_alone: no branch runs beside the step."""
         is_alone &= watch.was_alone
         with self._lock:
@@ -173,7 +175,9 @@ class ChangeTracker:
 class _Copier:
     """Copies the containers of one input, unless a running step has a copy already."""
 
-    def __init__(self, copies: dict[int, _Copy], holders: set[Watch], lasting: Mapping[int, str]) -> None:
+    def __init__(
+        self, copies: dict[int, _Copy], holders: set[InputWatch], lasting: Mapping[int, str]
+    ) -> None:
         self.has_met_other = False
         self._copies = copies
         self._holders = holders
@@ -230,7 +234,7 @@ class _Finder:
     paths: by id, those of the objects that an edit can refer to, instead of holding a copy.
     """
 
-    def __init__(self, watch: Watch, *, is_shared: bool) -> None:
+    def __init__(self, watch: InputWatch, *, is_shared: bool) -> None:
         self.found: list[tuple[_Copy, Edit]] = []
         self.paths: dict[int, Path] = {}
         self._copies = watch.copies
