@@ -131,7 +131,7 @@ class HeldWorker(NamedTuple):
     def describe(self) -> str:
         return (
             f"worker {self.worker_id} is held, because it fails {', '.join(self.task_types)}"
-            f" and others do not: {self.error}; repair or restart it"
+            f", which other workers do not: {self.error}; repair or restart it"
         )
 
 

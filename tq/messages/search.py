@@ -24,7 +24,7 @@ class SearchTasks(NamedTuple):
     One request does a bounded amount of work, so even an empty page need not be the last.
 
     text: part of the type, the arguments, the metadata or an error. Like the next two, it is literal and
-    ignores case. It also matches the first eight or more characters of an id.
+    ignores case. It also matches the first or last six or more characters of an id.
     task_type, argument: part of the type, and of the arguments. An argument with a name is exact.
     metadata: an exact `key` or `key=value`.
     since_ms, until_ms: created at or after the first, and before the second.

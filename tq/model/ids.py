@@ -9,7 +9,7 @@ from collections.abc import Callable
 from tq.errors import BadRequest
 
 ID_BYTES = 16
-_ABBREVIATED = r"([0-9a-f-]*)(?:…|\.\.\.)([0-9a-f]{4,})|([0-9a-f]{8}[0-9a-f-]*)(?:…|\.\.\.)?"
+_ABBREVIATED = r"([0-9a-f-]*)(?:…|\.\.\.)([0-9a-f]{4,})|([0-9a-f]{6}[0-9a-f-]*)(?:…|\.\.\.)?"
 
 
 def new_id() -> bytes:
@@ -57,8 +57,9 @@ def parts_of(text: str) -> tuple[str, str] | None:
 
 
 def is_abbreviated_by(task_id: bytes, parts: tuple[str, str]) -> bool:
-    text = to_text(task_id)
-    return text.startswith(parts[0]) and text.endswith(parts[1])
+    """A single part may be the beginning or the end."""
+    text, (first, second) = to_text(task_id), parts
+    return text.startswith(first) and text.endswith(second) or not second and text.endswith(first)
 
 
 def from_text(text: str | uuid.UUID) -> bytes:

@@ -75,7 +75,12 @@ def test_status_takes_a_part_of_an_id_or_a_name(tq_app):
     )
     named = order.named(7).send()
 
-    for name, handle in ((["01234567-a"], first), (["0123…bbbb"], second), (["order", "7"], named)):
+    for name, handle in (
+        (["01234567-a"], first),
+        (["0123…bbbb"], second),
+        (["00bbbb"], second),
+        (["order", "7"], named),
+    ):
         assert admin.document("status", *name)["task_id"] == handle.id
     several = admin.run("status", "01234567")
     assert first.id in several.errors and second.id in several.errors

@@ -57,7 +57,7 @@ TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, he
 def status(
     context: typer.Context,
     name: Annotated[
-        str, typer.Argument(metavar="ID", help="A task's id or its beginning, or the type of a named task.")
+        str, typer.Argument(metavar="ID", help="An id, its beginning or its end, or a named task's type.")
     ],
     key: Annotated[str | None, typer.Argument(metavar="[KEY]", help="The key of a named task.")] = None,
 ) -> None:

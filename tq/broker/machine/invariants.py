@@ -191,10 +191,10 @@ def _check_outliers(state: MachineState) -> None:
         for session_id, record in records.items():
             assert state.sessions[session_id].group.serves(queue_type), "a record is of a served queue type"
             rebuilt.restore(number, session_id, *record)
-        if any(each.is_held for each in records.values()):
+        if any(each.is_held and each.alone_until_ms <= state.clock_ms for each in records.values()):
             offering = offering_sessions(state, queue_type)
             assert not all(table.get(number, each.session_id).is_held for each in offering), (
-                "the last workers of a queue type are not held"
+                "the last workers of a queue type are held only through a deploy"
             )
     for name in ("failing", "by_session", "held", "changed", "unjudged"):
         assert getattr(table, name) == getattr(rebuilt, name), (

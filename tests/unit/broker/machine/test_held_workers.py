@@ -15,6 +15,7 @@ from tq.broker.machine.commands import (
     FreeQueueTypes,
 )
 from tq.broker.machine.outliers import placement, tracking
+from tq.broker.machine.outliers.rule import ALONE_MS
 from tq.model.retry import FIXED, RetryPolicy
 from tq.model.task import PENDING, Cause, FlowSpec
 
@@ -310,6 +311,7 @@ def test_a_worker_that_fails_one_type_serves_the_others():
 def test_the_last_worker_of_a_type_is_not_held(leave):
     it = with_one_held(total=20)
     leave(it)
+    it.wait(ALONE_MS)
 
     assert it.held == []
 
@@ -393,3 +395,16 @@ def test_a_node_that_keeps_restarting_decides_like_its_peers(seed):
         return it.entries
 
     assert story(Recording(restarts=False)) == story(Recording(restarts=True))
+
+
+@pytest.mark.parametrize(("gap_ms", "is_held"), [(10_000, True), (31_000, False)])
+def test_a_hold_outlasts_a_deploy_of_the_other_workers(gap_ms, is_held):
+    it = with_one_held(max_retries=1, retry=AT_ONCE)
+    it.apply(ChangeCapacity(b"good", 0))
+    it.run(gap_ms)
+    assert it.held == ["bad"] * is_held
+
+    it.add("new", takes(10))
+    it.run()
+
+    assert (it.ends == (400, 0)) == is_held

@@ -24,7 +24,7 @@ class _Walker(pickle.Pickler):
         if value is tuple:
             return NotImplemented
         shape = shape_of(type(value))
-        contents = shapes.contents_of(value, shape) if shape in MUTABLE else ()
+        contents: Any = shapes.contents_of(value, shape) if shape in MUTABLE else ()
         if shape is shapes.RECORD and shapes.is_client(contents):
             contents = ()
         return tuple, ((id(value), contents),)

@@ -4,7 +4,8 @@
    FAILURES_MIN attempts in a row. It need not have completed any, because its first may take hours.
 2. A worker is held while it has failed many more in a row than is usual for some peer: FAILURES_MIN, plus
    twice that peer's own run of failures. So bad input, which every worker meets, raises the threshold.
-3. Without a peer nobody is held. That covers a general outage, and the last worker.
+3. Without a peer nobody is held. That covers a general outage, and the last worker. Only if the others have
+   gone, as in a deploy, does a hold last for another ALONE_MS.
 4. A held worker is probed at intervals that double, and returns after SUCCESSES_MIN successes in a row.
 """
 
@@ -17,6 +18,7 @@ USUAL_FAILURES_MAX = 20
 FORGOTTEN_SUCCESSES = 100
 """After this many successes in a row a record is dropped, and successes cost nothing again."""
 PROBE_MS_MIN, PROBE_MS_MAX = 1_000, 60_000
+ALONE_MS = 30_000
 OUTLASTED_MS = 1_000
 """An attempt is going well once it lasts this much longer than twice its worker's last failed one."""
 
@@ -45,6 +47,8 @@ class Record(NamedTuple):
     probe_interval_ms: int = 0
     probe_id: bytes = b""
     """The task of the latest probe."""
+    alone_until_ms: int = 0
+    """When the hold ends unless another worker has come, or 0 while there is one."""
 
     @property
     def is_held(self) -> bool:
@@ -121,11 +125,24 @@ def judge(record: Record, threshold: int | None, undecided: int, now_ms: int) ->
     if record.retrier < BY_BROKER:
         threshold += FAILURES_MIN  # no probe may be possible to correct a mistake
     if record.is_held:
-        return record if record.failures >= threshold else _returned(record)
+        return record._replace(alone_until_ms=0) if record.failures >= threshold else _returned(record)
     if record.failures < threshold + undecided:
         return record
     return record._replace(probe_ms=now_ms + PROBE_MS_MIN, probe_interval_ms=PROBE_MS_MIN)
 
 
+def judge_alone(record: Record, now_ms: int) -> Record:
+    """Judge a worker whose others have all gone. A held one is probed at once, in case it has recovered."""
+    if not record.is_held or 0 < record.alone_until_ms <= now_ms:
+        return judge(record, None, 0, now_ms)
+    if record.alone_until_ms:
+        return record
+    return record._replace(
+        alone_until_ms=now_ms + ALONE_MS,
+        probe_ms=min(record.probe_ms, now_ms),
+        probe_interval_ms=PROBE_MS_MIN,
+    )
+
+
 def _returned(record: Record) -> Record:
-    return record._replace(probe_ms=0, probe_interval_ms=0, probe_id=b"")
+    return record._replace(probe_ms=0, probe_interval_ms=0, probe_id=b"", alone_until_ms=0)

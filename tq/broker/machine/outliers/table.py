@@ -50,10 +50,17 @@ class OutlierTable:
         for _, number, _ in self.probes:
             self.unjudged.setdefault(number, {})
 
+    def review_alone(self, now_ms: int) -> None:
+        """Call in each entry, to end the holds of workers that no other has joined in time."""
+        for _, number, session_id in self.probes:
+            if 0 < self.get(number, session_id).alone_until_ms <= now_ms:
+                self.unjudged.setdefault(number, {})
+
     def next_probe_ms(self, now_ms: int) -> int | None:
-        """Return the time of the first probe that is not due yet."""
-        following = self.probes.page((now_ms + 1, 0, b""), 1)
-        return following[0][0] if following else None
+        """Return the time of the first probe that is not due yet, or of a hold's earlier end."""
+        times_ms = [probe_ms for probe_ms, _, _ in self.probes.page((now_ms + 1, 0, b""), 1)]
+        times_ms += [self.get(number, session_id).alone_until_ms for _, number, session_id in self.probes]
+        return min(filter(None, times_ms), default=None)
 
     def _index(self, number: int, session_id: bytes, old: Record, new: Record) -> None:
         if new is CLEAN:

@@ -74,6 +74,7 @@ def forget_queue_type(state: MachineState, number: int) -> None:
 def judge_all(state: MachineState) -> None:
     """Hold and return workers. Call after the entry's commands, and before its leases."""
     table = state.outliers
+    table.review_alone(state.clock_ms)
     for number, tokens in sorted(table.unjudged.items()):
         queue_type = state.queue_types_by_number[number]
         peers = sorted(_thresholds(state, queue_type), key=itemgetter(0))
@@ -82,6 +83,9 @@ def judge_all(state: MachineState) -> None:
             if not (record.is_held or (session_id in tokens and record.failures >= rule.FAILURES_MIN)):
                 continue
             threshold = next((each for each, peer in peers if peer.process != session.process), None)
+            if threshold is None and _is_alone(state, queue_type, session):
+                _replace(state, number, session_id, rule.judge_alone(record, state.clock_ms))
+                continue
             failed_token = 0 if threshold is None else tokens.get(session_id, 0)
             undecided = sum(
                 token <= failed_token and state.live_tasks[task_id].policy.queue_type is queue_type
@@ -89,6 +93,14 @@ def judge_all(state: MachineState) -> None:
             )
             _replace(state, number, session_id, rule.judge(record, threshold, undecided, state.clock_ms))
     table.unjudged.clear()
+
+
+def _is_alone(state: MachineState, queue_type: ReadyQueue, session: Session) -> bool:
+    """Whether no other worker offers slots, apart from those that are held too."""
+    return all(
+        each.process == session.process or state.outliers.get(queue_type.number, each.session_id).is_held
+        for each in offering_sessions(state, queue_type)
+    )
 
 
 def _thresholds(state: MachineState, queue_type: ReadyQueue) -> Iterator[tuple[int, Session]]:

@@ -235,7 +235,7 @@ def test_a_held_worker_is_named_with_its_error(tab: Tab, site: Site) -> None:
         for path, page in (("/", "overview"), ("/workers", "workers")):
             tab.open(path, page)
             tab.page.get_by_text(
-                "is held, because it fails query and others do not: <b>refused</b>"
+                "is held, because it fails query, which other workers do not: <b>refused</b>"
             ).wait_for()
         for task_id in task_ids:
             site.client.cancel_task(task_id, force=True)

@@ -8,7 +8,7 @@ export function heldWorker({ worker_id: id, task_types: types, error }) {
   return [
     'Worker ',
     h('a', { href: `/workers?worker=${encodeURIComponent(id)}`, 'data-link': true }, escapeName(id)),
-    ` is held, because it fails ${types.map(escapeName).join(', ')} and others do not: `,
+    ` is held, because it fails ${types.map(escapeName).join(', ')}, which other workers do not: `,
     h('code', null, escapeName(error)),
     '. Repair or restart it.',
   ];
