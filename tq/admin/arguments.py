@@ -30,6 +30,7 @@ SWITCHES = frozenset(
         "--no-compensate",
         "--replay",
         "--earlier",
+        "--memory",
     }
 )
 """Command options that take no value. A test checks the list against the commands."""

@@ -490,7 +490,12 @@ async def test_a_branch_that_outlives_the_handler_can_log_its_error_and_begins_n
         await has_failed.wait()
 
     handle = await world.start("async", leaves_a_branch)
-    await handle.aresult(DEADLINE_S)
+
+    async def is_parked():
+        return "a branch that has begun steps is still running" in (await handle.ainfo()).state_reason
+
+    await async_wait_until(is_parked)
+    await handle.acancel()
     may_go_on.set()
     await async_wait_until(branches[0].cancelled)
     (text,) = tracebacks

@@ -375,7 +375,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[tuple[str, ...], Since(10)]": listed(names),
     "Annotated[bool, Since(10)]": flags,
     "AsOf": st.builds(AsOf, st.integers(0, 2**40), numbers),
-    "tuple[RunSize, ...]": listed(st.builds(RunSize, ids, *[numbers] * 3)),
+    "tuple[RunSize, ...]": listed(st.builds(RunSize, ids, *[numbers] * 4, st.booleans())),
     "tuple[Annotated[tuple[str, int], Columns('value', 'count')], ...]": listed(st.tuples(lines, numbers)),
     "tuple[ScheduleRun, ...]": schedule_runs,
     "tuple[ScheduleView, ...]": listed(
@@ -485,6 +485,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             *[numbers] * 4,
             listed(lines),
             texts,
+            numbers,
         )
     ),
     "tuple[Member, ...]": listed(

@@ -4,6 +4,7 @@ from typing import Any, get_args
 
 from tests.support.samples import SAMPLES
 from tq import messages
+from tq.model.limits import STACK_WAIT_MS
 from tq.model.task import TaskSpec
 from tq.protocol.operations import (
     OPERATIONS,
@@ -112,4 +113,5 @@ def test_writes_are_audited_unless_they_are_routine_or_a_workers() -> None:
 
 def test_only_a_read_that_waits_has_a_waiting_time() -> None:
     assert wait_ms_of(messages.GetTask(bytes(16), wait_ms=5)) == 5
+    assert wait_ms_of(messages.GetProfile(wait_ms=500)) == 500 + STACK_WAIT_MS
     assert wait_ms_of(messages.Ping()) == 0

@@ -39,7 +39,7 @@ def pause(
     task_type: TaskType = None,
     reason: Annotated[str, typer.Option(metavar="TEXT", help="Shown as the wait reason of the tasks.")] = "",
 ) -> None:
-    """Stop dispatching the tasks of a queue, or of one type.
+    """Stop dispatching a queue, or one task type.
 
     Running tasks continue.
     """

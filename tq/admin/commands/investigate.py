@@ -110,7 +110,7 @@ def profile(
         int, typer.Option(metavar="N", min=1, max=PROFILE_MS_MAX // 1000, help="How long to watch.")
     ] = PROFILE_MS // 1000,
 ) -> None:
-    """Show where a task type spends its time, or what leaks memory.
+    """Show where tasks spend time or leak memory.
 
     The workers sample their running tasks, which keep running. Tracing memory slows them down meanwhile.
     """

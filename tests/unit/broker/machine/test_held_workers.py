@@ -8,6 +8,7 @@ import pytest
 from tests.unit.broker.machine.fleet import REFUSED, Fleet, broken, takes
 from tests.unit.broker.machine.harness import describe_result
 from tests.unit.broker.machine.scenario import open_command, task_id
+from tq.broker.machine import scheduler
 from tq.broker.machine.commands import (
     ChangeCapacity,
     DeleteTasks,
@@ -90,6 +91,29 @@ def test_a_last_attempt_keeps_its_place_while_the_tasks_behind_it_start():
     assert it.state(number) == PENDING
     it.run(25)
     assert it.ends == (2, 0)
+
+
+def test_a_failing_worker_without_a_free_slot_is_not_the_reason_for_a_wait():
+    it = Fleet()
+    it.add("flaky", broken, 1)
+    it.send(max_retries=0)
+    it.run(100)
+    it.handlers["flaky"] = takes(HOUR_MS)
+    _, waiting = it.send(2)
+
+    assert it.machine.state.outliers.failing
+    assert it.wait_reason(waiting).startswith("waiting for a free slot; in use: 1 slot")
+
+
+def test_a_group_that_was_woken_for_other_work_does_not_only_await_a_slot():
+    it = Fleet()
+    it.add("good", takes(10), 1)
+    state = it.machine.state
+    (group,) = state.groups.values()
+    group.wake()
+    scheduler._await_slot(state, group)
+
+    assert (group.is_awake, state.awaiting_slot) == (True, [])
 
 
 def test_the_look_behind_last_attempts_is_bounded(monkeypatch):

@@ -4,6 +4,7 @@ A held worker gets only probes. A retry goes to a free worker with a better reco
 a last attempt waits for such a worker. None of this runs for a queue type on which no worker is failing.
 """
 
+from itertools import takewhile
 from operator import itemgetter
 from typing import TypeAlias
 
@@ -52,9 +53,7 @@ class _Standings:
 
     def find_better(self, session: Session, *, is_free: bool) -> Session | None:
         own, task_type = self.rank(session), self._queue_type.task_type
-        for (rank, _), other in self._ranked:
-            if rank >= own:
-                break
+        for _, other in takewhile(lambda each: each[0][0] < own, self._ranked):
             if other.process != session.process and (not is_free or self._has_room(other, task_type)):
                 return other
         return None
