@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 from tq.broker.machine.commands import CancelTask, RecordStep, ReopenKeys, SettleTasks, Tick, UpdatePrefetch
-from tq.broker.machine.flow.selection import has_work
 from tq.broker.machine.old_data import PROBE_STEPS_VERSION
 from tq.errors import TqError
 from tq.messages import SETTLED_LEASE_LOST, Step
@@ -227,7 +226,9 @@ class LimitChecker:
 
     def _check_idle_slots(self, state, leases, running):
         groups = [group for group in state.groups.values() if group.free]
-        assert not any(map(has_work, groups)), "an eligible task waits beside a free slot"
+        failing = state.outliers.failing  # such a task may be kept from a worker that fails its type
+        eligible = [source.queue_type for group in groups for source in group.candidates.eligible()]
+        assert all(each.number in failing for each in eligible), "an eligible task waits beside a free slot"
         if not groups or running is None:
             return
         pending = [(task, limits_of(task)) for task in state.live_tasks.values() if task.state == PENDING]
@@ -248,5 +249,7 @@ class LimitChecker:
 
         for task, limits in pending:
             queue_type = task.policy.queue_type
+            if queue_type.number in failing:
+                continue
             if queue_type.queue not in state.pauses and any(group.serves(queue_type) for group in groups):
                 assert not all(map(admits, limits, limits.values())), "a task that its limits allow waits"
