@@ -313,6 +313,7 @@ steps = st.builds(
     listed(lines),
     signal_id=optional_ids,
     answer=st.none() | answers,
+    undo_id=optional_ids,
 )
 node_views = st.builds(
     NodeView,
