@@ -125,6 +125,15 @@ from tq.model.parameters import Parameters
 from tq.model.retry import DELAY_MS_MAX, RetryPolicy
 from tq.model.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
 
+
+def builds(target: Any, /, *args: Any, **fields: Any) -> st.SearchStrategy[Any]:
+    """Like `st.builds`, but an unnamed field keeps its default, since Hypothesis ignores its bounds."""
+    defaults = getattr(target, "_field_defaults", {})
+    unnamed = (name for name in getattr(target, "_fields", ())[len(args) :] if name in defaults)
+    kept = {name: st.just(defaults[name]) for name in unnamed if not isinstance(defaults[name], bool)}
+    return st.builds(target, *args, **kept | fields)
+
+
 ids = st.binary(min_size=16, max_size=16)
 numbers = st.integers(0, 2**63 - 1)
 lines = st.text(st.characters(exclude_categories=("Cc", "Cs")), max_size=9)
@@ -148,10 +157,10 @@ def batch_of(some: list[Any], size: int) -> tuple[Any, ...]:
 
 
 def batches(rows: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    return st.builds(batch_of, st.lists(rows, min_size=1, max_size=3), st.integers(0, 20))
+    return builds(batch_of, st.lists(rows, min_size=1, max_size=3), st.integers(0, 20))
 
 
-policies = st.builds(
+policies = builds(
     RetryPolicy,
     st.integers(0, 2),
     delays,
@@ -161,7 +170,7 @@ policies = st.builds(
     listed(delays),
 )
 tasks = (
-    st.builds(
+    builds(
         TaskSpec,
         ids,
         names,
@@ -180,14 +189,14 @@ tasks = (
         metadata=maps,
         result_ttl_ms=delays,
         flow=st.none()
-        | st.builds(lambda size, key: FlowSpec(size, key, fair_key=key), st.integers(0, 1000), names),
+        | builds(lambda size, key: FlowSpec(size, key, fair_key=key), st.integers(0, 1000), names),
         omitted=st.integers(0, 31),
     )
     .map(lambda task: task if task.unique_key else task._replace(unique_ttl_ms=0))
     .map(lambda task: task._replace(delay_ms=0) if task.schedule_at_ms else task)
 )
 plain_tasks = st.tuples(ids, names, blobs).map(lambda fields: TaskSpec(*fields))
-ended_tasks = st.builds(
+ended_tasks = builds(
     EndedTask,
     ids,
     names,
@@ -207,10 +216,10 @@ ended_tasks = st.builds(
     times,
     maps,
 )
-attempts = st.builds(
+attempts = builds(
     Attempt, numbers, lines, tokens, numbers, numbers, st.integers(0, 8), texts, texts, lines, numbers
 )
-views = st.builds(
+views = builds(
     TaskView,
     ids,
     lines,
@@ -222,7 +231,7 @@ views = st.builds(
     result=st.none() | blobs,
     error=texts,
     attempts=listed(attempts, 3),
-    counters=st.builds(Counters, *[numbers] * 6),
+    counters=builds(Counters, *[numbers] * 6),
     payload=st.none() | blobs,
     payload_bytes=st.integers(-1, 2**63 - 1),
     started_ms=numbers,
@@ -243,9 +252,9 @@ views = st.builds(
     is_result_packed=st.booleans(),
     activity=lines,
     flow=st.none()
-    | st.builds(lambda size, key: FlowSpec(size, concurrency_key=key), st.integers(0, 1000), names),
+    | builds(lambda size, key: FlowSpec(size, concurrency_key=key), st.integers(0, 1000), names),
 )
-deliveries = st.builds(
+deliveries = builds(
     Delivery,
     ids,
     tokens,
@@ -267,29 +276,29 @@ deliveries = st.builds(
     flags,
     numbers,
 )
-places = listed(st.builds(ProfilePlace, texts, numbers, texts, texts, numbers))
+places = listed(builds(ProfilePlace, texts, numbers, texts, texts, numbers))
 pushes = st.one_of(
-    st.builds(Deliver, batches(deliveries), st.booleans()),
-    st.builds(StackWanted, ids, tokens),
-    st.builds(ProfileWanted, tokens, names, st.booleans(), st.integers(100, 240_000)),
-    st.builds(Held, texts),
-    st.builds(Recall, listed(st.tuples(ids, tokens))),
-    st.builds(Abort, listed(st.tuples(ids, tokens, texts))),
-    st.builds(TaskEnded, batches(views)),
-    st.builds(Draining, numbers, texts),
-    st.builds(Drain, texts),
+    builds(Deliver, batches(deliveries), st.booleans()),
+    builds(StackWanted, ids, tokens),
+    builds(ProfileWanted, tokens, names, st.booleans(), st.integers(100, 240_000)),
+    builds(Held, texts),
+    builds(Recall, listed(st.tuples(ids, tokens))),
+    builds(Abort, listed(st.tuples(ids, tokens, texts))),
+    builds(TaskEnded, batches(views)),
+    builds(Draining, numbers, texts),
+    builds(Drain, texts),
 )
 
-queue_stats = st.builds(
+queue_stats = builds(
     QueueStats, lines, *[numbers] * 7, flags, texts, listed(lines), *[st.integers(-1, 2**63 - 1)] * 2, numbers
 )
-latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
-schedule_runs = listed(st.builds(ScheduleRun, ids, numbers, numbers))
+latencies = builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
+schedule_runs = listed(builds(ScheduleRun, ids, numbers, numbers))
 optional_ids = st.none() | ids
 sizes = st.integers(-1, 2**63 - 1)
 follows = listed(st.tuples(ids, numbers))
-answers = st.builds(Answer, st.integers(0, 3), blobs, texts)
-steps = st.builds(
+answers = builds(Answer, st.integers(0, 3), blobs, texts)
+steps = builds(
     Step,
     numbers,
     lines,
@@ -315,7 +324,7 @@ steps = st.builds(
     answer=st.none() | answers,
     undo_id=optional_ids,
 )
-node_views = st.builds(
+node_views = builds(
     NodeView,
     ids,
     numbers,
@@ -333,16 +342,16 @@ node_views = st.builds(
     numbers,
     numbers,
 )
-namespace_settings = st.builds(NamespaceSettings, *[st.integers(1, 1_000)] * 4, *[st.integers(-1, 1_000)] * 2)
-published_entries = st.builds(published.PublishedEntry, st.just("stage"), ids, names, numbers, numbers)
+namespace_settings = builds(NamespaceSettings, *[st.integers(1, 1_000)] * 4, *[st.integers(-1, 1_000)] * 2)
+published_entries = builds(published.PublishedEntry, st.just("stage"), ids, names, numbers, numbers)
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[tuple[PublishedEntry, ...], Since(7)]": listed(published_entries),
-    "tuple[PublishedValue, ...]": listed(st.builds(published.PublishedValue, lines, blobs)),
+    "tuple[PublishedValue, ...]": listed(builds(published.PublishedValue, lines, blobs)),
     "_Places": places,
     "NamespaceSettings": namespace_settings,
-    "tuple[NamespaceView, ...]": listed(st.builds(NamespaceView, lines, namespace_settings, *[numbers] * 5)),
+    "tuple[NamespaceView, ...]": listed(builds(NamespaceView, lines, namespace_settings, *[numbers] * 5)),
     "Annotated[tuple[_Rejection, ...], Since(3)]": listed(st.tuples(names, texts)),
-    "tuple[KvKey, ...]": listed(st.builds(KvKey, names, numbers, numbers)),
+    "tuple[KvKey, ...]": listed(builds(KvKey, names, numbers, numbers)),
     "bool": flags,
     "Annotated[bool, Since(2)]": flags,
     "Annotated[bool, Since(3)]": flags,
@@ -352,40 +361,36 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[str, Since(3)]": lines,
     "Annotated[LongText, Since(3)]": texts,
     "Latency": latencies,
-    "tuple[Deploy, ...]": listed(st.builds(Deploy, numbers, lines, flags)),
-    "Annotated[tuple[Deploy, ...], Since(3)]": listed(st.builds(Deploy, numbers, lines, flags)),
-    "tuple[ReleaseView, ...]": listed(st.builds(ReleaseView, lines, *[numbers] * 3, flags, numbers, numbers)),
-    "Annotated[tuple[Alert, ...], Since(10)]": listed(st.builds(Alert, lines, lines, lines, texts)),
-    "Annotated[tuple[HeldWorker, ...], Since(10)]": listed(
-        st.builds(HeldWorker, lines, listed(lines), texts)
-    ),
-    "Annotated[RunningTask | None, Since(3)]": st.none() | st.builds(RunningTask, ids, lines, lines, numbers),
-    "Annotated[tuple[SearchMatch, ...], Since(3)]": listed(st.builds(SearchMatch, lines, texts, numbers)),
+    "tuple[Deploy, ...]": listed(builds(Deploy, numbers, lines, flags)),
+    "Annotated[tuple[Deploy, ...], Since(3)]": listed(builds(Deploy, numbers, lines, flags)),
+    "tuple[ReleaseView, ...]": listed(builds(ReleaseView, lines, *[numbers] * 3, flags, numbers, numbers)),
+    "Annotated[tuple[Alert, ...], Since(10)]": listed(builds(Alert, lines, lines, lines, texts)),
+    "Annotated[tuple[HeldWorker, ...], Since(10)]": listed(builds(HeldWorker, lines, listed(lines), texts)),
+    "Annotated[RunningTask | None, Since(3)]": st.none() | builds(RunningTask, ids, lines, lines, numbers),
+    "Annotated[tuple[SearchMatch, ...], Since(3)]": listed(builds(SearchMatch, lines, texts, numbers)),
     "Annotated[tuple[IntOrUnset, ...], Since(3)]": listed(sizes),
     "Annotated[tuple[str, ...], Since(3)]": listed(lines),
     "tuple[int, ...]": listed(numbers),
-    "tuple[KvItem, ...]": listed(st.builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
+    "tuple[KvItem, ...]": listed(builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
     "tuple[LimitKey, ...]": listed(
-        st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags, lines, numbers, numbers, lines, optional_ids)
+        builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags, lines, numbers, numbers, lines, optional_ids)
     ),
-    "tuple[LimitOverride, ...]": listed(st.builds(LimitOverride, lines, lines, *[numbers] * 4)),
+    "tuple[LimitOverride, ...]": listed(builds(LimitOverride, lines, lines, *[numbers] * 4)),
     "Annotated[LimitOverride | None, Since(9)]": st.none()
-    | st.builds(LimitOverride, lines, lines, *[numbers] * 4, lines),
+    | builds(LimitOverride, lines, lines, *[numbers] * 4, lines),
     "Annotated[int, Since(9)]": numbers,
     "Annotated[int, Since(10)]": numbers,
     "Annotated[tuple[str, ...], Since(10)]": listed(names),
     "Annotated[bool, Since(10)]": flags,
-    "AsOf": st.builds(AsOf, st.integers(0, 2**40), numbers),
-    "tuple[RunSize, ...]": listed(st.builds(RunSize, ids, *[numbers] * 4, st.booleans())),
+    "AsOf": builds(AsOf, st.integers(0, 2**40), numbers),
+    "tuple[RunSize, ...]": listed(builds(RunSize, ids, *[numbers] * 4, st.booleans())),
     "tuple[Annotated[tuple[str, int], Columns('value', 'count')], ...]": listed(st.tuples(lines, numbers)),
     "tuple[ScheduleRun, ...]": schedule_runs,
     "tuple[ScheduleView, ...]": listed(
-        st.builds(
-            ScheduleView, *[lines] * 5, numbers, lines, lines, flags, flags, numbers, schedule_runs, lines
-        )
+        builds(ScheduleView, *[lines] * 5, numbers, lines, lines, flags, flags, numbers, schedule_runs, lines)
     ),
     "tuple[TimelineEvent, ...]": listed(
-        st.builds(
+        builds(
             TimelineEvent,
             lines,
             numbers,
@@ -402,7 +407,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         )
     ),
     "Annotated[tuple[Parameters, ...], Since(3)]": listed(
-        st.builds(Parameters, st.just(("a", "b")), st.integers(0, 2))
+        builds(Parameters, st.just(("a", "b")), st.integers(0, 2))
     ),
     "tuple[Step, ...]": listed(steps),
     "tuple[NodeView, ...]": listed(node_views),
@@ -437,15 +442,13 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "LongText": texts,
     "tuple[IntOrUnset, ...]": listed(st.integers(-1, 2**63 - 1)),
     "tuple[QueueView, ...]": listed(
-        st.builds(QueueView, queue_stats, listed(st.builds(TypeStats, lines, numbers, numbers, flags)))
+        builds(QueueView, queue_stats, listed(builds(TypeStats, lines, numbers, numbers, flags)))
     ),
     "tuple[Failure, ...]": listed(
-        st.builds(
-            Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts, lines
-        )
+        builds(Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts, lines)
     ),
     "tuple[DeadLetterGroup, ...]": listed(
-        st.builds(
+        builds(
             DeadLetterGroup,
             lines,
             lines,
@@ -456,19 +459,19 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             lines,
             optional_ids,
             lines,
-            listed(st.builds(GroupMessage, lines, texts, numbers)),
+            listed(builds(GroupMessage, lines, texts, numbers)),
         )
     ),
-    "tuple[TypeTimings, ...]": listed(st.builds(TypeTimings, lines, *[numbers] * 7)),
+    "tuple[TypeTimings, ...]": listed(builds(TypeTimings, lines, *[numbers] * 7)),
     "Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]": blobs,
     "int": numbers,
     "str": lines,
     "tuple[TaskView, ...]": batches(views),
     "tuple[Delivery, ...]": batches(deliveries),
-    "tuple[Existing, ...]": listed(st.builds(Existing, numbers, ids, numbers, lines)),
+    "tuple[Existing, ...]": listed(builds(Existing, numbers, ids, numbers, lines)),
     "tuple[QueueStats, ...]": listed(queue_stats),
     "tuple[WorkerView, ...]": listed(
-        st.builds(
+        builds(
             WorkerView,
             lines,
             ids,
@@ -490,7 +493,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         )
     ),
     "tuple[Member, ...]": listed(
-        st.builds(
+        builds(
             Member,
             lines,
             lines,
@@ -519,7 +522,7 @@ def replies(kind: type[Reply]) -> st.SearchStrategy[Any]:
     if kind is TaskView:
         return views
     fields = {name: FIELDS[text] for name, text in get_annotations(kind, format=Format.STRING).items()}
-    return st.builds(kind, **fields)
+    return builds(kind, **fields)
 
 
 any_value = st.recursive(
@@ -538,42 +541,40 @@ rows = st.lists(likely_values, min_size=1, max_size=8).map(tuple)
 delays_ms = st.integers(-1, DELAY_MS_MAX)
 reports = st.none() | st.tuples(st.integers(0, 1000), lines)
 settle_reports = {"progress": reports, "failed_steps": st.lists(names, max_size=2).map(tuple)}
-settled = st.builds(
+settled = builds(
     SettleItem, ids, tokens, st.integers(0, 8), blobs, texts, delays_ms, st.just(""), **settle_reports
-) | st.builds(
-    SettleItem, ids, tokens, st.sampled_from([1, 7]), blobs, texts, delays_ms, names, **settle_reports
-)
+) | builds(SettleItem, ids, tokens, st.sampled_from([1, 7]), blobs, texts, delays_ms, names, **settle_reports)
 different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)
 small = st.integers(0, 2)
-new_values = st.builds(published.NewValue, published_entries, blobs)
-senders = st.none() | st.builds(Sender, ids, tokens)
-step_refs = st.builds(StepRef, ids, tokens, names, st.integers(1, 10_000), st.integers(-1, 10_000), blobs)
-error_handlers = st.none() | st.builds(ErrorHandler, plain_tasks, small)
+new_values = builds(published.NewValue, published_entries, blobs)
+senders = st.none() | builds(Sender, ids, tokens)
+step_refs = builds(StepRef, ids, tokens, names, st.integers(1, 10_000), st.integers(-1, 10_000), blobs)
+error_handlers = st.none() | builds(ErrorHandler, plain_tasks, small)
 workflow_nodes = st.lists(
-    st.builds(WorkflowNode, tasks, small, optional_ids, small, flags, flags, error_handlers),
+    builds(WorkflowNode, tasks, small, optional_ids, small, flags, flags, error_handlers),
     min_size=1,
     max_size=3,
 ).map(tuple)
 entries = st.lists(names.map(lambda name: f"n={name[:200]}"), max_size=8).map(tuple)
 st.register_type_strategy(
     TaskFilter,
-    st.builds(
+    builds(
         TaskFilter._make,
         st.tuples(
             *(st.integers(0, 9), lines, lines, entries, entries, entries, lines, st.sampled_from(("", "r1"))),
             *(small, small, st.text("0123456789abcdef", max_size=64), flags, flags, lines, flags, numbers),
-            st.none() | st.builds(AsOf, small, numbers),
+            st.none() | builds(AsOf, small, numbers),
             flags,
         ),
     ),
 )
 requests = st.one_of(
-    st.builds(Submit, batches(tasks | plain_tasks), senders),
-    st.builds(GetTask, ids, st.integers(0, 300_000), flags, st.integers(0, 2), flags),
-    st.builds(Watch, different_ids),
-    st.builds(
+    builds(Submit, batches(tasks | plain_tasks), senders),
+    builds(GetTask, ids, st.integers(0, 300_000), flags, st.integers(0, 2), flags),
+    builds(Watch, different_ids),
+    builds(
         UpdateTask,
         ids,
         st.none() | st.integers(0, 255),
@@ -581,9 +582,9 @@ requests = st.one_of(
         times,
         st.integers(-DELAY_MS_MAX, DELAY_MS_MAX),
     ),
-    st.builds(Cancel, ids, flags, flags),
-    st.builds(Retry, ids, st.integers(-1, 1000), flags, lines),
-    st.builds(
+    builds(Cancel, ids, flags, flags),
+    builds(Retry, ids, st.integers(-1, 1000), flags, lines),
+    builds(
         ListTasks,
         st.integers(0, 9),
         lines,
@@ -600,7 +601,7 @@ requests = st.one_of(
         flags,
         lines,
     ),
-    st.builds(
+    builds(
         SubmitWorkflow,
         ids,
         workflow_nodes,
@@ -610,13 +611,13 @@ requests = st.one_of(
         listed(st.tuples(names, small)),
         small,
         st.integers(-1, DELAY_MS_MAX),
-        compensation=st.none() | st.builds(Compensation, workflow_nodes, flags),
+        compensation=st.none() | builds(Compensation, workflow_nodes, flags),
         replaces=st.integers(0, 4),
         sender=senders,
         awaited_id=optional_ids,
     ),
-    st.builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
-    st.builds(
+    builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
+    builds(
         SaveStep,
         step_refs,
         blobs,
@@ -626,10 +627,10 @@ requests = st.one_of(
         flags,
         st.none() | ids,
         duration_ms=small,
-        answer=st.none() | st.builds(NewAnswer, ids, st.integers(1, 2), blobs, lines),
+        answer=st.none() | builds(NewAnswer, ids, st.integers(1, 2), blobs, lines),
         position=numbers,
     ),
-    st.builds(
+    builds(
         AwaitStep,
         step_refs,
         st.integers(1, 3),
@@ -638,21 +639,21 @@ requests = st.one_of(
         position=numbers,
         signals=listed(names),
     ),
-    st.builds(ReadResults, ids, st.sampled_from(("", "3.17")), flags),
-    st.builds(LoadResults, ids, tokens, ids, st.sampled_from(("", "3.17")), flags),
-    st.builds(LoadSteps, ids, tokens, st.integers(0, 20_000)),
-    st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
-    st.builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs, follows=follows),
-    st.builds(ReadStream, ids, numbers, small),
-    st.builds(published.PublishValues, ids, tokens, st.integers(1, 99), st.tuples(new_values), flags),
-    st.builds(published.ReadPublished, ids, st.sampled_from(("", "stage")), small, small),
-    st.builds(GetTimeline, ids, small),
-    st.builds(FindTask, st.sampled_from(("a", "key"))),
-    st.builds(HoldWait, step_refs, st.integers(1, 3), small),
-    st.builds(Signal, ids, names, ids, blobs, is_asked=flags),
-    st.builds(ReadAnswer, ids, ids, small, small),
-    st.builds(DrainWorker, names),
-    st.builds(
+    builds(ReadResults, ids, st.sampled_from(("", "3.17")), flags),
+    builds(LoadResults, ids, tokens, ids, st.sampled_from(("", "3.17")), flags),
+    builds(LoadSteps, ids, tokens, st.integers(0, 20_000)),
+    builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
+    builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs, follows=follows),
+    builds(ReadStream, ids, numbers, small),
+    builds(published.PublishValues, ids, tokens, st.integers(1, 99), st.tuples(new_values), flags),
+    builds(published.ReadPublished, ids, st.sampled_from(("", "stage")), small, small),
+    builds(GetTimeline, ids, small),
+    builds(FindTask, st.sampled_from(("a", "key"))),
+    builds(HoldWait, step_refs, st.integers(1, 3), small),
+    builds(Signal, ids, names, ids, blobs, is_asked=flags),
+    builds(ReadAnswer, ids, ids, small, small),
+    builds(DrainWorker, names),
+    builds(
         SearchTasks,
         *[names] * 4,
         st.integers(0, 9),
@@ -662,32 +663,32 @@ requests = st.one_of(
         numbers,
         published=st.sampled_from(("", "stage=paid")),
     ),
-    st.builds(GetTimings, st.integers(1, 10_080)),
-    st.builds(ListReleases, st.integers(1, 10_080)),
-    st.builds(ListFailures, st.integers(1, 100), st.sampled_from(("", "v2"))),
-    st.builds(GetSeries, st.integers(1, 10_080), names),
-    st.builds(GroupDeadLetters, lines, lines),
-    st.builds(CancelMany, *many, flags),
-    st.builds(ReplayMany, *many),
-    st.builds(CountTasks, by=names, cursor=numbers, task_ids=st.lists(ids, unique=True).map(tuple)),
-    st.builds(RetryMany, *many, st.text("0123456789abcdef", max_size=64), st.integers(-1, 1000)),
-    st.builds(ForgetMany, *many, st.text("0123456789abcdef", max_size=64)),
-    st.builds(Import, listed(ended_tasks, distinct=lambda task: task[0])),
-    st.builds(GetStats, st.integers(0, 2)),
-    st.builds(GetCluster, flags),
-    st.builds(AddNode, names, names, flags),
-    st.builds(RemoveNode, names),
-    st.builds(TransferLeadership, lines),
-    st.builds(Purge, st.integers(1, 9), numbers, lines, lines, st.integers(1, 10_000)),
-    st.builds(PauseQueue, names, lines),
-    st.builds(ResumeQueue, names),
-    st.builds(ListLimits, st.integers(0, 1000)),
-    st.builds(GetStack, ids),
-    st.builds(GetProfile, names, st.booleans(), st.integers(100, 240_000)),
-    st.builds(ReportProfile, tokens, tokens, places, places),
-    st.builds(ReportStack, ids, tokens, texts, texts),
-    st.builds(ReopenLimit, names, st.none() | names),
-    st.builds(
+    builds(GetTimings, st.integers(1, 10_080)),
+    builds(ListReleases, st.integers(1, 10_080)),
+    builds(ListFailures, st.integers(1, 100), st.sampled_from(("", "v2"))),
+    builds(GetSeries, st.integers(1, 10_080), names),
+    builds(GroupDeadLetters, lines, lines),
+    builds(CancelMany, *many, flags),
+    builds(ReplayMany, *many),
+    builds(CountTasks, by=names, cursor=numbers, task_ids=st.lists(ids, unique=True).map(tuple)),
+    builds(RetryMany, *many, st.text("0123456789abcdef", max_size=64), st.integers(-1, 1000)),
+    builds(ForgetMany, *many, st.text("0123456789abcdef", max_size=64)),
+    builds(Import, listed(ended_tasks, distinct=lambda task: task[0])),
+    builds(GetStats, st.integers(0, 2)),
+    builds(GetCluster, flags),
+    builds(AddNode, names, names, flags),
+    builds(RemoveNode, names),
+    builds(TransferLeadership, lines),
+    builds(Purge, st.integers(1, 9), numbers, lines, lines, st.integers(1, 10_000)),
+    builds(PauseQueue, names, lines),
+    builds(ResumeQueue, names),
+    builds(ListLimits, st.integers(0, 1000)),
+    builds(GetStack, ids),
+    builds(GetProfile, names, st.booleans(), st.integers(100, 240_000)),
+    builds(ReportProfile, tokens, tokens, places, places),
+    builds(ReportStack, ids, tokens, texts, texts),
+    builds(ReopenLimit, names, st.none() | names),
+    builds(
         SetLimit,
         names,
         names,
@@ -700,8 +701,8 @@ requests = st.one_of(
         reason=lines,
     ),
     st.sampled_from([ListWorkers(), GetHealth(), GetSeries(), ListQueues(), Deregister(), Ping()]),
-    st.builds(Backup, names),
-    st.builds(
+    builds(Backup, names),
+    builds(
         Register,
         ids,
         names,
@@ -720,12 +721,10 @@ requests = st.one_of(
         deploy_exceptions=st.lists(names, max_size=2).map(tuple),
         queue_order=st.integers(0, 2),
         reports_profiles=flags,
-        task_options=st.lists(st.builds(lambda name: DeclaredOptions(name, name), names), max_size=1).map(
-            tuple
-        ),
+        task_options=st.lists(builds(lambda name: DeclaredOptions(name, name), names), max_size=1).map(tuple),
         queue_weights=st.lists(st.tuples(names, st.integers(1, 1000)), max_size=1).map(tuple),
     ),
-    st.builds(
+    builds(
         Heartbeat,
         st.integers(0, 10_000),
         numbers,
@@ -734,13 +733,9 @@ requests = st.one_of(
         slots=st.integers(0, 10_000),
         abandoned=st.integers(0, 10_000),
     ),
-    st.builds(
-        SetCapacity, st.integers(0, 10_000), type_limits=listed(st.tuples(names, st.integers(1, 10_000)))
-    ),
-    st.builds(
-        Prefetch, st.integers(0, 10_000), *[st.lists(st.tuples(ids, tokens), max_size=1).map(tuple)] * 3
-    ),
-    st.builds(Claim, st.integers(1, 1000), st.integers(0, 30_000)),
-    st.builds(Settle, batches(settled), held),
-    st.builds(Extend, listed(st.tuples(ids, tokens, st.integers(1, 30 * 24 * 3600 * 1000)))),
+    builds(SetCapacity, st.integers(0, 10_000), type_limits=listed(st.tuples(names, st.integers(1, 10_000)))),
+    builds(Prefetch, st.integers(0, 10_000), *[st.lists(st.tuples(ids, tokens), max_size=1).map(tuple)] * 3),
+    builds(Claim, st.integers(1, 1000), st.integers(0, 30_000)),
+    builds(Settle, batches(settled), held),
+    builds(Extend, listed(st.tuples(ids, tokens, st.integers(1, 30 * 24 * 3600 * 1000)))),
 )
