@@ -213,7 +213,7 @@ class Completion:
 class _Arguments(NamedTuple):
     by_name: dict[str, Any]
     has_unnamed: bool = False
-    """It has positional arguments whose parameters are unknown, so any default may have been replaced."""
+    """The call has positional arguments of unknown parameters, so any default may have been replaced."""
 
 
 def _with_limits(task: TaskSpec, options: DeclaredOptions, keys: _Keys, off: tuple[str, ...]) -> TaskSpec:

@@ -13,7 +13,7 @@ from tq import BadRequest, Client, Outcome, RateLimited, TqError
 from tq.integrations.celery.settings import PREFIX_OPTIONS
 
 KEY = "celery:application"
-"""It has a sealed field `first-user QUEUE`. Old records also have `second-user QUEUE` and `SETTING QUEUE`."""
+"""The record has a sealed field `first-user QUEUE`. Old ones add `second-user QUEUE` and `SETTING QUEUE`."""
 SETTINGS = (*PREFIX_OPTIONS, "broker_vhost")
 USERS = ("first-user", "second-user")
 """With a queue, these name the fields that hold all the settings of an application that uses it."""

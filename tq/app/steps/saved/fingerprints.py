@@ -27,7 +27,7 @@ RECEIVES = 64
 AFTER_DEPLOY = 128
 """Changed code saved it while the task had a backlog, so earlier signals were sent to other code."""
 HAS_CHANGES = 256
-"""Its value also holds what it has changed in its inputs; see `inputs.edits`."""
+"""The saved value also holds what the step has changed in its inputs; see `inputs.edits`."""
 
 
 @dataclass(slots=True)
