@@ -12,39 +12,32 @@ hooks:
   - scripts/site_hooks.py  # adds the pages outside docs/
 nav:
   - Home: index.md
-  - Start:
-      - Tutorial: tutorial.md
-      - When to choose tq: comparison.md
-      - Moving to tq: migrating.md
+  - Guide:
+      - 1. Tutorial: guide/tutorial.md
+      - 2. Tasks: guide/tasks.md
+      - 3. Workers: guide/workers.md
+      - 4. Schedules: guide/schedules.md
+      - 5. Limits: guide/limits.md
+      - 6. Workflows: guide/workflows.md
+      - 7. Durable tasks: guide/durable-tasks.md
+      - 8. Deploys: guide/deploys.md
+      - 9. Testing: guide/testing.md
+  - How-to:
       - Install: installation.md
-      - Task lifecycle: lifecycle.md
-  - Develop:
-      - Write tasks: guides/tasks.md
-      - Run workers: guides/worker.md
-      - Add, remove or rename a task: guides/deploys.md
-      - Do it once: guides/do-it-once.md
-      - Process items in batches: guides/batches.md
-      - Build workflows: guides/workflows.md
-      - Write durable tasks: durable/durable-tasks.md
-      - Ask a running task: durable/asking.md
-      - Find a task and read its state: durable/published-values.md
-      - Warm runs: durable/warm-runs.md
-      - Deploy changes to durable tasks: durable/deploying-changes.md
-      - Parked tasks: durable/parked-tasks.md
-      - Flow control: guides/flow-control.md
-      - Serving many customers: guides/many-customers.md
-      - Streaming output and progress: guides/streams.md
-      - Large values: guides/large-values.md
-      - Debugging a task: guides/debugging.md
-      - A durable agent: durable/agents.md
-      - Schedules: guides/schedules.md
-      - Python clients: reference/client.md
-      - Key-value store and topics: reference/kv.md
-      - Test tasks: guides/testing.md
-  - Examples:
-      - Calling a rate-limited API: examples/rate-limited-api.md
-      - Serving a machine-learning model: examples/machine-learning.md
-      - Reference application: examples/reference-application.md
+      - Move to tq: migrating.md
+      - Do it once: how-to/do-it-once.md
+      - Add, remove or rename a task: how-to/rename-a-task.md
+      - Process items in batches: how-to/batches.md
+      - Stream output and progress: how-to/streams.md
+      - Pass large values: how-to/large-values.md
+      - Serve many customers: how-to/many-customers.md
+      - Call a rate-limited API: how-to/rate-limited-api.md
+      - Serve a machine-learning model: how-to/machine-learning.md
+      - Ask a running task: how-to/asking.md
+      - Find a task and read its state: how-to/published-values.md
+      - Run a durable agent: how-to/agents.md
+      - Debug a task: how-to/debugging.md
+      - Copy a complete service: how-to/reference-application.md
   - Integrate:
       - TypeScript and Node: integrations/typescript.md
       - Test and deploy Node applications: integrations/typescript-applications.md
@@ -71,9 +64,14 @@ nav:
       - Troubleshooting: operations/troubleshooting.md
   - Reference:
       - Tasks: reference/task-reference.md
+      - Task lifecycle: reference/lifecycle.md
       - Workers: reference/worker-reference.md
-      - Durable tasks: reference/durable-reference.md
       - Flow control: reference/flow-control-reference.md
+      - Durable tasks: reference/durable-reference.md
+      - Parked tasks: reference/parked-tasks.md
+      - Warm runs: reference/warm-runs.md
+      - Python clients: reference/client.md
+      - Key-value store and topics: reference/kv.md
       - Python API: reference/api.md
       - tq-admin: reference/admin.md
       - Configuration: reference/configuration.md
@@ -86,11 +84,13 @@ nav:
       - TCP protocol: reference/protocol.md
       - Glossary: reference/glossary.md
   - Project:
+      - When to choose tq: comparison.md
       - Performance: operations/performance.md
-      - Benchmarks: project/benchmarks.md
-      - Architecture: project/architecture.md
       - Changelog: CHANGELOG.md
+  - Contribute:
       - Contributing: CONTRIBUTING.md
+      - Architecture: project/architecture.md
+      - Benchmarks: project/benchmarks.md
       - Tests of releases, the manual and integrations: tests/README.md
   - Design notes:
       - State machine: tq/broker/machine/DESIGN.md

@@ -1,4 +1,4 @@
 """A multi-tenant service that indexes documents and bills for them.
 
-See docs/examples/reference-application.md.
+See docs/how-to/reference-application.md.
 """

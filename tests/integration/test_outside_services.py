@@ -244,7 +244,7 @@ def test_bad_option_fails_where_it_is_written(app, write, text):
 
 def test_how_to_page_runs_as_printed(tq_app, monkeypatch):
     monkeypatch.setenv("LLM_URL", "http://127.0.0.1:1")
-    page = (ROOT / "docs/examples/rate-limited-api.md").read_text()
+    page = (ROOT / "docs/how-to/rate-limited-api.md").read_text()
     module = types.ModuleType("how_to")
     monkeypatch.setitem(sys.modules, "how_to", module)
     for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL):

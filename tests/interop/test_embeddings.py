@@ -105,6 +105,6 @@ def test_a_model_that_fails_is_loaded_again_for_the_retry(start_worker, embed, a
 
 def test_the_page_shows_the_code_of_the_example():
     block = re.search(
-        r"```python\n(.*?)```", (ROOT / "docs/examples/machine-learning.md").read_text(), re.DOTALL
+        r"```python\n(.*?)```", (ROOT / "docs/how-to/machine-learning.md").read_text(), re.DOTALL
     )
     assert block[1] in (ROOT / "examples" / "embeddings.py").read_text()

@@ -3,7 +3,6 @@
 import re
 from pathlib import Path
 
-import pytest
 import yaml
 
 import tq
@@ -17,7 +16,7 @@ from tq.model import limits, task
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MAKE_TARGET = re.compile(r"^([a-z-]+):.*## ", re.MULTILINE)
-GUIDE_WORDS_MAX = 1_550
+GUIDE_WORDS_MAX = 15_000
 PAGES_WITH_A_VERSION_FIELD = ("admin", "configuration", "dashboard", "metrics", "protocol", "rest")
 """They describe a setting, a column or a field that holds the cluster version."""
 
@@ -70,14 +69,12 @@ def test_the_architecture_page_lists_the_design_notes() -> None:
     assert contents_of(page, sections) == site_contents()[-1:]
 
 
-def test_the_readme_links_to_the_first_pages_and_to_the_groups_for_new_users() -> None:
-    readme = ROOT / "README.md"
-    table = text_of(readme).partition("\n## Documentation\n")[2]
-    first, *others, _design_notes = site_contents()
+def test_the_readme_links_to_the_groups_of_pages() -> None:
+    table = text_of(ROOT / "README.md").partition("\n## Documentation\n")[2]
+    *groups, _design_notes = site_contents()
 
-    assert contents_of(readme, re.findall(r"(?m)^\| (\w+) \| (\[.*)", table)) == [first]
     assert re.findall(r"(?m)^\| \[(.+?)\]\(docs/index\.md#", table) == [
-        title for title, _ in others if title != "Compatibility"
+        title for title, _ in groups if title != "Compatibility"
     ]
 
 
@@ -139,11 +136,8 @@ def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> N
     }
 
 
-@pytest.mark.parametrize(
-    "guide", ["guides/tasks", "guides/worker", "durable/durable-tasks", "guides/flow-control"]
-)
-def test_a_guide_leaves_the_rare_cases_to_its_reference_page(guide: str) -> None:
-    assert len(text_of(ROOT / "docs" / f"{guide}.md").split()) <= GUIDE_WORDS_MAX
+def test_the_guide_can_be_read_in_an_hour() -> None:
+    assert sum(len(text_of(chapter).split()) for chapter in sources("docs/guide/*.md")) <= GUIDE_WORDS_MAX
 
 
 def test_every_page_that_the_code_names_exists() -> None:
@@ -164,7 +158,7 @@ def test_the_production_guide_installs_a_cluster_in_at_most_ten_commands() -> No
 
 
 def test_the_lifecycle_diagram_has_every_status() -> None:
-    diagram = text_of(ROOT / "docs" / "lifecycle.md").split("```")[1]
+    diagram = text_of(ROOT / "docs/reference/lifecycle.md").split("```")[1]
 
     assert [status for status in task.STATUS_OF_STATE.values() if status not in diagram] == []
 

@@ -1,4 +1,4 @@
-"""Run the code of docs/durable/asking.md as printed."""
+"""Run the code of docs/how-to/asking.md as printed."""
 
 import re
 from types import SimpleNamespace
@@ -8,7 +8,7 @@ import pytest
 import tq
 from tests.static.sources import ROOT
 
-BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/durable/asking.md").read_text(), re.DOTALL)
+BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/asking.md").read_text(), re.DOTALL)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Run the section "Act once after the last retry" of docs/guides/tasks.md as printed."""
+"""Run the section "Act once after the last retry" of docs/guide/tasks.md as printed."""
 
 import re
 from types import SimpleNamespace
@@ -30,7 +30,7 @@ def shop(app):
         "mark_failed": lambda order_id: events.append(f"failed {order_id}"),
         "deliver_order": app.task(name="deliver_order", max_retries=2)(book_courier),
     }
-    section = (ROOT / "docs/guides/tasks.md").read_text().partition(HEADING)[2].partition("\n## ")[0]
+    section = (ROOT / "docs/guide/tasks.md").read_text().partition(HEADING)[2].partition("\n## ")[0]
     for block in re.findall(r"```python\n(.*?)```", section, re.DOTALL):
         exec(block, names)  # noqa: S102
     return SimpleNamespace(**names, events=events, outcomes=outcomes)

@@ -1,4 +1,4 @@
-"""Run the code of docs/durable/published-values.md as printed."""
+"""Run the code of docs/how-to/published-values.md as printed."""
 
 import re
 from types import SimpleNamespace
@@ -10,7 +10,7 @@ from tests.static.sources import ROOT
 from tests.support.admin import Admin
 from tests.support.waiting import wait_until
 
-PAGE = (ROOT / "docs/durable/published-values.md").read_text()
+PAGE = (ROOT / "docs/how-to/published-values.md").read_text()
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
 
-PAGE = (ROOT / "docs/durable/agents.md").read_text()
+PAGE = (ROOT / "docs/how-to/agents.md").read_text()
 EXAMPLE_SECONDS_MAX = 280
 
 

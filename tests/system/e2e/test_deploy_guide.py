@@ -10,7 +10,7 @@ from tests.support.waiting import wait_until
 from tests.system.e2e.newcomer import Newcomer, blocks_of
 from tq import Client
 
-BLOCKS = [block.text for block in blocks_of("docs/durable/deploying-changes.md")]
+BLOCKS = [block.text for block in blocks_of("docs/guide/deploys.md")]
 FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, _ASKED_ONCE, RENAMED = BLOCKS[:9]
 _DEADLINES, SAVE, RUN_NOW, FROM_STEP = BLOCKS[9:]
 HEAD, _, _ = FIRST.partition('        ctx.step(f"charge')

@@ -1,4 +1,4 @@
-"""The commands of docs/examples/reference-application.md, which run the service and use it."""
+"""The commands of docs/how-to/reference-application.md, which run the service and use it."""
 
 import json
 import sys

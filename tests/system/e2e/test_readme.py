@@ -99,15 +99,15 @@ def test_a_celery_application_runs_with_the_two_settings(reader, tmp_path):
 
 
 def test_the_task_guide_begins_with_examples_that_work(reader):
-    app, sender, *_ = blocks_of("docs/guides/tasks.md")
+    app, sender, *_ = blocks_of("docs/guide/tasks.md")
 
     assert app.text in TASK.text
     assert reader.python(sender.text).splitlines() == promised_by(sender.text)
 
 
 def test_the_workflow_examples_print_what_their_comments_say(reader, tmp_path):
-    tasks, chains, *_ = (block.text for block in blocks_of("docs/guides/workflows.md"))
-    durable_task, signals, *_ = (block.text for block in blocks_of("docs/durable/durable-tasks.md"))
+    tasks, chains, *_ = (block.text for block in blocks_of("docs/guide/workflows.md"))
+    durable_task, signals, *_ = (block.text for block in blocks_of("docs/guide/durable-tasks.md"))
     (tmp_path / "flows.py").write_text(tasks + durable_task)
 
     with Newcomer(tmp_path, reader.address) as newcomer:

@@ -1,4 +1,4 @@
-"""Follow docs/tutorial.md as printed, after the installation, and compare each output."""
+"""Follow docs/guide/tutorial.md as printed, after the installation, and compare each output."""
 
 from urllib.request import urlopen
 
@@ -7,7 +7,7 @@ from tests.support.waiting import DEADLINE_S
 from tests.system.e2e.newcomer import Block, Newcomer, blocks_of
 from tq import Client
 
-INSTALL, CHANGE_DIRECTORY, *STEPS = blocks_of("docs/tutorial.md")
+INSTALL, CHANGE_DIRECTORY, *STEPS = blocks_of("docs/guide/tutorial.md")
 
 
 def test_the_tutorial_installs_as_the_readme_does():

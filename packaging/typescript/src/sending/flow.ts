@@ -1,4 +1,4 @@
-/** Flow control: its options, and their keys for one input. See docs/guides/flow-control.md. */
+/** Flow control: its options, and their keys for one input. See docs/guide/limits.md. */
 
 import { checkInteger, checkOptions, isPlainObject } from "../arguments.js";
 import { type Duration, durationMs, isDuration } from "../durations.js";

@@ -11,7 +11,7 @@ from lab.processes import Process
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 
-BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/do-it-once.md").read_text(), re.DOTALL)
+BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/do-it-once.md").read_text(), re.DOTALL)
 DJANGO_PROJECT = """
 import django, pytest
 from django.conf import settings
