@@ -4,20 +4,23 @@ import asyncio
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
 import psutil
 
 from tq.clock import Clock
-from tq.errors import LeaseLost
+from tq.errors import LeaseLost, OutcomeUnknown
 from tq.messages import SETTLED_OK, Delivery, Extend, Heartbeat, Reply, Settled
 from tq.model.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
 from tq.model.task import TIMEOUT_MS_MAX, lease_ms
-from tq.worker.link.result_sender import LeaseKey, Requester
+from tq.worker.link.result_sender import SETTLE_WAIT_S, LeaseKey, Requester
 
 PROGRESS_SECONDS = 0.2
 """The shortest time between the extra heartbeats that carry progress."""
+EXTEND_RETRY_S = 0.5
+"""The pause before a failed Extend is resent."""
 PROGRESS_KEPT_MAX = CAPACITY_MAX
 """Bounds the reports of abandoned handlers, which nothing else discards."""
 
@@ -46,6 +49,9 @@ class HeartbeatSender:
         """Kept for the next leader, because progress is not replicated."""
         self._is_progress_due = False
         self._deadlines: dict[LeaseKey, int] = {}
+        """The extensions that the broker has not confirmed."""
+        self._extending: asyncio.Future[Reply] | None = None
+        """The one Extend in flight. Extensions that are requested meanwhile share the next."""
         self._process = psutil.Process(os.getpid())
         self._process.cpu_percent()  # the first call only sets the baseline
 
@@ -74,6 +80,7 @@ class HeartbeatSender:
     def connect(self, connection: Requester) -> None:
         """Resend pending extensions and the latest progress on a newly registered connection."""
         self._connection = connection
+        self._extending = None
         self._send_deadlines()
         for task_id, report in self._sent_progress.items():
             self._progress.setdefault(task_id, report)
@@ -143,22 +150,26 @@ class HeartbeatSender:
         self._send_deadlines()
 
     def _send_deadlines(self) -> None:
-        if self._connection is None or not self._deadlines:
+        if self._connection is None or self._extending is not None or not self._deadlines:
             return
         now_ms = self._clock.monotonic_ms()
         sent = dict(islice(self._deadlines.items(), BATCH_ITEMS_MAX))
         items = tuple((*key, max(1, deadline_ms - now_ms)) for key, deadline_ms in sent.items())
-        self._connection.request(Extend(items)).add_done_callback(lambda done: self._extended(sent, done))
+        self._extending = self._connection.request(Extend(items), self._loop.time() + SETTLE_WAIT_S)
+        self._extending.add_done_callback(partial(self._extended, sent))
 
     def _extended(self, sent: dict[LeaseKey, int], future: asyncio.Future[Reply]) -> None:
-        if future.cancelled():
-            return
-        error = future.exception()
+        error = OutcomeUnknown() if future.cancelled() else future.exception()
+        if future is not self._extending:
+            return  # a new connection has resent these extensions
+        self._extending = None
         if isinstance(error, LeaseLost):
             # The connection has no session, but the lease keeper may. Registering again shows what is lost.
             if self._connection is not None:
                 self._connection.close()
-        elif error is None:
+        elif error is not None:
+            self._loop.call_later(EXTEND_RETRY_S, self._send_deadlines)
+        else:
             reply = future.result()
             assert isinstance(reply, Settled)
             for key, deadline_ms in sent.items():
@@ -167,7 +178,7 @@ class HeartbeatSender:
             lost = [key for key, code in zip(sent, reply.codes, strict=True) if code != SETTLED_OK]
             if lost:
                 self._on_lost(lost)
-        # After any other error the extensions stay pending until the next extension or reconnect.
+            self._send_deadlines()
 
 
 def _ignore_outcome(future: asyncio.Future[Reply]) -> None:
