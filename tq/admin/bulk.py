@@ -20,9 +20,9 @@ from tq.messages.filters import with_filter
 from tq.model.task import COMPLETED
 
 if TYPE_CHECKING:
-    from tq.client.selection import Outcome, Tally
+    from tq.client.filters import Outcome, Tally
+    from tq.client.sync.bulk import Change
     from tq.client.sync.client import Client
-    from tq.client.sync.task_sets import Change
 
 PACED_STEP_S = 0.1
 """A step under --rate takes the tasks of this much time."""
@@ -44,8 +44,8 @@ class Action(NamedTuple):
 
 
 def count(client: Client, request: CountTasks) -> Tally:
-    from tq.client.selection import describe_absent
-    from tq.client.sync.task_sets import count_in_steps
+    from tq.client.filters import describe_absent
+    from tq.client.sync.bulk import count_in_steps
 
     with progress("counting", None) as advance:
 
@@ -72,7 +72,7 @@ def run(
 
     counted: the filter of the count, if the request implies more than `wanted`.
     """
-    from tq.client.selection import Outcome
+    from tq.client.filters import Outcome
 
     check_names(client, wanted.queue, wanted.task_type)
     is_retry = isinstance(request, RetryMany)
@@ -107,7 +107,7 @@ def run(
 
 def change(client: Client, request: Change, action: Action, total: int | None, per_s: float = 0) -> Outcome:
     """Send all steps, at most `per_s` tasks a second unless that is 0. On failure, report what was done."""
-    from tq.client.sync.task_sets import change_in_steps
+    from tq.client.sync.bulk import change_in_steps
 
     if per_s and isinstance(request, CancelMany | RetryMany):
         request = request._replace(limit=max(1, min(request.limit, int(per_s * PACED_STEP_S))))
@@ -150,7 +150,7 @@ def with_unreadable(result: Result, unreadable: int) -> Result:
 
 
 def report_unreadable(unreadable: int) -> None:
-    from tq.client.selection import describe_unreadable
+    from tq.client.filters import describe_unreadable
 
     if unreadable:
         print_message(f"tq-admin: {describe_unreadable(unreadable)}")

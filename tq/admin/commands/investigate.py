@@ -10,10 +10,10 @@ from tq import messages
 from tq.admin import values
 from tq.admin.bulk import report_unreadable
 from tq.admin.commands import Command
+from tq.admin.filters import with_filter_options
 from tq.admin.names import check_names
 from tq.admin.output import history_tables, profile_tables, tables
 from tq.admin.output.printer import Result, run_query
-from tq.admin.selector import with_selector
 from tq.admin.session import call, options_of
 from tq.clock import SystemClock
 from tq.json_views.stats import DEAD_LETTERS, PROFILE, RELEASES, SERIES, TIMINGS
@@ -38,7 +38,7 @@ Minutes = Annotated[
 ]
 
 
-@with_selector
+@with_filter_options
 def search(
     context: typer.Context,
     wanted: messages.TaskFilter,

@@ -13,6 +13,7 @@ from uuid import UUID
 from tq import messages
 from tq.client import flow
 from tq.client.aio.answers import AsyncAnswers
+from tq.client.aio.bulk import AsyncBulkMethods
 from tq.client.aio.connection import CONNECT_SECONDS
 from tq.client.aio.kv import AsyncKeyValue
 from tq.client.aio.pool import PoolOptions
@@ -20,7 +21,6 @@ from tq.client.aio.published import AsyncPublishedReader
 from tq.client.aio.results import whole_result
 from tq.client.aio.schedules import AsyncSchedules
 from tq.client.aio.streams import AsyncStreams
-from tq.client.aio.task_sets import AsyncTaskSets
 from tq.client.aio.topics import AsyncTopics
 from tq.client.aio.transport import ClientTransport
 from tq.client.aio.waits import clock, current_scope, is_scope_closed
@@ -53,7 +53,7 @@ RESCHEDULE_TRIES_MAX = 3
 """How often a reschedule is sent while its outcome is unknown."""
 
 
-class AsyncClient(AsyncTaskSets):
+class AsyncClient(AsyncBulkMethods):
     """Submits, inspects and administers tasks on a broker or cluster, with payloads as bytes.
 
     It connects on the first call, reconnects automatically, and retries where that is safe until the call's

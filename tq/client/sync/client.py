@@ -19,6 +19,7 @@ from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_sp
 from tq.client.environment import connection_of
 from tq.client.info import TaskInfo, describe_status, due_ms_of
 from tq.client.sync.answers import Answers
+from tq.client.sync.bulk import BulkMethods
 from tq.client.sync.connection import CONNECT_SECONDS
 from tq.client.sync.kv import KeyValue
 from tq.client.sync.pool import PoolOptions
@@ -26,7 +27,6 @@ from tq.client.sync.published import PublishedReader
 from tq.client.sync.results import whole_result
 from tq.client.sync.schedules import Schedules
 from tq.client.sync.streams import Streams
-from tq.client.sync.task_sets import TaskSets
 from tq.client.sync.topics import Topics
 from tq.client.sync.transport import ClientTransport
 from tq.client.sync.waits import clock, current_scope, is_scope_closed
@@ -56,7 +56,7 @@ RESCHEDULE_TRIES_MAX = 3
 """How often a reschedule is sent while its outcome is unknown."""
 
 
-class Client(TaskSets):
+class Client(BulkMethods):
     """Submits, inspects and administers tasks on a broker or cluster, with payloads as bytes.
 
     It connects on the first call, reconnects automatically, and retries where that is safe until the call's

@@ -9,7 +9,7 @@ from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import spec
 from tests.integration.broker.engine.workflows import call, send, settle
 from tq import messages as m
-from tq.client.aio.task_sets import change_in_steps, count_in_steps
+from tq.client.aio.bulk import change_in_steps, count_in_steps
 from tq.errors import OutcomeUnknown, TqError
 from tq.messages.workflows import CHAIN, GROUP
 from tq.model.task import BLOCKED, CANCELLED, COMPLETED, IN_PROGRESS, PENDING, SCHEDULED, Cause, FlowSpec

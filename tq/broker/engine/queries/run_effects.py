@@ -7,7 +7,7 @@ so the figure for a run with such children is an upper bound.
 from collections.abc import Callable, Container, Iterator
 from typing import NamedTuple
 
-from tq.broker.engine.queries.matching import Candidate, TaskRows
+from tq.broker.engine.queries.filters import Candidate, TaskRows
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.members import was_cancelled_singly

@@ -10,7 +10,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.group_commit import GroupCommit
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import UnreadableArguments, find_argument, summarize, value_text
-from tq.broker.engine.queries.matching import Candidate
+from tq.broker.engine.queries.filters import Candidate
 from tq.broker.engine.queries.pagination import STEP_QUEUE_TYPES
 from tq.broker.engine.queries.run_effects import find_running, predict
 from tq.broker.engine.queries.runs import MEASURED_TASKS_MAX, measure_run

@@ -15,7 +15,7 @@ import {
   partsByStatus,
   reachNote,
   unreadableNote,
-} from './bulk_selection.js';
+} from './bulk_counts.js';
 import { COMPENSATIONS, ENDED } from './task_actions.js';
 
 /** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
@@ -23,7 +23,7 @@ import { COMPENSATIONS, ENDED } from './task_actions.js';
 /** @typedef {import('../app/counting.js').Tally} Tally */
 /** @typedef {import('../components/dialog.js').Field} Field */
 /** @typedef {import('../components/dialog.js').Values} Values */
-/** @typedef {import('./bulk_selection.js').Part} Part */
+/** @typedef {import('./bulk_counts.js').Part} Part */
 
 /** Later members come first, or the failure of their chain would cancel them. */
 const WAITING = ['blocked', 'scheduled', 'failed', 'pending'];
@@ -63,7 +63,7 @@ export const PERMISSIONS =
 
 /**
  * @typedef {object} Targets
- * @property {import('./bulk_selection.js').Ticked|null} ticked null: everything that matches the filter
+ * @property {import('./bulk_counts.js').Ticked|null} ticked null: everything that matches the filter
  * @property {TaskFilter} filter without empty values
  * @property {Set<string>} [except] ids to leave out of the matches
  * @property {string} noun `task`, `dead letter`

@@ -10,7 +10,7 @@ import { showDialog } from '../components/dialog.js';
 import { isJson, toBase64 } from '../components/payload.js';
 import { newId, submitTask } from '../components/task_form.js';
 import { toast, toastError } from '../components/toast.js';
-import { countParts, effectNote } from './bulk_selection.js';
+import { countParts, effectNote } from './bulk_counts.js';
 import { withLinks } from './links.js';
 
 /** @typedef {import('../app/schemas.js').TaskShown} Task */

@@ -11,7 +11,7 @@ import { emptyState, notice } from '../components/notice.js';
 import { nextOrder } from '../components/table.js';
 import { submitTask } from '../components/task_form.js';
 import { icon } from '../components/icon.js';
-import { absentNote, unreadableNote } from './bulk_selection.js';
+import { absentNote, unreadableNote } from './bulk_counts.js';
 import { ACTIONS, actOnTasks, PERMISSIONS } from './bulk_tasks.js';
 import { filterBar, filterOf, shownFilter, STATUSES } from './filters.js';
 import { countTable, groupingOf, GROUPINGS, readCounts } from './task_counts.js';
@@ -50,7 +50,7 @@ const PARAMETERS = {
 
 /**
  * @typedef {object} State
- * @property {import('./bulk_selection.js').Ticked} ticked
+ * @property {import('./bulk_counts.js').Ticked} ticked
  * @property {Set<string>|null} except if set, everything that matches is selected but these
  * @property {string} filterShown the current filter; changing it clears the selection
  */

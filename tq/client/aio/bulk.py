@@ -1,10 +1,7 @@
-"""The blocking client's methods for sets of tasks.
-
-Generated from `tq/client/aio/task_sets.py` by `scripts/unasync.py`. Do not edit.
-"""
+"""The client's methods that find, count and change the tasks that match filters."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
@@ -12,8 +9,7 @@ from typing import Any, TypeAlias, Unpack
 from uuid import UUID
 
 from tq import messages
-from tq.client.info import SearchResult, TaskInfo, TaskList
-from tq.client.selection import (
+from tq.client.filters import (
     ContentFilters,
     Filters,
     Outcome,
@@ -24,6 +20,7 @@ from tq.client.selection import (
     warn_of_left_tasks,
     warn_of_unreadable,
 )
+from tq.client.info import SearchResult, TaskInfo, TaskList
 from tq.errors import BadRequest, OutcomeUnknown, PermissionDenied, TqError, Unsupported
 from tq.messages import AsOf, Changed, CountTasks, Purged, TaskCounts, TaskFilter
 from tq.messages.filters import filter_of, with_filter
@@ -34,22 +31,24 @@ from tq.model.task import CANCELLED, DEAD_LETTER
 STEP_TRIES_MAX = 3
 """How often a step is sent while its outcome is unknown."""
 
-Call: TypeAlias = Callable[[Any], Any]
+Call: TypeAlias = Callable[[Any], Awaitable[Any]]
 Change: TypeAlias = messages.CancelMany | messages.RetryMany | messages.ReplayMany | messages.Purge
 
 
-class TaskSets:
-    """A part of `Client`. A method that takes several requests gives each its own `call_timeout`."""
+class AsyncBulkMethods:
+    """A part of `AsyncClient`. A method that takes several requests gives each its own `call_timeout`."""
 
     @abstractmethod
-    def call(self, request: messages.Request, *, call_timeout: Duration | None = None) -> messages.Reply: ...
+    async def call(
+        self, request: messages.Request, *, call_timeout: Duration | None = None
+    ) -> messages.Reply: ...
 
     @abstractmethod
-    def _read[Reply: messages.Reply](
+    async def _read[Reply: messages.Reply](
         self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
     ) -> Reply: ...
 
-    def list_tasks(
+    async def list_tasks(
         self,
         *,
         status: str = "",
@@ -77,14 +76,14 @@ class TaskSets:
         request = messages.ListTasks(
             limit=limit, offset=offset, cursor=cursor, top_level=top_level, parked=parked
         )
-        page = self._read(with_filter(request, wanted), messages.TaskPage, call_timeout)
+        page = await self._read(with_filter(request, wanted), messages.TaskPage, call_timeout)
         warn_of_unreadable(page.unreadable)
         if wanted.argument and not (page.tasks or page.next_cursor or cursor):
             call = partial(self.call, call_timeout=call_timeout)
-            _check_argument_names(call, CountTasks(wanted, "status"))
+            await _check_argument_names(call, CountTasks(wanted, "status"))
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
-    def search_tasks(
+    async def search_tasks(
         self,
         text: str = "",
         *,
@@ -112,12 +111,12 @@ class TaskSets:
         times = {name: value for name, value in (("since", since), ("until", until)) if value is not None}
         wanted = task_filter(filters | times, is_search=True, status=status, queue=queue, **contents)
         request = with_filter(messages.SearchTasks(text, task_type, limit=limit, cursor=cursor), wanted)
-        page = self._read(request, messages.SearchPage, call_timeout)
+        page = await self._read(request, messages.SearchPage, call_timeout)
         warn_of_unreadable(page.unreadable)
         tasks = tuple(TaskInfo(view, match) for view, match in zip_longest(page.tasks, page.matches))
         return SearchResult(tasks, page.scanned, page.next_cursor)
 
-    def count_tasks(
+    async def count_tasks(
         self, *, by: str = "", call_timeout: Duration | None = None, **filters: Unpack[Filters]
     ) -> TaskCount:
         """Count the tasks that match every filter.
@@ -127,11 +126,11 @@ class TaskSets:
         by: `status`, `type`, `queue`, `key`, `release`, `argument:NAME` or `metadata:NAME`.
         """
         request = CountTasks(task_filter(filters), by)
-        tally = count_in_steps(partial(self.call, call_timeout=call_timeout), request)
+        tally = await count_in_steps(partial(self.call, call_timeout=call_timeout), request)
         warn_of_absent(tally.absent_arguments)
         return tally.count
 
-    def cancel_tasks(
+    async def cancel_tasks(
         self,
         *,
         force: bool = False,
@@ -147,9 +146,9 @@ class TaskSets:
         force, compensate: see `cancel_task`.
         """
         request = messages.CancelMany(force=force, compensate=compensate)
-        return self._change(request, _required(task_filter(filters)), call_timeout)
+        return await self._change(request, _required(task_filter(filters)), call_timeout)
 
-    def retry_tasks(
+    async def retry_tasks(
         self,
         *,
         max_retries: int | None = None,
@@ -166,9 +165,9 @@ class TaskSets:
         request = messages.RetryMany(max_retries=-1 if max_retries is None else max_retries, restart=restart)
         wanted = _required(task_filter(filters))
         wanted = wanted if wanted.state or wanted.parked else wanted._replace(state=DEAD_LETTER)
-        return self._change(request, wanted, call_timeout)
+        return await self._change(request, wanted, call_timeout)
 
-    def replay_tasks(
+    async def replay_tasks(
         self,
         *,
         task_ids: Iterable[str | UUID] | None = None,
@@ -188,9 +187,9 @@ class TaskSets:
             raise ValueError("give either task_ids, or task_type, queue and other filters")
         if task_ids is not None and not named:
             return 0
-        return self._change(messages.ReplayMany(named), wanted, call_timeout)
+        return await self._change(messages.ReplayMany(named), wanted, call_timeout)
 
-    def purge(
+    async def purge(
         self,
         status: str,
         *,
@@ -206,16 +205,16 @@ class TaskSets:
         """
         wanted = task_filter({"status": status, **filters})
         request = messages.Purge(wanted.state, duration_ms(older_than, "older_than"))
-        return self._change(request, wanted, call_timeout)
+        return await self._change(request, wanted, call_timeout)
 
-    def _change(self, request: Change, wanted: TaskFilter, call_timeout: Duration | None) -> int:
+    async def _change(self, request: Change, wanted: TaskFilter, call_timeout: Duration | None) -> int:
         call = partial(self.call, call_timeout=call_timeout)
         if not isinstance(request, messages.ReplayMany):
-            wanted = wanted._replace(as_of=find_moment(call))
-        changed = change_in_steps(call, with_filter(request, wanted))
+            wanted = wanted._replace(as_of=await find_moment(call))
+        changed = await change_in_steps(call, with_filter(request, wanted))
         warn_of_left_tasks(changed)
         if wanted.argument and not (changed.done or changed.skipped or changed.cancelled):
-            _check_argument_names(call, CountTasks(wanted))
+            await _check_argument_names(call, CountTasks(wanted))
         return changed.done
 
 
@@ -225,27 +224,27 @@ def _required(wanted: TaskFilter) -> TaskFilter:
     return wanted
 
 
-def _check_argument_names(call: Call, request: CountTasks) -> None:
+async def _check_argument_names(call: Call, request: CountTasks) -> None:
     """Warn if a filter has matched nothing because of a name."""
     with suppress(TqError):  # the request has succeeded, and this is only advice
-        warn_of_absent((count_in_steps(call, request)).absent_arguments)
+        warn_of_absent((await count_in_steps(call, request)).absent_arguments)
 
 
-def find_moment(call: Call) -> AsOf | None:
+async def find_moment(call: Call) -> AsOf | None:
     """Return the broker's present moment, or None if the key may not count or the broker cannot."""
     try:
-        counts: TaskCounts = call(CountTasks())
+        counts: TaskCounts = await call(CountTasks())
     except PermissionDenied, Unsupported:
         return None
     return counts.as_of
 
 
-def count_in_steps(
+async def count_in_steps(
     call: Call, request: CountTasks, on_step: Callable[[TaskCounts], None] = lambda step: None
 ) -> Tally:
     tally = Tally()
     while True:  # the cursor only falls
-        step: TaskCounts = call(request)
+        step: TaskCounts = await call(request)
         tally.add(step)
         on_step(step)
         if not step.next_cursor:
@@ -254,13 +253,13 @@ def count_in_steps(
         request = request._replace(where=where, cursor=step.next_cursor)
 
 
-def change_in_steps(
+async def change_in_steps(
     call: Call, request: Change, on_step: Callable[[Changed], None] = lambda step: None
 ) -> Outcome:
     """Return the sum of all steps. `on_step` gets each."""
     outcome = Outcome()
     while True:  # the cursor only advances
-        reply, is_repeat = _send_step(call, request)
+        reply, is_repeat = await _send_step(call, request)
         if is_repeat:
             outcome = outcome._replace(is_partial=True)
         cancelled = 0
@@ -274,25 +273,25 @@ def change_in_steps(
         if not isinstance(request, messages.Purge):
             request = request._replace(cursor=reply.next_cursor)
     if outcome.is_partial and isinstance(request, messages.CancelMany):
-        return _recount_cancelled(call, filter_of(request), outcome)
+        return await _recount_cancelled(call, filter_of(request), outcome)
     return outcome
 
 
-def _recount_cancelled(call: Call, wanted: TaskFilter, outcome: Outcome) -> Outcome:
+async def _recount_cancelled(call: Call, wanted: TaskFilter, outcome: Outcome) -> Outcome:
     """Make up for a lost reply by counting the matches that have been cancelled since `as_of`."""
     if wanted.as_of is None or wanted.state or wanted.parked or wanted.awaited_signal:
         return outcome  # a cancelled task does not show whether it matched these
     earlier = wanted._replace(state=CANCELLED)
     with suppress(TqError):
-        now = find_moment(call) or wanted.as_of
+        now = await find_moment(call) or wanted.as_of
         so_far = earlier._replace(as_of=AsOf(now.time_ms, wanted.as_of.seq))
-        done = (count_in_steps(call, CountTasks(so_far))).total
-        done -= (count_in_steps(call, CountTasks(earlier))).total
+        done = (await count_in_steps(call, CountTasks(so_far))).total
+        done -= (await count_in_steps(call, CountTasks(earlier))).total
         return outcome._replace(done=max(done, outcome.done), is_partial=False)
     return outcome
 
 
-def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
+async def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
     """Return the reply, and whether an earlier one was lost.
 
     A step that is bound to a moment may be sent again: what it has changed no longer matches.
@@ -300,7 +299,7 @@ def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
     unknown = None
     for _ in range(STEP_TRIES_MAX if request.where and request.where.as_of else 1):
         try:
-            reply: Changed | Purged = call(request)
+            reply: Changed | Purged = await call(request)
         except OutcomeUnknown as error:
             unknown = error
             continue

@@ -1,7 +1,10 @@
-"""The client's methods that find, count and change the tasks that match filters."""
+"""The blocking client's methods for sets of tasks.
+
+Generated from `tq/client/aio/bulk.py` by `scripts/unasync.py`. Do not edit.
+"""
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
@@ -9,8 +12,7 @@ from typing import Any, TypeAlias, Unpack
 from uuid import UUID
 
 from tq import messages
-from tq.client.info import SearchResult, TaskInfo, TaskList
-from tq.client.selection import (
+from tq.client.filters import (
     ContentFilters,
     Filters,
     Outcome,
@@ -21,6 +23,7 @@ from tq.client.selection import (
     warn_of_left_tasks,
     warn_of_unreadable,
 )
+from tq.client.info import SearchResult, TaskInfo, TaskList
 from tq.errors import BadRequest, OutcomeUnknown, PermissionDenied, TqError, Unsupported
 from tq.messages import AsOf, Changed, CountTasks, Purged, TaskCounts, TaskFilter
 from tq.messages.filters import filter_of, with_filter
@@ -31,24 +34,22 @@ from tq.model.task import CANCELLED, DEAD_LETTER
 STEP_TRIES_MAX = 3
 """How often a step is sent while its outcome is unknown."""
 
-Call: TypeAlias = Callable[[Any], Awaitable[Any]]
+Call: TypeAlias = Callable[[Any], Any]
 Change: TypeAlias = messages.CancelMany | messages.RetryMany | messages.ReplayMany | messages.Purge
 
 
-class AsyncTaskSets:
-    """A part of `AsyncClient`. A method that takes several requests gives each its own `call_timeout`."""
+class BulkMethods:
+    """A part of `Client`. A method that takes several requests gives each its own `call_timeout`."""
 
     @abstractmethod
-    async def call(
-        self, request: messages.Request, *, call_timeout: Duration | None = None
-    ) -> messages.Reply: ...
+    def call(self, request: messages.Request, *, call_timeout: Duration | None = None) -> messages.Reply: ...
 
     @abstractmethod
-    async def _read[Reply: messages.Reply](
+    def _read[Reply: messages.Reply](
         self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
     ) -> Reply: ...
 
-    async def list_tasks(
+    def list_tasks(
         self,
         *,
         status: str = "",
@@ -76,14 +77,14 @@ class AsyncTaskSets:
         request = messages.ListTasks(
             limit=limit, offset=offset, cursor=cursor, top_level=top_level, parked=parked
         )
-        page = await self._read(with_filter(request, wanted), messages.TaskPage, call_timeout)
+        page = self._read(with_filter(request, wanted), messages.TaskPage, call_timeout)
         warn_of_unreadable(page.unreadable)
         if wanted.argument and not (page.tasks or page.next_cursor or cursor):
             call = partial(self.call, call_timeout=call_timeout)
-            await _check_argument_names(call, CountTasks(wanted, "status"))
+            _check_argument_names(call, CountTasks(wanted, "status"))
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
-    async def search_tasks(
+    def search_tasks(
         self,
         text: str = "",
         *,
@@ -111,12 +112,12 @@ class AsyncTaskSets:
         times = {name: value for name, value in (("since", since), ("until", until)) if value is not None}
         wanted = task_filter(filters | times, is_search=True, status=status, queue=queue, **contents)
         request = with_filter(messages.SearchTasks(text, task_type, limit=limit, cursor=cursor), wanted)
-        page = await self._read(request, messages.SearchPage, call_timeout)
+        page = self._read(request, messages.SearchPage, call_timeout)
         warn_of_unreadable(page.unreadable)
         tasks = tuple(TaskInfo(view, match) for view, match in zip_longest(page.tasks, page.matches))
         return SearchResult(tasks, page.scanned, page.next_cursor)
 
-    async def count_tasks(
+    def count_tasks(
         self, *, by: str = "", call_timeout: Duration | None = None, **filters: Unpack[Filters]
     ) -> TaskCount:
         """Count the tasks that match every filter.
@@ -126,11 +127,11 @@ class AsyncTaskSets:
         by: `status`, `type`, `queue`, `key`, `release`, `argument:NAME` or `metadata:NAME`.
         """
         request = CountTasks(task_filter(filters), by)
-        tally = await count_in_steps(partial(self.call, call_timeout=call_timeout), request)
+        tally = count_in_steps(partial(self.call, call_timeout=call_timeout), request)
         warn_of_absent(tally.absent_arguments)
         return tally.count
 
-    async def cancel_tasks(
+    def cancel_tasks(
         self,
         *,
         force: bool = False,
@@ -146,9 +147,9 @@ class AsyncTaskSets:
         force, compensate: see `cancel_task`.
         """
         request = messages.CancelMany(force=force, compensate=compensate)
-        return await self._change(request, _required(task_filter(filters)), call_timeout)
+        return self._change(request, _required(task_filter(filters)), call_timeout)
 
-    async def retry_tasks(
+    def retry_tasks(
         self,
         *,
         max_retries: int | None = None,
@@ -165,9 +166,9 @@ class AsyncTaskSets:
         request = messages.RetryMany(max_retries=-1 if max_retries is None else max_retries, restart=restart)
         wanted = _required(task_filter(filters))
         wanted = wanted if wanted.state or wanted.parked else wanted._replace(state=DEAD_LETTER)
-        return await self._change(request, wanted, call_timeout)
+        return self._change(request, wanted, call_timeout)
 
-    async def replay_tasks(
+    def replay_tasks(
         self,
         *,
         task_ids: Iterable[str | UUID] | None = None,
@@ -187,9 +188,9 @@ class AsyncTaskSets:
             raise ValueError("give either task_ids, or task_type, queue and other filters")
         if task_ids is not None and not named:
             return 0
-        return await self._change(messages.ReplayMany(named), wanted, call_timeout)
+        return self._change(messages.ReplayMany(named), wanted, call_timeout)
 
-    async def purge(
+    def purge(
         self,
         status: str,
         *,
@@ -205,16 +206,16 @@ class AsyncTaskSets:
         """
         wanted = task_filter({"status": status, **filters})
         request = messages.Purge(wanted.state, duration_ms(older_than, "older_than"))
-        return await self._change(request, wanted, call_timeout)
+        return self._change(request, wanted, call_timeout)
 
-    async def _change(self, request: Change, wanted: TaskFilter, call_timeout: Duration | None) -> int:
+    def _change(self, request: Change, wanted: TaskFilter, call_timeout: Duration | None) -> int:
         call = partial(self.call, call_timeout=call_timeout)
         if not isinstance(request, messages.ReplayMany):
-            wanted = wanted._replace(as_of=await find_moment(call))
-        changed = await change_in_steps(call, with_filter(request, wanted))
+            wanted = wanted._replace(as_of=find_moment(call))
+        changed = change_in_steps(call, with_filter(request, wanted))
         warn_of_left_tasks(changed)
         if wanted.argument and not (changed.done or changed.skipped or changed.cancelled):
-            await _check_argument_names(call, CountTasks(wanted))
+            _check_argument_names(call, CountTasks(wanted))
         return changed.done
 
 
@@ -224,27 +225,27 @@ def _required(wanted: TaskFilter) -> TaskFilter:
     return wanted
 
 
-async def _check_argument_names(call: Call, request: CountTasks) -> None:
+def _check_argument_names(call: Call, request: CountTasks) -> None:
     """Warn if a filter has matched nothing because of a name."""
     with suppress(TqError):  # the request has succeeded, and this is only advice
-        warn_of_absent((await count_in_steps(call, request)).absent_arguments)
+        warn_of_absent((count_in_steps(call, request)).absent_arguments)
 
 
-async def find_moment(call: Call) -> AsOf | None:
+def find_moment(call: Call) -> AsOf | None:
     """Return the broker's present moment, or None if the key may not count or the broker cannot."""
     try:
-        counts: TaskCounts = await call(CountTasks())
+        counts: TaskCounts = call(CountTasks())
     except PermissionDenied, Unsupported:
         return None
     return counts.as_of
 
 
-async def count_in_steps(
+def count_in_steps(
     call: Call, request: CountTasks, on_step: Callable[[TaskCounts], None] = lambda step: None
 ) -> Tally:
     tally = Tally()
     while True:  # the cursor only falls
-        step: TaskCounts = await call(request)
+        step: TaskCounts = call(request)
         tally.add(step)
         on_step(step)
         if not step.next_cursor:
@@ -253,13 +254,13 @@ async def count_in_steps(
         request = request._replace(where=where, cursor=step.next_cursor)
 
 
-async def change_in_steps(
+def change_in_steps(
     call: Call, request: Change, on_step: Callable[[Changed], None] = lambda step: None
 ) -> Outcome:
     """Return the sum of all steps. `on_step` gets each."""
     outcome = Outcome()
     while True:  # the cursor only advances
-        reply, is_repeat = await _send_step(call, request)
+        reply, is_repeat = _send_step(call, request)
         if is_repeat:
             outcome = outcome._replace(is_partial=True)
         cancelled = 0
@@ -273,25 +274,25 @@ async def change_in_steps(
         if not isinstance(request, messages.Purge):
             request = request._replace(cursor=reply.next_cursor)
     if outcome.is_partial and isinstance(request, messages.CancelMany):
-        return await _recount_cancelled(call, filter_of(request), outcome)
+        return _recount_cancelled(call, filter_of(request), outcome)
     return outcome
 
 
-async def _recount_cancelled(call: Call, wanted: TaskFilter, outcome: Outcome) -> Outcome:
+def _recount_cancelled(call: Call, wanted: TaskFilter, outcome: Outcome) -> Outcome:
     """Make up for a lost reply by counting the matches that have been cancelled since `as_of`."""
     if wanted.as_of is None or wanted.state or wanted.parked or wanted.awaited_signal:
         return outcome  # a cancelled task does not show whether it matched these
     earlier = wanted._replace(state=CANCELLED)
     with suppress(TqError):
-        now = await find_moment(call) or wanted.as_of
+        now = find_moment(call) or wanted.as_of
         so_far = earlier._replace(as_of=AsOf(now.time_ms, wanted.as_of.seq))
-        done = (await count_in_steps(call, CountTasks(so_far))).total
-        done -= (await count_in_steps(call, CountTasks(earlier))).total
+        done = (count_in_steps(call, CountTasks(so_far))).total
+        done -= (count_in_steps(call, CountTasks(earlier))).total
         return outcome._replace(done=max(done, outcome.done), is_partial=False)
     return outcome
 
 
-async def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
+def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, bool]:
     """Return the reply, and whether an earlier one was lost.
 
     A step that is bound to a moment may be sent again: what it has changed no longer matches.
@@ -299,7 +300,7 @@ async def _send_step(call: Call, request: Change) -> tuple[Changed | Purged, boo
     unknown = None
     for _ in range(STEP_TRIES_MAX if request.where and request.where.as_of else 1):
         try:
-            reply: Changed | Purged = await call(request)
+            reply: Changed | Purged = call(request)
         except OutcomeUnknown as error:
             unknown = error
             continue

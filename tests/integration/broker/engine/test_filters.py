@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
-from tests.support.selection import random_filters, random_task
+from tests.support.filters import random_filters, random_task
 from tests.support.waiting import async_wait_until
 from tq import messages as m
 from tq.broker.admission.limits import Admission, Limits
@@ -19,8 +19,8 @@ from tq.broker.engine.admin.bulk import BulkOperations
 from tq.broker.engine.queries import scan, search
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service
-from tq.client.aio.task_sets import change_in_steps, count_in_steps
-from tq.client.selection import task_filter
+from tq.client.aio.bulk import change_in_steps, count_in_steps
+from tq.client.filters import task_filter
 from tq.errors import BadRequest, OutcomeUnknown, PermissionDenied
 from tq.messages.filters import with_filter
 from tq.model.ids import new_id

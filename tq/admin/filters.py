@@ -38,7 +38,7 @@ _FLAGS = {"task_type": ("--type", "--task-type"), "fingerprint": ("--group",)}
 _REPEATABLE = ("argument", "metadata", "published")
 
 
-def with_selector(command: Callable[..., None]) -> Callable[..., None]:
+def with_filter_options(command: Callable[..., None]) -> Callable[..., None]:
     """Replace a command's parameter `wanted` with the options, and pass it their `TaskFilter`."""
     own = inspect.signature(command, eval_str=True).parameters
 
@@ -75,7 +75,7 @@ def _flags(name: str) -> tuple[str, ...]:
 
 
 def _parse(given: dict[str, Any], *, is_search: bool) -> TaskFilter:
-    from tq.client.selection import task_filter
+    from tq.client.filters import task_filter
 
     filters: dict[str, Any] = {name: True for name in _SWITCHES if given[name]}
     for name in filter(given.get, _TEXTS):

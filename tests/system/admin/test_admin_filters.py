@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
-from tests.support.selection import random_filters, random_task
+from tests.support.filters import random_filters, random_task
 from tq import Client, Concurrency, Rate, Task
 from tq.errors import BadRequest
 from tq.model import ids

@@ -11,12 +11,12 @@ from tq.admin import bulk, values
 from tq.admin.bulk import Action, Yes
 from tq.admin.commands import Command
 from tq.admin.commands.tasks import change_one
+from tq.admin.filters import with_filter_options
 from tq.admin.names import check_names
 from tq.admin.output import humanize, parked_tables, tables
 from tq.admin.output.humanize import number
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled
 from tq.admin.output.printer import Result, run_query, show
-from tq.admin.selector import with_selector
 from tq.admin.session import call, connected_for_write, failure, options_of, print_message
 from tq.clock import SystemClock
 from tq.errors import TqError
@@ -40,7 +40,7 @@ from tq.model.task import (
 )
 
 if TYPE_CHECKING:
-    from tq.client.selection import Outcome
+    from tq.client.filters import Outcome
     from tq.client.sync.client import Client
 
 LIST_REQUESTS_MAX = 20
@@ -85,7 +85,7 @@ Pace = Annotated[
 ]
 
 
-@with_selector
+@with_filter_options
 def list_tasks(
     context: typer.Context,
     wanted: TaskFilter,
@@ -132,7 +132,7 @@ def _fill_page(client: Client, request: messages.ListTasks) -> messages.TaskPage
     return page
 
 
-@with_selector
+@with_filter_options
 def count(
     context: typer.Context,
     wanted: TaskFilter,
@@ -186,7 +186,7 @@ def _check_status(wanted: TaskFilter, states: tuple[int, ...], verb: str) -> Non
         raise typer.BadParameter(f"--group: dead letters cannot be {verb}; retry or purge them")
 
 
-@with_selector
+@with_filter_options
 def cancel(
     context: typer.Context,
     wanted: TaskFilter,
@@ -225,7 +225,7 @@ def cancel(
         print_message(f"tq-admin: {number(others)} skipped tasks have changed or ended since the count")
 
 
-@with_selector
+@with_filter_options
 def retry(
     context: typer.Context,
     wanted: TaskFilter,
@@ -265,7 +265,7 @@ def retry(
     _retry_matches(context, wanted, max_retries, restart, rate, yes)
 
 
-@with_selector
+@with_filter_options
 def retry_all(
     context: typer.Context,
     wanted: TaskFilter,
@@ -333,7 +333,7 @@ def _has_dead_dependents(client: Client) -> bool:
     return any(group.error.startswith("its dependency ") for group in groups)
 
 
-@with_selector
+@with_filter_options
 def run_now(
     context: typer.Context,
     wanted: TaskFilter,
@@ -365,7 +365,7 @@ def run_now(
     show(bulk.with_unreadable(result, changed.unreadable), options)
 
 
-@with_selector
+@with_filter_options
 def purge(
     context: typer.Context,
     wanted: TaskFilter,
