@@ -436,3 +436,47 @@ def test_a_record_that_connects_on_first_use_is_a_client(tq_app, deploys):
         return "done"
 
     assert tq_app.finish(deploys.start(code)) == "done"
+
+
+LONG = range(ITEMS_MAX + 1)
+LONG_COLLECTIONS = {
+    "numbers": (lambda: list(LONG), lambda each, at: each.__setitem__(at, -1)),
+    "rows": (lambda: [{"price": 1} for _ in LONG], lambda each, at: each[at].update(price=0)),
+    "records": (lambda: [Order(1) for _ in LONG], lambda each, at: setattr(each[at], "price", 0)),
+    "a dict": (lambda: dict.fromkeys(map(str, LONG), 1), lambda each, at: each.update({str(at): 0})),
+    "a set": (lambda: set(LONG), lambda each, at: each.symmetric_difference_update({at, -at})),
+}
+
+
+@pytest.mark.parametrize(("build", "change"), LONG_COLLECTIONS.values(), ids=LONG_COLLECTIONS)
+def test_changes_in_the_middle_of_a_long_collection_are_restored(tq_app, deploys, build, change):
+    expected = build()
+    for at in range(20, 23):
+        change(expected, at)
+
+    def code(ctx):
+        order = {"items": build()}
+        for at in range(20, 23):
+            ctx.step("count", len, order)
+            ctx.step("change", lambda order, at: change(order["items"], at), order, at)
+        ctx.sleep("replay", 1)
+        return order["items"] == expected
+
+    handle = deploys.start(code)
+
+    assert tq_app.finish(handle) is True
+    assert all(each.value_bytes < 10 for each in tq_app.client.list_steps(handle.id) if "count" in each.name)
+
+
+def test_a_step_that_appends_to_a_long_list_saves_only_the_new_items(tq_app, deploys):
+    def code(ctx):
+        numbers = list(LONG)
+        for number in (-1, -2):
+            ctx.step("add", list.append, numbers, number)
+        ctx.sleep("replay", 1)
+        return numbers[-3:]
+
+    handle = deploys.start(code)
+
+    assert tq_app.finish(handle) == [ITEMS_MAX, -1, -2]
+    assert all(each.value_bytes < 100 for each in tq_app.client.list_steps(handle.id))

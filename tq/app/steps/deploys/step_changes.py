@@ -41,7 +41,7 @@ class StepChanges:
 
     def start(self, op: Operation, inputs: Inputs) -> InputWatch:
         """Call before a step's function."""
-        return self._tracker.start(_scope_of(op), _roots_of(inputs), is_alone=_is_alone(op))
+        return self._tracker.start(_scope_of(op), op.key.name, _roots_of(inputs), is_alone=_is_alone(op))
 
     def finish(self, op: Operation, watch: InputWatch, types: ValueTypes) -> None:
         """Call as soon as the function has ended. Its operation then has the changes."""

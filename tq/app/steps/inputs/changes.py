@@ -2,6 +2,9 @@
 
 Steps that run side by side share those copies, so each change is saved once: with the first step that ends
 after it. An outer step has its own, because a replay that skips it also skips the steps inside it.
+
+The checksum of a long collection costs more than a step does, so a loop pays for it only once: the first step
+of each name takes it, and the later ones only if that step changed the collection's items.
 """
 
 import threading
@@ -21,7 +24,7 @@ from tq.app.values.classes import ValueTypes
 from tq.errors import TqError
 
 ITEMS_MAX = 5_000
-"""Of a longer collection, only the length and the ends are watched."""
+"""A longer collection is not copied. Its length and ends are watched, and at times its checksum."""
 CONTAINERS_MAX = 500
 """Containers in one input. Beyond that, a collection has a checksum, and any change saves all of it."""
 END_ITEMS = 2
@@ -50,7 +53,7 @@ class _Copy:
 
     contents: a shallow copy or, if `is_long`, a dict of the items at its ends.
     children: the watched containers in it, by key. is_partial: it has others.
-    checksum: that of `contents` with all that is inside, if it has others and is not long.
+    checksum: covers its first `size` items with all that is inside them, if it is partial.
     is_client: its own attributes are not watched. is_optional: see `Edit`.
     """
 
@@ -85,6 +88,12 @@ class _Copy:
         pairs = contents.items() if is_dict else enumerate(contents)
         return [pair for pair in pairs if shape_of(type(pair[1])) in _WALKED]
 
+    def compute_checksum(self) -> int:
+        if not self.is_long:
+            return checksum_of(self.contents)
+        items = shapes.contents_of(self.value, self.shape)
+        return checksum_of(list(islice(items.items() if self.shape is DICT else items, self.size)))
+
     def is_running(self) -> bool:
         return any(each.is_running for each in self.holders)
 
@@ -104,7 +113,10 @@ class InputWatch:
     was_alone: no branch ran beside the step when it began.
     """
 
-    def __init__(self, roots: Mapping[str, Any], copies: dict[int, _Copy], *, was_alone: bool) -> None:
+    def __init__(
+        self, step_name: str, roots: Mapping[str, Any], copies: dict[int, _Copy], *, was_alone: bool
+    ) -> None:
+        self.step_name = step_name
         self.was_alone = was_alone
         self.roots = roots
         self.copies = copies
@@ -123,14 +135,17 @@ class ChangeTracker:
         self._running: dict[object, int] = {}
         self._changed: dict[int, object] = {}
         """The containers that any step has changed."""
+        self._changes_long: dict[str, bool] = {}
+        """By step name, whether a checksum has ever found a change in a long collection."""
 
-    def start(self, scope: object, roots: Mapping[str, Any], *, is_alone: bool) -> InputWatch:
+    def start(self, scope: object, step_name: str, roots: Mapping[str, Any], *, is_alone: bool) -> InputWatch:
         """Call before a step's function. scope: the step around it."""
         with self._lock:
-            watch = InputWatch(roots, self._copies.setdefault(scope, {}), was_alone=is_alone)
+            watch = InputWatch(step_name, roots, self._copies.setdefault(scope, {}), was_alone=is_alone)
             self._running[scope] = self._running.get(scope, 0) + 1
+            sums_long = self._changes_long.get(step_name, True)
             for name, value in roots.items():
-                copier = _Copier(watch.copies, {watch}, self._lasting().names)
+                copier = _Copier(watch.copies, {watch}, self._lasting().names, sums_long=sums_long)
                 copier.add_root(value, is_deps=name == DEPS)
                 if copier.has_met_other:
                     watch.unsteady.add(name)
@@ -148,6 +163,9 @@ class ChangeTracker:
             for name, value in watch.roots.items():
                 if not self._changed.keys().isdisjoint(finder.add_root(name, value)) and not is_alone:
                     watch.unsteady.add(name)
+            if finder.long_changes:
+                has_changed = any(finder.long_changes) or self._changes_long.get(watch.step_name, False)
+                self._changes_long[watch.step_name] = has_changed
             for copy, edit in finder.found:
                 self._changed[id(copy.value)] = copy.value
                 if not is_alone:
@@ -168,17 +186,24 @@ class ChangeTracker:
 
     def _renew(self, copies: dict[int, _Copy], containers: list[Any]) -> None:
         for copy in filter(None, map(copies.get, map(id, containers))):
+            copier = _Copier(copies, copy.holders, self._lasting().names, sums_long=copy.checksum is not None)
             copy.renew()
-            _Copier(copies, copy.holders, self._lasting().names).add_children(copy, 0)
+            copier.add_children(copy, 0)
 
 
 class _Copier:
     """Copies the containers of one input, unless a running step has a copy already."""
 
     def __init__(
-        self, copies: dict[int, _Copy], holders: set[InputWatch], lasting: Mapping[int, str]
+        self,
+        copies: dict[int, _Copy],
+        holders: set[InputWatch],
+        lasting: Mapping[int, str],
+        *,
+        sums_long: bool,
     ) -> None:
         self.has_met_other = False
+        self._sums_long = sums_long
         self._copies = copies
         self._holders = holders
         self._lasting = lasting
@@ -219,8 +244,8 @@ class _Copier:
         elif len(children) > max(self._room, FEW_ITEMS) and not is_record:
             children = children[:END_ITEMS] + children[-END_ITEMS:]
             copy.is_partial = True
-        if copy.is_partial and not copy.is_long and copy.checksum is None:
-            copy.checksum = checksum_of(copy.contents)
+        if copy.is_partial and copy.checksum is None and (self._sums_long or not copy.is_long):
+            copy.checksum = copy.compute_checksum()
         self._room -= len(children)
         copy.children = children
         for key, child in children:
@@ -232,11 +257,13 @@ class _Finder:
     """Compares a step's inputs with their copies.
 
     paths: by id, those of the objects that an edit can refer to, instead of holding a copy.
+    long_changes: for each long collection with a checksum, whether that differs.
     """
 
     def __init__(self, watch: InputWatch, *, is_shared: bool) -> None:
         self.found: list[tuple[_Copy, Edit]] = []
         self.paths: dict[int, Path] = {}
+        self.long_changes: list[bool] = []
         self._copies = watch.copies
         self._is_shared = is_shared
         self._seen: set[int] = set()
@@ -260,7 +287,11 @@ class _Finder:
         for key, child in copy.children:
             has_changed |= self._visit(_inside(path, copy, key), child)
         if id(value) not in self._compared:
-            has_changed |= copy.checksum is not None and copy.checksum != checksum_of(copy.contents)
+            if copy.checksum is not None:
+                differs = copy.checksum != copy.compute_checksum()
+                has_changed |= differs
+                if copy.is_long:
+                    self.long_changes.append(differs)
             has_changed |= self._compare(path, copy, is_whole=has_changed and copy.is_partial)
             self._compared[id(value)] = has_changed
         return self._compared[id(value)]
