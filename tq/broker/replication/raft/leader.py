@@ -257,7 +257,7 @@ class LeaderRequests:
     def _not_leader(self) -> NotLeader:
         leader = self._raft.leader
         if not leader or leader == self._node_id:
-            return NotLeader("no leader is elected at the moment", retry_after_ms=200)
+            return NotLeader("no leader is elected at the moment")
         return NotLeader(f"the leader is {leader}", leader=leader)
 
     def _check_change(self, wanted: Configuration) -> TqError | None:
