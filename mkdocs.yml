@@ -22,6 +22,7 @@ nav:
       - 7. Durable tasks: guide/durable-tasks.md
       - 8. Deploys: guide/deploys.md
       - 9. Testing: guide/testing.md
+      - 10. Production: guide/production.md
   - How-to:
       - Install: installation.md
       - Move to tq: migrating.md
@@ -66,10 +67,14 @@ nav:
       - Tasks: reference/task-reference.md
       - Task lifecycle: reference/lifecycle.md
       - Workers: reference/worker-reference.md
+      - Schedules: reference/schedules.md
       - Flow control: reference/flow-control-reference.md
+      - Workflows: reference/workflows.md
       - Durable tasks: reference/durable-reference.md
+      - Changes to durable tasks: reference/durable-changes.md
       - Parked tasks: reference/parked-tasks.md
       - Warm runs: reference/warm-runs.md
+      - Test fixtures: reference/testing.md
       - Python clients: reference/client.md
       - Key-value store and topics: reference/kv.md
       - Python API: reference/api.md

@@ -114,7 +114,7 @@ page leaves out.
 
 A name that begins with `tq.` is imported from there: `from tq import App`. The other classes are those of
 objects that tq returns, or describe keyword arguments. A `Duration` is a number of seconds, a `timedelta` or
-a string such as `"5min"`. For examples, see [Write tasks](../guide/tasks.md) and
+a string such as `"5min"`. For examples, see [Tasks](../guide/tasks.md) and
 [Python clients](client.md). The [Django](../integrations/django.md), [Celery](../integrations/celery.md)
 and [rustq](../integrations/rustq.md) integrations have their own pages."""
 

@@ -5,9 +5,7 @@ import re
 from tests.static.sources import name_of, sources, text_of
 
 SHIPPED = ("config/*", "deploy/*", "tq/admin/deployment/templates/*", "packaging/*.md", "examples/*.py")
-MANUAL = tuple(
-    f"docs/{part}/*.md" for part in ("guides", "durable", "examples", "integrations", "operations")
-)
+MANUAL = tuple(f"docs/{part}/*.md" for part in ("guide", "how-to", "integrations", "operations"))
 NEEDLESS = re.compile(r"""concurrency[ ",=:]+(value: )?auto""", re.I)
 
 

@@ -75,7 +75,7 @@ def test_the_advice_after_a_timeout_suits_the_thread(tq_app):
 
 
 def test_the_guides_test_of_a_route_passes(tq_app):
-    blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/guide/testing.md").read_text())
+    blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/reference/testing.md").read_text())
     guide, api = {}, FastAPI()
     exec(next(block for block in blocks if "test_a_route_that_waits" in block), guide)
     api.post("/orders/1/receipt")(lambda: receipt.send().result())

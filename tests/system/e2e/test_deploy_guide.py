@@ -1,4 +1,4 @@
-"""Follow "Deploy changes to durable tasks" as printed, with a real broker and workers."""
+"""Follow the chapter "Deploys" and its reference page as printed, with a real broker and workers."""
 
 import signal
 
@@ -10,15 +10,17 @@ from tests.support.waiting import wait_until
 from tests.system.e2e.newcomer import Newcomer, blocks_of
 from tq import Client
 
-BLOCKS = [block.text for block in blocks_of("docs/guide/deploys.md")]
-FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, _ASKED_ONCE, RENAMED = BLOCKS[:9]
-_DEADLINES, SAVE, RUN_NOW, FROM_STEP = BLOCKS[9:]
+FIRST, SEND, ADDED, CHECK, REPORT, PATCHED, LEDGER, RENAMED, _RETRY_PARKED = (
+    block.text for block in blocks_of("docs/guide/deploys.md")
+)
+SAVE, RUN_NOW, FROM_STEP = (block.text for block in blocks_of("docs/reference/durable-changes.md"))
 HEAD, _, _ = FIRST.partition('        ctx.step(f"charge')
 
 
 class Team:
     def __init__(self, newcomer, client):
         self.shell, self._newcomer, self._client = newcomer.shell, newcomer, client
+        self.start = newcomer.start
         self._worker, self._releases = None, 0
         self.task_id = ""
 
@@ -94,3 +96,18 @@ def test_the_guide_works_as_printed(team):
     team.deploy()
     team.renew()
     team.wait_for("completed", LEDGER + "charge 2\ncharge 3\n")
+
+
+def test_the_commands_of_the_production_chapter_check_deploy_and_watch_a_release(team):
+    _connection, release, watch = (
+        block.text.replace("shop:app", "billing:app") for block in blocks_of("docs/guide/production.md")
+    )
+    *checks, worker = release.splitlines()
+    team.write(FIRST.removeprefix(HEAD))
+
+    team.shell("\n".join(checks))
+    team.start(worker)
+    team.task_id = team.shell(SEND).strip()
+    team.wait_for("waiting for the signal", "charge 1\ncharge 2\n")
+
+    assert "healthy" in team.shell(watch)

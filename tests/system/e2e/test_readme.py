@@ -1,4 +1,4 @@
-"""Run the examples of the README, and the first ones of the guides, as printed."""
+"""Run the examples of the README, and the first ones of the guide's chapters, as printed."""
 
 import json
 import re
