@@ -124,6 +124,7 @@ class Broker:
             propose=partial(self._proposer.add, on_reply=ignore_reply),
         )
         self._waiters = Waiters(on_wait=self._proposer.end_lingering)
+        self._holds = Holds(self._loop, self._applier.default.machine.state, self._proposer, self._stamp)
         self._workers = WorkerHandlers(
             self._loop,
             self._proposer,
@@ -135,6 +136,7 @@ class Broker:
             settle_by_id_queue="",
             is_leader=lambda: self._leads,
             grace_ms=GRACE_MS,
+            holds=self._holds,
         )
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
         reads = ReadBatcher(ReadTurns(around.store_thread, self._applier.flush), around.clock.monotonic_ns)
@@ -146,7 +148,7 @@ class Broker:
         headroom = Headroom(state, limits, ClusterUsage())
         allowances = SendAllowances(state, limits, headroom)
         admission = WorkflowAdmission(state, proposer, limits, allowances, headroom, self._stamp)
-        holds = Holds(self._loop, state, proposer, self._stamp)
+        holds = self._holds
         components = [
             Leadership(
                 state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._stamp

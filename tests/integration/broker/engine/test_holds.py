@@ -52,13 +52,15 @@ async def test_an_outcome_before_the_hold_is_delivered_and_so_is_one_whose_reply
         assert (await engine.call(hold(task, wait_ms=wait_ms))).value == b"v"
 
 
-async def test_the_end_of_a_child_is_delivered(engine, worker, task):
+async def test_the_end_of_a_child_and_its_delivery_share_one_entry(engine, worker, task):
     await send(engine, call(), ref(task, "go"))
     held = engine.begin(hold(task, CALL))
+    before = engine.log.last_index
 
     await settle(engine, worker, (await worker.delivered(1))[0], 7)
 
     assert (await held).value == b"\x07"
+    assert engine.log.last_index == before + 1
 
 
 @pytest.mark.parametrize(("kind", "state"), [(SLEEP, DONE), (SIGNAL, TIMED_OUT)])

@@ -6,9 +6,12 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
+from tests.integration.broker.engine.workflows import call, ref, send
 from tq.broker.engine.commit import group_commit
-from tq.messages import Delivery, GetTask, Prefetch, Settle, SettleItem, Submit, Watch
-from tq.model.task import COMPLETED, Cause
+from tq.messages import AwaitStep, Delivery, GetTask, HoldWait, Prefetch, Settle, SettleItem, Submit, Watch
+from tq.messages.workflows import CALL, DONE, SLEEP
+from tq.model.limits import WARM_MS_MAX
+from tq.model.task import COMPLETED, SCHEDULED, Cause
 
 Test = Callable[[Engine], Awaitable[None]]
 
@@ -162,3 +165,30 @@ async def test_lingering_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_engine() as engine:
         worker, [delivery] = await _running(engine)
         await engine.call(_done(delivery), worker)
+
+
+@pytest.mark.parametrize("is_for_any", [False, True])
+@pytest.mark.parametrize("is_result_first", [False, True])
+async def test_a_result_that_a_warm_run_waits_for_does_not_linger(engine, is_result_first, is_for_any):
+    worker = await engine.worker(capacity=2)
+    await engine.submit(spec())
+    [parent] = await worker.delivered(1)
+    await send(engine, call(), ref(parent, "child"))
+    [child] = await worker.delivered(1)
+
+    if is_result_first:
+        engine.begin(_done(child), worker)
+    held = engine.begin(HoldWait(ref(parent, "child"), CALL, WARM_MS_MAX, is_for_any))
+    if not is_result_first:
+        engine.begin(_done(child), worker)
+
+    assert (await held).state == DONE
+
+
+async def test_the_end_of_a_run_that_waits_does_not_linger(engine):
+    worker, [task] = await _running(engine)
+    await engine.call(AwaitStep(ref(task, "nap"), SLEEP, 1))
+
+    await engine.call(Settle((SettleItem(task.task_id, task.token, Cause.SNOOZED, delay_ms=0),)), worker)
+
+    assert (await engine.call(GetTask(task.task_id))).state == SCHEDULED

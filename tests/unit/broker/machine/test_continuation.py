@@ -4,7 +4,6 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain
-from tq.broker.engine.workflows.continuing import any_continues
 from tq.broker.machine.commands import AppendValues, RaiseVersion, RecordStep, SettleTasks
 from tq.broker.machine.workflows import members, passes, rows, signals, steps
 from tq.errors import InvalidStatus
@@ -59,17 +58,6 @@ def test_a_later_attempt_that_does_not_save_the_step_does_not_continue(broker):
     broker.suspend(1)
 
     assert (broker.payload(1), len(broker.listed(1))) == (b"payload", 1)
-
-
-def test_the_leader_recognizes_the_settle_that_continues(broker):
-    state, done = broker.machine.state, SettleItem(task_id(1), broker.token(1))
-    snoozed = done._replace(cause=Cause.SNOOZED)
-    broker.save(1, "first")
-    assert not any_continues(state, [snoozed])
-
-    broker.reply(RecordStep(broker.ref(1, "continue"), b"next", continues=True))
-
-    assert any_continues(state, [snoozed]) and not any_continues(state, [done])
 
 
 def test_a_full_task_can_continue_and_its_limits_start_afresh(broker, monkeypatch, slowly):

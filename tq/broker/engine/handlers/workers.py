@@ -26,7 +26,7 @@ from tq.broker.engine.reporting.publisher import (
     RETURNED,
     EventPublisher,
 )
-from tq.broker.engine.workflows.continuing import any_continues
+from tq.broker.engine.workflows.holds import Holds
 from tq.broker.machine.commands import (
     ChangeCapacity,
     ClaimTasks,
@@ -78,6 +78,7 @@ PART_ITEMS_MAX = 1_000
 """A larger settle or extension takes several entries. Its items are independent."""
 _park_reason = attrgetter("park_reason")
 _cause = attrgetter("cause")
+_SNOOZED = Cause.SNOOZED
 _WORKER_LOSSES = frozenset({Cause.CRASH, Cause.LEASE_LOST, Cause.RELEASED})
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL})
 
@@ -96,10 +97,10 @@ class WorkerHandlers(Component):
         is_leader: Callable[[], bool],
         grace_ms: int,
         settle_by_id_queue: str,
-        suspension: Callable[[bytes, int], SettleItem | None] = lambda task_id, token: None,
+        holds: Holds | None = None,
     ) -> None:
-        """is_leader: whether this node is the leader, which alone tracks workers. suspension: see `Holds`."""
-        self._suspension = suspension
+        """is_leader: whether this node is the leader, which alone tracks workers."""
+        self._holds = holds
         self._loop = loop
         self._proposer = proposer
         self._registry = registry
@@ -218,13 +219,15 @@ class WorkerHandlers(Component):
             return
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
-            may_linger = not (self._is_urgent(session_id) or any_continues(self._state, request.items))
+            may_linger = not (self._is_urgent(session_id) or self._ends_durable_run(request.items))
             is_costly = self._may_park(session_id, request.items) or self._has_many_durable(request.items)
             weight = PARKED_WEIGHT if is_costly else 1
             whole = self._registry.with_progress(session_id, request.items)
-            if not _WORKER_LOSSES.isdisjoint(map(_cause, whole)):  # a dead worker's lease keeper reports
+            holds = self._holds
+            # A dead worker's lease keeper reports its losses.
+            if holds is not None and not _WORKER_LOSSES.isdisjoint(map(_cause, whole)):
                 whole = tuple(
-                    (item.cause in _WORKER_LOSSES and self._suspension(*item[:2])) or item for item in whole
+                    (item.cause in _WORKER_LOSSES and holds.suspension(*item[:2])) or item for item in whole
                 )
             for items, on_part in _split(whole, on_reply, PART_ITEMS_MAX // weight):
                 command = SettleTasks(session_id, items)
@@ -238,6 +241,13 @@ class WorkerHandlers(Component):
                 self._proposer.add(
                     command, on_part, tasks=weight * len(whole), size=size, may_linger=may_linger
                 )
+            if holds is not None:
+                holds.on_settle(whole)
+
+    def _ends_durable_run(self, items: tuple[SettleItem, ...]) -> bool:
+        """Whether a durable task waits or continues as new. Its next run cannot start before this settle."""
+        tasks = [self._state.live_tasks.get(item.task_id) for item in items if item.cause == _SNOOZED]
+        return any(task and task.extras and task.extras.is_owner for task in tasks)
 
     def _may_park(self, session_id: bytes, items: tuple[SettleItem, ...]) -> bool:
         session = self._state.sessions.get(session_id)
@@ -418,9 +428,8 @@ class WorkerHandlers(Component):
         presence, session = self._registry.presence(session_id), self._state.sessions.get(session_id)
         held = {} if session is None else session.held
         leases = len(held)
-        for waiting in batched(
-            filter(None, starmap(self._suspension, held.items())), PART_ITEMS_MAX, strict=False
-        ):
+        suspensions = starmap(self._holds.suspension, held.items()) if self._holds is not None else ()
+        for waiting in batched(filter(None, suspensions), PART_ITEMS_MAX, strict=False):
             self._proposer.add(SettleTasks(session_id, waiting), ignore_reply, tasks=len(waiting))
         if leases > RELEASE_TASKS_MAX:
             command = ReleaseLeases(session_id, int(cause), RELEASE_TASKS_MAX)

@@ -54,6 +54,8 @@ class _Hold:
     began_ms: int
     slots: tuple[bytes, str]
     """The session and the task type whose slot it keeps."""
+    child_ids: tuple[bytes, ...] = ()
+    """The children of the calls that it waits for."""
     timer: TimerHandle | None = None
     is_asking: bool = False
     """A `ResumeRun` is in flight, and only its reply may end the hold."""
@@ -74,6 +76,7 @@ class Holds(Component):
         self._holds: dict[bytes, _Hold] = {}
         self.waits: dict[bytes, WarmWait] = {}
         """By task id. The disk thread may look one up."""
+        self._by_child: dict[bytes, _Hold] = {}
         self._limited: dict[_Hold, list[Key]] = {}
         """The holds that keep places under concurrency limits."""
         self._by_slots: dict[tuple[bytes, str], dict[_Hold, None]] = {}
@@ -113,6 +116,14 @@ class Holds(Component):
             return
         if hold.request.kind == SIGNAL:
             self._ask(hold)
+
+    def on_settle(self, items: Iterable[SettleItem]) -> None:
+        """Call right after proposing these results, so that the same entry gives them to their callers."""
+        for item in items if self._by_child else ():
+            if (hold := self._by_child.get(item.task_id)) is not None:
+                self._proposer.end_lingering()
+                if item.cause == Cause.DONE and not hold.request.is_for_any:
+                    self._ask(hold)
 
     def release(self, task_id: bytes) -> bool:
         """Let the task be suspended. Return whether its wait was held."""
@@ -231,6 +242,10 @@ class Holds(Component):
             hold.on_reply(_waiting(request))
             return
         self._holds[task.task_id] = hold
+        hold.child_ids = tuple(step.child_id for step in waits if step.kind == CALL)
+        if hold.child_ids:
+            self._by_child.update(dict.fromkeys(hold.child_ids, hold))
+            self._proposer.end_lingering()  # a child's result may have come first
         self._by_slots.setdefault(hold.slots, {})[hold] = None
         self.waits[task.task_id] = WarmWait(SCHEDULED if due_ms else BLOCKED, hold.began_ms, due_ms)
         if limits := [key for key in self._contested_keys(task) if key.size.concurrency]:
@@ -328,6 +343,8 @@ class Holds(Component):
             ref = hold.request.step
             lease, now_ms = (ref.task_id, ref.token), self._now_ms()
             del self._holds[ref.task_id], self.waits[ref.task_id]
+            for child_id in hold.child_ids:
+                self._by_child.pop(child_id, None)
             self._limited.pop(hold, None)
             del self._by_slots[hold.slots][hold]
             if not self._by_slots[hold.slots]:
