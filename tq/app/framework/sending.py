@@ -2,7 +2,7 @@
 
 from tq.app.sending.connection import AppConnection, ConnectionSettings
 from tq.app.sending.plain_sends import note_plain_send
-from tq.app.tasks.submitter import Prepared, check_calls
+from tq.app.tasks.prepared import Prepared, check_calls
 from tq.app.values.object_store import in_thread
 from tq.app.values.stored import ValueOwner, from_stored, to_stored
 

@@ -24,7 +24,7 @@ from tq.app.tasks.definition import Definition
 from tq.app.tasks.key_templates import key_templates
 from tq.app.tasks.named_ids import named_id
 from tq.app.tasks.options import OptionChanges, SubmitOptions
-from tq.app.tasks.submitter import Prepared, Submitter
+from tq.app.tasks.prepared import Prepared, Submitter
 from tq.app.tasks.workflows import Signature, Target
 from tq.app.values.classes import ValueTypes
 from tq.app.values.object_store import in_thread

@@ -12,7 +12,7 @@ from tq.app.sending.asking import Question, SignalValue, check_not_own
 from tq.app.sending.handle import Handle
 from tq.app.sending.plain_sends import note_signal
 from tq.app.sending.start_or_signal import StartOrSignal
-from tq.app.tasks.submitter import Submitter
+from tq.app.tasks.prepared import Submitter
 from tq.app.values.classes import ValueTypes
 from tq.errors import TaskNotFound
 from tq.messages.answers import Answer
