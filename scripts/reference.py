@@ -78,9 +78,7 @@ SUMMARIES = {
 }
 """Entries that would repeat another one or have no docstring."""
 INTERNAL = {
-    "App": """adopt_worker_connection asubmit_specs asubmit_workflow commit_hook definitions destination
-        has_address keeps_address new_id new_ids newest registry resources submit_on_commit submit_specs
-        submit_workflow value_types default_concurrency settings_check""",
+    "App": "clock definitions new_id newest registry resources",
     "Workflow": "has_raw_result result_types",
     "Signature": "__init__ expires has_raw_result result_types to_template",
     "Composition": "has_raw_result result_types to_template",

@@ -19,6 +19,7 @@ from tests.model.rollout import ABANDON, Deploy, Rollout
 from tq import App, Retry
 from tq.app.reporter import NullReporter
 from tq.app.running import RUNNING, RunningTask
+from tq.app.sending.connection import AppConnection
 from tq.app.streams import buffer
 from tq.broker.machine.commands import CancelTask, SettleTasks, SubmitTasks
 from tq.broker.machine.effects import DeliverTasks, RevokeLease
@@ -60,8 +61,14 @@ class Case(NamedTuple):
     warm_ms: int = 0
 
 
-class ModelApp(App):
+class ModelConnection(AppConnection):
     client = async_client = None
+
+
+class ModelApp(App):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        self._connection.__class__ = ModelConnection
 
 
 class Tasks:
@@ -207,8 +214,8 @@ class Execution:
         self.warm = self._broker.warm
 
     def run(self):
-        ModelApp.client = BlockingClient(self._broker)
-        ModelApp.async_client = LoopClient(self._broker, self._rng.choice((0, 0.001)))
+        ModelConnection.client = BlockingClient(self._broker)
+        ModelConnection.async_client = LoopClient(self._broker, self._rng.choice((0, 0.001)))
         spec = self._tasks.roots[self.case.program.is_blocking].s(0).to_node().task
         spec = spec._replace(task_id=ROOT_ID, max_retries=self.case.max_retries)
         self.loop.call_soon(self._broker.apply, SubmitTasks((spec,)))

@@ -223,13 +223,13 @@ class RunningTask:
                 f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"
                 " signal; send it to a worker, or use the tq_app fixture in a test"
             )
-        app, types, new_steps = self.origin
+        connection, types, new_steps = self.origin
         with _CREATING_STEPS:
-            self.steps = self.steps or self.create_steps(new_steps, app, types)
+            self.steps = self.steps or self.create_steps(new_steps, connection, types)
         return self.steps
 
-    def create_steps(self, new_steps: Callable[..., Any], app: Any, types: Any) -> Any:
-        steps = new_steps(self, app, types)
+    def create_steps(self, new_steps: Callable[..., Any], connection: Any, types: Any) -> Any:
+        steps = new_steps(self, connection, types)
         if self.ended_run is not None:
             steps.mark_ended(self.ended_run)
         return steps

@@ -7,7 +7,8 @@ from datetime import datetime
 from typing import Any, Protocol, Unpack
 
 from tq.app.hints import warn_once
-from tq.app.sending.handle import ClientProvider, Handle
+from tq.app.sending.connection import AppLike
+from tq.app.sending.handle import Handle
 from tq.app.tasks.cron import Cron
 from tq.app.tasks.definition import Definition
 from tq.app.tasks.key_templates import key_templates
@@ -25,7 +26,7 @@ from tq.schedules.timing import Interval
 from tq.workflows.tree import Call, Node
 
 
-class ScheduleApp(ClientProvider, Protocol):
+class ScheduleApp(AppLike, Protocol):
     """The part of an App that its schedules use."""
 
     def handle(self, task_id: str) -> Handle[Any]: ...
@@ -38,6 +39,7 @@ class AppSchedules:
 
     def __init__(self, app: ScheduleApp) -> None:
         self._app = app
+        self._connection = app._connection
 
     def declare(self, name: str, workflow: Workflow[Any], **options: Unpack[ScheduleOptions]) -> None:
         """Schedule `f.s(...)`, a chain or a group for as long as this App's workers run, like `@app.cron`.
@@ -51,60 +53,60 @@ class AppSchedules:
     def set(self, name: str, call: Workflow[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
         """Create or replace a schedule that sends `f.s(...)`, a chain or a group. See `ScheduleOptions`."""
         options = _with_defaults(call, options)
-        return self._app.client.schedules.set(name, self._template(name, call), **options)
+        return self._connection.client.schedules.set(name, self._template(name, call), **options)
 
     async def aset(self, name: str, call: Workflow[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
         """`set` for async code."""
         options = _with_defaults(call, options)
-        return await self._app.async_client.schedules.set(name, self._template(name, call), **options)
+        return await self._connection.async_client.schedules.set(name, self._template(name, call), **options)
 
     def get(self, name: str) -> ScheduleInfo:
         """Return a schedule. Raises ScheduleNotFound, as do `pause`, `resume` and `trigger`."""
-        return self._app.client.schedules.get(name)
+        return self._connection.client.schedules.get(name)
 
     async def aget(self, name: str) -> ScheduleInfo:
         """`get` for async code."""
-        return await self._app.async_client.schedules.get(name)
+        return await self._connection.async_client.schedules.get(name)
 
     def list(self) -> builtins.list[ScheduleInfo]:
         """Return all schedules of the broker, ordered by name."""
-        return self._app.client.schedules.list()
+        return self._connection.client.schedules.list()
 
     async def alist(self) -> builtins.list[ScheduleInfo]:
         """`list` for async code."""
-        return await self._app.async_client.schedules.list()
+        return await self._connection.async_client.schedules.list()
 
     def pause(self, name: str) -> ScheduleInfo:
         """Stop submitting runs."""
-        return self._app.client.schedules.pause(name)
+        return self._connection.client.schedules.pause(name)
 
     async def apause(self, name: str) -> ScheduleInfo:
         """`pause` for async code."""
-        return await self._app.async_client.schedules.pause(name)
+        return await self._connection.async_client.schedules.pause(name)
 
     def resume(self, name: str) -> ScheduleInfo:
         """Resume at the next due time. Runs that were due during the pause are skipped."""
-        return self._app.client.schedules.resume(name)
+        return self._connection.client.schedules.resume(name)
 
     async def aresume(self, name: str) -> ScheduleInfo:
         """`resume` for async code."""
-        return await self._app.async_client.schedules.resume(name)
+        return await self._connection.async_client.schedules.resume(name)
 
     def trigger(self, name: str) -> Handle[Any]:
         """Submit one run now, even if the schedule is paused."""
-        return self._app.handle(self._app.client.schedules.trigger(name))
+        return self._app.handle(self._connection.client.schedules.trigger(name))
 
     async def atrigger(self, name: str) -> Handle[Any]:
         """`trigger` for async code."""
-        return self._app.handle(await self._app.async_client.schedules.trigger(name))
+        return self._app.handle(await self._connection.async_client.schedules.trigger(name))
 
     def delete(self, name: str) -> bool:
         """Delete a schedule, and return whether it existed. Tasks that it has already sent are kept."""
-        return self._app.client.schedules.delete(name)
+        return self._connection.client.schedules.delete(name)
 
     async def adelete(self, name: str) -> bool:
         """`delete` for async code."""
-        return await self._app.async_client.schedules.delete(name)
+        return await self._connection.async_client.schedules.delete(name)
 
     def _template(self, name: str, call: Workflow[Any]) -> Task | Node:
         schedule = f"the schedule {name!r:.80}"

@@ -1,7 +1,10 @@
 """Refuses a send that its unique key has merged into a task that will not do its work."""
 
+from collections.abc import Mapping
+
 from tq.app.control import mark_final
 from tq.app.hints import warn_once
+from tq.app.running import RUNNING
 from tq.app.tasks.definition import Definition
 from tq.app.values.serialization import pack_arguments
 from tq.app.values.stored import from_stored
@@ -10,6 +13,25 @@ from tq.messages import Delivery, Existing
 from tq.model.ids import to_text
 from tq.model.options import other_type_error
 from tq.model.task import TaskSpec
+
+
+def check_holders(
+    definitions: Mapping[str, Definition], specs: list[TaskSpec], holders: list[Existing], is_start: bool
+) -> None:
+    """Apply `check_holder` to each existing task that a submit has returned.
+
+    is_start: the caller only needs the holder of the unique key, to signal it.
+    """
+    context = None if is_start else RUNNING.get(None)
+    running = None if context is None else context.delivery
+    for holder in holders:
+        sent = specs[holder.position]
+        try:
+            check_holder(sent, holder, definitions.get(sent.task_type), running)
+        except BadRequest as error:
+            if len(specs) > 1:
+                error.add_note(f"This is call [{holder.position}]. The calls with a free key were sent.")
+            raise
 
 
 def check_holder(

@@ -185,18 +185,18 @@ class AppUnderTest:
         self.serve(app)
         return AppSchedules(app)
 
-    def client_of(self, app: AppConnection) -> Client:
+    def client_of(self, connection: AppConnection) -> Client:
         """Replaces `App.client`."""
         self._replay_checks.before_request()
-        self._connect(app)
-        return self._client_with(app.encryption)
+        self._connect(connection)
+        return self._client_with(connection.encryption)
 
-    def async_client_of(self, app: AppConnection) -> AsyncClient:
+    def async_client_of(self, connection: AppConnection) -> AsyncClient:
         """Replaces `App.async_client`, with one client per event loop."""
         self._replay_checks.before_request()
-        self._connect(app)
+        self._connect(connection)
         clients = self._async_clients.setdefault(asyncio.get_running_loop(), {})
-        if app.encryption not in clients:
+        if connection.encryption not in clients:
             client = AsyncDrainingClient(
                 self.address,
                 self.adrain,
@@ -205,8 +205,8 @@ class AppUnderTest:
                 self._turns,
                 self._check_not_parked,
             )
-            clients[app.encryption] = give_keys(client, app.encryption)
-        return clients[app.encryption]
+            clients[connection.encryption] = give_keys(client, connection.encryption)
+        return clients[connection.encryption]
 
     def register_members[R](self, workflow: Workflow[R]) -> Workflow[R]:
         """Called before a workflow is sent. Its tasks may belong to Apps that send nothing."""
@@ -214,16 +214,16 @@ class AppUnderTest:
             self._register(app)
         return workflow
 
-    def _connect(self, app: AppConnection) -> None:
+    def _connect(self, connection: AppConnection) -> None:
         """Until the test ends, `configure` treats the App as connected."""
-        self._register(app)
-        if not app._is_connected:
-            app._is_connected = True
-            self._connected.append(app)
+        self._register(connection.owner)
+        if not connection._is_connected:
+            connection._is_connected = True
+            self._connected.append(connection)
 
     def _register(self, app: object) -> None:
         if isinstance(app, App) and id(app) not in self._apps:  # an empty group may be sent without an App
-            self._namespace.admit(app)
+            self._namespace.admit(app._connection)
             self._apps[id(app)] = app
 
     # Running tasks
@@ -291,7 +291,7 @@ class AppUnderTest:
         if not isinstance(task, str | TaskFunction):
             raise TypeError(f"the task is {task!r:.80}; it must be a task function or a task's name")
         if not isinstance(task, str):
-            self._register(task._app)
+            self._register(task._connection.owner)
         self._stubs.add(task if isinstance(task, str) else task.name, function)
 
     def _timers_for(self, duration: Duration) -> Iterator[None]:
@@ -566,7 +566,7 @@ class AppUnderTest:
             hooks.callback(self._running.remove, id(app))
             app.resources.keep(self)
             await hooks.enter_async_context(app.running())
-            app._running_since_ms = self._deployed_ms.setdefault(id(app), self.clock.now_ms())
+            app._connection.running_since_ms = self._deployed_ms.setdefault(id(app), self.clock.now_ms())
         for app in list(self._apps.values()):
             # A sync task that waits for a result drains on a loop of its own.
             if asyncio.get_running_loop() not in app.resources.loops:
@@ -622,7 +622,7 @@ class AppUnderTest:
             invocation = invoke_async(app, definition, context, payload)
         else:
             invocation = drain.call_sync(partial(invoke_sync, app, definition, context, payload))
-        has_middleware = bool(app.sync_middleware)
+        has_middleware = bool(app._sync_middleware)
         return context, await drain.kept.start(context, definition, invocation, has_middleware=has_middleware)
 
     def _find(self, task_type: str) -> Definition | None:

@@ -27,9 +27,9 @@ class SingleNamespace:
     def name(self) -> str:
         return self._name or DEFAULT_NAMESPACE
 
-    def admit(self, app: AppConnection) -> None:
+    def admit(self, connection: AppConnection) -> None:
         """Fail the test if the App is in another namespace than an earlier one."""
-        settings = app.dialing()
+        settings = connection.dialing()
         if settings["addresses"] == DEFAULT_BROKER and RUNNING.get(None) is not None:
             return  # in a task, an App without an address follows the worker
         api_key = settings["api_key"] or ""

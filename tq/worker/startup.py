@@ -68,8 +68,7 @@ class StartupSettings(NamedTuple):
             api_key=self.api_key or own["api_key"],
             tls=self.tls_context() or own["tls"],
         )
-        app.adopt_worker_connection(settings)
-        app._is_overridden = bool(self.broker_addrs)
+        app._follow_worker(settings, is_overridden=bool(self.broker_addrs))
         return settings
 
     def _addresses(self, own: str | Sequence[str]) -> str | Sequence[str]:

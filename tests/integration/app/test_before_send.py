@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.logged import logged
 from tq import App, BadRequest, TaskFailed, current, group
+from tq.app.sending.connection import AppConnection
 from tq.integrations.sqlalchemy import Outbox
 
 
@@ -74,7 +75,7 @@ def test_every_route_runs_the_hook_once_for_each_task(tq_app, app, job, seen, ro
 
 def test_a_send_on_commit_runs_the_hook_at_the_call(tq_app, app, job, seen, monkeypatch):
     waiting = []
-    monkeypatch.setattr(App, "commit_hook", lambda app, call: waiting.append(call))
+    monkeypatch.setattr(AppConnection, "commit_hook", lambda app, call: waiting.append(call))
     handles = [job.send_on_commit(), job.s().send_on_commit()]
     assert len(seen) == 2
 

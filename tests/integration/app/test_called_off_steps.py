@@ -231,10 +231,10 @@ def test_a_snooze_rolls_back_the_transaction_around_it(tq_app, deploys, effects)
 
 
 def test_a_snooze_that_an_earlier_release_saved_is_still_an_exception(app):
-    record = msgpack.unpackb(pack_exception(Snooze(3), app.value_types)[0])
+    record = msgpack.unpackb(pack_exception(Snooze(3), app._connection.value_types)[0])
     del record["is_base"]
 
-    error = unpack_exception(msgpack.packb(record), app.value_types)
+    error = unpack_exception(msgpack.packb(record), app._connection.value_types)
 
     assert isinstance(error, Snooze) and isinstance(error, Exception) and error.delay_ms == 3000
 

@@ -268,7 +268,7 @@ def test_after_a_read_has_stalled_the_next_one_frees_its_slot_at_once(tq_app, s3
     def reads():
         for details in ("forked", "another read has just failed"):
             with pytest.raises(OffloadFailed, match=f"does not answer: .*{details}"):
-                app._offloader.read({bytes(32): 1}, tq.current())
+                app._connection._offloader.read({bytes(32): 1}, tq.current())
         resumed.set()
 
     tq_app.finish(reads.send())

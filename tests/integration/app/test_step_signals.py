@@ -185,7 +185,7 @@ def test_waits_that_share_a_signal_get_its_values_in_order(app, tq_app, early, l
         first = asyncio.create_task(early(ctx, "early"))
         await ctx.astep("open", asyncio.sleep, 0.01)
         while unsent:
-            tq_app.client.signal(handle.id, "vote", pack_result(unsent.pop(0), app.value_types))
+            tq_app.client.signal(handle.id, "vote", pack_result(unsent.pop(0), app._connection.value_types))
         second = asyncio.create_task(late(ctx, "late"))
         votes = [await each for each in asyncio.as_completed([first, second])]
         for each in others:

@@ -11,6 +11,7 @@ from sqlalchemy import MetaData, create_engine, event, make_url, select
 from sqlalchemy.orm import Session
 
 from tq import App
+from tq.app.tasks.prepared import submit_on_commit
 from tq.integrations.sqlalchemy import Outbox
 
 app = App()
@@ -169,7 +170,7 @@ class DjangoWriter:
         self.blocks[-1].__enter__()
 
     def send(self, call):
-        app.submit_on_commit(call)
+        submit_on_commit(app._connection, call)
 
     def flush(self): ...
 

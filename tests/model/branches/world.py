@@ -11,7 +11,7 @@ from tests.model.branches.programs import FIRST, REPAIRED, generate
 from tests.model.broker import BlockingClient, LoopClient
 from tests.model.conversations import world as conversations
 from tests.model.conversations.programs import CRASH, DRAIN, Event
-from tests.model.execution import ROOT_ID, ModelApp
+from tests.model.execution import ROOT_ID, ModelApp, ModelConnection
 from tq.app.running import RUNNING
 from tq.broker.machine.commands import RetryTask, SubmitTasks
 from tq.model.task import COMPLETED, STATUS_OF_STATE
@@ -51,8 +51,8 @@ class World(conversations.World):
 
     def run(self):
         program, broker = self._program, self.broker
-        ModelApp.client = BlockingClient(broker)
-        ModelApp.async_client = LoopClient(broker, conversations.LATENCY_S)
+        ModelConnection.client = BlockingClient(broker)
+        ModelConnection.async_client = LoopClient(broker, conversations.LATENCY_S)
         spec = ROOTS[program.is_strict].s(program._asdict()).to_node().task
         broker.apply(SubmitTasks((spec._replace(task_id=ROOT_ID),)))
         driver = Driver(program, ROOT_ID, broker.handle, lambda: broker.apply(RetryTask(ROOT_ID, -1)))

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from tests.model.broker import BlockingClient, LoopClient
 from tests.model.conversations import world as conversations
 from tests.model.conversations.programs import CRASH, DRAIN, Event
-from tests.model.execution import ROOT_ID, ModelApp
+from tests.model.execution import ROOT_ID, ModelApp, ModelConnection
 from tests.model.inputs.programs import generate
 from tests.model.inputs.task import interpret
 from tests.model.loop import VirtualLoop
@@ -98,8 +98,8 @@ class World(conversations.World):
     def run(self, program):
         """Return whether the task has completed, and why it is parked."""
         broker = self.broker
-        ModelApp.client = BlockingClient(broker)
-        ModelApp.async_client = LoopClient(broker, conversations.LATENCY_S)
+        ModelConnection.client = BlockingClient(broker)
+        ModelConnection.async_client = LoopClient(broker, conversations.LATENCY_S)
         broker.apply(SubmitTasks((root.s(program).to_node().task._replace(task_id=ROOT_ID),)))
         self.loop.run_until(lambda: self.record.parkings or broker.find(ROOT_ID).state >= COMPLETED, LIMIT_MS)
         outcome = broker.find(ROOT_ID).state == COMPLETED, "".join(text for _, text in self.record.parkings)

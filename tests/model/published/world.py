@@ -9,7 +9,7 @@ import msgpack
 from tests.model.broker import BlockingClient
 from tests.model.conversations import world as conversations
 from tests.model.conversations.programs import CRASH, DEPLOY, DRAIN, FAILOVER, Event
-from tests.model.execution import ROOT_ID, ModelApp
+from tests.model.execution import ROOT_ID, ModelApp, ModelConnection
 from tests.model.published import task
 from tests.model.published.judge import Judge
 from tests.model.published.programs import Program
@@ -39,7 +39,10 @@ class World(conversations.World):
     def run(self):
         """Return what is wrong."""
         broker = self.broker
-        ModelApp.client, ModelApp.async_client = BlockingClient(broker), conversations.Network(self)
+        ModelConnection.client, ModelConnection.async_client = (
+            BlockingClient(broker),
+            conversations.Network(self),
+        )
         spec = ROOTS[self.conversation.is_blocking].s(0, 0).to_node().task
         with patch.object(publish_thread, "watch", self._watch):
             broker.apply(SubmitTasks((spec._replace(task_id=ROOT_ID),)))

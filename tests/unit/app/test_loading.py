@@ -103,7 +103,7 @@ def test_a_module_name_as_the_address_warns_and_a_host_does_not(write, caplog, a
     warn_once.cache_clear()
     write(f"import tq\napp = tq.App({argument})")
 
-    assert load_app("webshop").has_address
+    assert load_app("webshop")._connection.has_address
     assert ("the first argument is the broker's address" in caplog.text) == is_warned
 
 

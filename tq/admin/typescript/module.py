@@ -27,7 +27,7 @@ def render(app: App, on_skipped: Callable[[str], None]) -> str:
     definitions = [each for each in (*app.definitions, *app.externals) if not each.is_fallback]
     if not definitions:
         raise BadRequest("the App has no tasks; are the modules that define them imported?")
-    translator, entries = Translator(app.value_types.registered), []
+    translator, entries = Translator(app._connection.value_types.registered), []
     # Sorted, so that the order of imports does not make the file stale.
     for definition, name in sorted(_names(definitions).items(), key=lambda each: each[1]):
         parameters = _parameters(definition)

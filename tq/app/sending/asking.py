@@ -20,18 +20,18 @@ _VALUE = "the signal's value"
 class SignalValue:
     """A signal's value, serialized. Raises BadRequest or PayloadTooLarge."""
 
-    def __init__(self, app: ValueOwner, types: ValueTypes, value: object) -> None:
-        self._app = app
-        self._packed = pack_step_value(value, types, _VALUE, size_limit(app, STEP_BYTES_MAX))
+    def __init__(self, connection: ValueOwner, types: ValueTypes, value: object) -> None:
+        self._connection = connection
+        self._packed = pack_step_value(value, types, _VALUE, size_limit(connection, STEP_BYTES_MAX))
 
     @property
     def is_large(self) -> bool:
         """Whether `store` blocks on the object store."""
-        return is_large(self._packed, self._app)
+        return is_large(self._packed, self._connection)
 
     def store(self, attempt: RunningTask | None = None) -> bytes:
         """Return what to send, after encrypting and offloading it."""
-        return to_stored(self._packed, self._app, _VALUE, attempt, bytes_max=STEP_BYTES_MAX)
+        return to_stored(self._packed, self._connection, _VALUE, attempt, bytes_max=STEP_BYTES_MAX)
 
     async def astore(self) -> bytes:
         return await in_thread(self.store) if self.is_large else self.store()
@@ -44,17 +44,17 @@ class Question(SignalValue):
     """
 
     def __init__(
-        self, app: ValueOwner, types: ValueTypes, value: object, key: str | None, hint: object
+        self, connection: ValueOwner, types: ValueTypes, value: object, key: str | None, hint: object
     ) -> None:
         self._types, self._unpack = types, unpacker_for(hint)
-        super().__init__(app, with_class_of(value, types), value)
+        super().__init__(connection, with_class_of(value, types), value)
         note_ask(key)
 
     def read(self, answer: Answer) -> Any:
         """Return the value of a reply. Raises Rejected, NoReply, or BadRequest if it has another type."""
         if answer.state == NO_REPLY:
             raise NoReply(answer.reason)
-        value = answer.value and from_stored(answer.value, self._app)
+        value = answer.value and from_stored(answer.value, self._connection)
         if answer.state == REJECTED:
             raise Rejected(str(unpack_result(value)) if value else answer.reason)
         try:
@@ -65,7 +65,7 @@ class Question(SignalValue):
     async def aread(self, answer: Answer) -> Any:
         return (
             await in_thread(self.read, answer)
-            if needs_download(answer.value, self._app)
+            if needs_download(answer.value, self._connection)
             else self.read(answer)
         )
 

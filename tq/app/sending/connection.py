@@ -1,4 +1,4 @@
-"""How an App reaches the broker: its connection settings and its clients."""
+"""How an App reaches the broker: its connection settings, its clients and its submits."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import logging
 import os
 import ssl
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypedDict
 
 from tq.app.control import WorkerKeyRefused
 from tq.app.hints import warn_once
@@ -17,18 +17,24 @@ from tq.app.interpreter.shared_locks import new_shared_lock
 from tq.app.sending.address_hints import cure_for, warn_if_module_name
 from tq.app.sending.hooks import SendHooks
 from tq.app.sending.namespace_checks import Destination
+from tq.app.values.classes import ValueTypes
 from tq.app.values.encrypted_text import give_keys
 from tq.app.values.large_results import ResultReader
+from tq.app.values.offloader import Offloader
+from tq.app.values.serialization import STANDARD_TYPES
 from tq.client.environment import address_of_environment, key_of_environment
+from tq.clock import Clock, SystemClock
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, TqError
+from tq.messages import Existing
+from tq.model import ids
 from tq.model.credentials import mask_address, optional_key
 from tq.model.namespaces import DEFAULT_NAMESPACE
 from tq.model.parsing import Address, Duration, Location, duration_s, parse_location
+from tq.model.task import TaskSpec
 
 if TYPE_CHECKING:
     from tq.app.values.encryption import Encryption
     from tq.app.values.offload import Offload
-    from tq.app.values.offloader import Offloader
     from tq.client.aio.client import AsyncClient
     from tq.client.sync.client import Client
     from tq.workflows.tree import Node
@@ -37,9 +43,9 @@ LOCATIONS_REMEMBERED_MAX = 256
 CONNECTION_ARGUMENTS = ("broker_addr", "api_key", "tls", "send_timeout")
 
 _WITH_TASKS: weakref.WeakKeyDictionary[AppConnection, None] = weakref.WeakKeyDictionary()
-"""The Apps that have tasks, oldest first."""
+"""The connections of the Apps that have tasks, oldest first."""
 _CONNECTED: weakref.WeakSet[AppConnection] = weakref.WeakSet()
-"""The Apps that have created a client."""
+"""The connections that have created a client."""
 _TOO_LATE = "the App has already connected; call it before the first send, or after app.close() and aclose()"
 _TOO_LATE_IN_WORKER = (
     "the worker has already connected; call it while the App's module is imported, or give it to tq-worker"
@@ -78,17 +84,27 @@ class _Replaced(NamedTuple):
         )
 
 
-class AppConnection:
-    """The part of an App that needs no task definitions. It connects on first use."""
+class AppLike(Protocol):
+    """An App, as the modules below it know it."""
 
+    _connection: AppConnection
+
+
+class AppConnection:
+    """What an App's senders, handles and steps use to reach the broker. It connects on first use."""
+
+    commit_hook: ClassVar[Callable[[Any, Any], None] | None] = None
+    """Submits an App's prepared call if the database transaction commits. Set by a framework integration."""
     keeps_address: ClassVar[bool] = False
     """Whether its own address applies even if the worker replaces that one."""
     _worker_settings: ClassVar[ConnectionSettings | None] = None
     """The connection of the worker that runs in this process, if any."""
     _replaced: ClassVar[_Replaced | None] = None
-    _encryption: Encryption | None = None
-    _offload: Offload | None = None
+    running_since_ms = float("inf")
+    """When this process began to run the App's tasks."""
     _offloader: Offloader | None = None
+    _owner_with_tasks: AppLike | None = None
+    """Keeps the App alive for its task functions. One without tasks is freed as soon as it is dropped."""
     _given_connection: _Arguments
     """As the application gave them. A worker replaces them without changing this."""
     _is_served = False
@@ -104,11 +120,32 @@ class AppConnection:
         api_key: str | None = None,
         tls: ssl.SSLContext | bool | None = None,
         send_timeout: Duration | None = None,
+        encryption: Encryption | None = None,
+        offload: Offload | None = None,
+        clock: Clock | None = None,
+        new_id: Callable[[], bytes] = ids.new_id,
+        owner: AppLike | None = None,
+        value_types: ValueTypes = STANDARD_TYPES,
+        check_holders: Callable[[list[TaskSpec], list[Existing], bool], None] = lambda *_: None,
     ) -> None:
+        """Validate the settings, which are those of `App`.
+
+        value_types: the application classes that any of the App's tasks may send.
+        check_holders: raises if a submit has returned existing tasks that cannot stand for the sent ones.
+        """
+        self.encryption = encryption
+        self.offload = offload
+        if offload is not None:
+            self._offloader = Offloader(offload._store, offload._earlier, lambda: self.client)
+        self.clock: Clock = clock or SystemClock()
+        self.value_types = value_types
+        self._new_id = new_id
+        self._owner: Callable[[], AppLike | None] = (lambda: None) if owner is None else weakref.ref(owner)
+        self._check_holders = check_holders
         self._client_lock = new_shared_lock()
         self._client: Client | None = None
         self._async_client: AsyncClient | None = None
-        self._send_hooks = SendHooks()
+        self.send_hooks = SendHooks()
         self._set_connection(_checked_arguments(broker_addr, api_key, tls, send_timeout))
         warn_if_module_name(broker_addr)
 
@@ -120,11 +157,7 @@ class AppConnection:
         tls: ssl.SSLContext | bool | None = None,
         send_timeout: Duration | None = None,
     ) -> None:
-        """Set the App's connection arguments after it was created, as an application factory does.
-
-        An argument that is None leaves its setting unchanged. Once the App has connected, passing a different
-        value raises BadRequest. If you give `tq-worker` an address, that overrides the App's address.
-        """
+        """Apply the arguments of `App.configure`."""
         given = _checked_arguments(broker_addr, api_key, tls, send_timeout)
         with self._client_lock:
             pairs = zip(self._given_connection, given, strict=True)
@@ -135,12 +168,12 @@ class AppConnection:
                 reason = _TOO_LATE_IN_WORKER if self._is_served else _TOO_LATE
                 raise BadRequest(f"app.configure cannot change {' and '.join(late)}: {reason}")
             else:
-                self._send_timeout_s = wanted.send_timeout_s
+                self.send_timeout_s = wanted.send_timeout_s
                 self._given_connection = self._given_connection._replace(send_timeout_s=wanted.send_timeout_s)
 
     def _set_connection(self, arguments: _Arguments) -> None:
         self._given_connection = arguments
-        self._broker_addr, self._api_key, self._tls, self._send_timeout_s = arguments
+        self._broker_addr, self._api_key, self._tls, self.send_timeout_s = arguments
 
     def _late_changes(self, given: _Arguments) -> list[str]:
         """Name the arguments that would have made a difference, had they come before the connection."""
@@ -160,22 +193,10 @@ class AppConnection:
         )
         return [name for name, is_ok in zip(CONNECTION_ARGUMENTS, is_harmless, strict=True) if not is_ok]
 
-    if not TYPE_CHECKING:  # type checkers should still reject unknown attributes
-
-        def __setattr__(self, name, value):
-            if name in CONNECTION_ARGUMENTS and not hasattr(type(self), name):
-                raise AttributeError(f"app.{name} cannot be assigned; call app.configure({name}=...) instead")
-            super().__setattr__(name, value)
-
     @property
-    def encryption(self) -> Encryption | None:
-        """The keys that the App was created with."""
-        return self._encryption
-
-    @property
-    def offload(self) -> Offload | None:
-        """The object store that the App was created with."""
-        return self._offload
+    def owner(self) -> AppLike | None:
+        """The App that holds this connection, unless there is none or it has been freed."""
+        return self._owner()
 
     @property
     def _results(self) -> ResultReader:
@@ -212,12 +233,49 @@ class AppConnection:
         worker = self._followed_worker()
         on_refusal = _as_refused_worker if worker and worker["api_key"] == self._key() else None
         client._options = replace(client._options, on_outage=on_outage, on_refusal=on_refusal)
-        return give_keys(client, self._encryption)
+        return give_keys(client, self.encryption)
+
+    def new_ids(self, count: int) -> list[bytes]:
+        """Return new task ids as bytes."""
+        if count == 1:
+            return [self._new_id()]
+        if count and self._new_id is ids.new_id:
+            return ids.new_ids(count, self.clock.now_ms(), os.urandom)
+        return [self._new_id() for _ in range(count)]
+
+    def submit_specs(self, specs: list[TaskSpec], *, is_start: bool = False) -> list[str]:
+        """Submit validated tasks and return the broker's ids for them. Every send of a task ends here.
+
+        is_start: the caller only needs the holder of the unique key, to signal it.
+        """
+        existing: list[Existing] = []
+        try:
+            task_ids = self.client.submit_tasks(specs, call_timeout=self.send_timeout_s, duplicates=existing)
+        except BrokerUnavailable as error:
+            self._explain_address(error)
+            raise
+        if existing:
+            self._check_holders(specs, existing, is_start)
+        return task_ids
+
+    async def asubmit_specs(self, specs: list[TaskSpec], *, is_start: bool = False) -> list[str]:
+        """`submit_specs` for async code."""
+        existing: list[Existing] = []
+        try:
+            task_ids = await self.async_client.submit_tasks(
+                specs, call_timeout=self.send_timeout_s, duplicates=existing
+            )
+        except BrokerUnavailable as error:
+            self._explain_address(error)
+            raise
+        if existing:
+            self._check_holders(specs, existing, is_start)
+        return task_ids
 
     def submit_workflow(self, root: Node) -> str:
         """Submit a workflow's tree and return its id. `send` on a chain or group ends here."""
         try:
-            return self.client.submit_workflow(root, call_timeout=self._send_timeout_s)
+            return self.client.submit_workflow(root, call_timeout=self.send_timeout_s)
         except BrokerUnavailable as error:
             self._explain_address(error)
             raise
@@ -225,7 +283,7 @@ class AppConnection:
     async def asubmit_workflow(self, root: Node) -> str:
         """`submit_workflow` for async code."""
         try:
-            return await self.async_client.submit_workflow(root, call_timeout=self._send_timeout_s)
+            return await self.async_client.submit_workflow(root, call_timeout=self.send_timeout_s)
         except BrokerUnavailable as error:
             self._explain_address(error)
             raise
@@ -246,10 +304,11 @@ class AppConnection:
         if client is not None:
             await client.close()
 
-    def adopt_worker_connection(self, dialing: ConnectionSettings) -> None:
+    def follow_worker(self, dialing: ConnectionSettings, *, is_overridden: bool) -> None:
         """Connect as the worker does. Called by `tq-worker` on the App that it serves.
 
         Other Apps in the process follow if they have no address, or the namespace that the worker replaces.
+        is_overridden: the worker was given an address.
         """
         own, worker = _location(self._addresses()), _location(dialing["addresses"])
         # Without namespaces, an App that has an address keeps it.
@@ -258,12 +317,13 @@ class AppConnection:
         AppConnection._worker_settings = dialing
         self._broker_addr = self._api_key = self._tls = None
         self._is_served = True
-        for app in {self, *_CONNECTED}:
-            if app._followed_worker() is not None:
-                with app._client_lock:
+        self._is_overridden = is_overridden
+        for each in {self, *_CONNECTED}:
+            if each._followed_worker() is not None:
+                with each._client_lock:
                     # Not closed: the application may have kept a reference at import.
-                    app._client = app._async_client = None
-                    app._is_connected = False
+                    each._client = each._async_client = None
+                    each._is_connected = False
 
     def dialing(self) -> ConnectionSettings:
         """Return the addresses, API key and TLS setting that the App's clients use."""
@@ -335,7 +395,8 @@ class AppConnection:
             error.text + cure_for(error, self._broker_addr, _location(self._addresses()).addresses),
         )
 
-    def _mark_has_tasks(self) -> None:
+    def mark_has_tasks(self) -> None:
+        self._owner_with_tasks = self.owner
         _WITH_TASKS[self] = None
 
 
@@ -381,10 +442,15 @@ def _parse_location(addresses: str) -> Location:
         return Location(())
 
 
-def apps_with_tasks() -> list[AppConnection]:
-    """Return the Apps that have tasks, newest first."""
-    return list(_WITH_TASKS)[::-1]
+def connection_of(sender: AppLike | AppConnection) -> AppConnection:
+    return sender if isinstance(sender, AppConnection) else sender._connection
+
+
+def apps_with_tasks() -> list[AppLike]:
+    """Return the Apps that have tasks, oldest first."""
+    return [owner for each in list(_WITH_TASKS) if (owner := each.owner) is not None]
 
 
 def newest_with_tasks() -> AppConnection | None:
-    return next(iter(apps_with_tasks()), None)
+    """Return the connection of the newest App that has tasks."""
+    return next(reversed(list(_WITH_TASKS)), None)

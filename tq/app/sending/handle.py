@@ -5,12 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, overload
 
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.running import RUNNING
 from tq.app.sending.asking import Question, SignalValue, check_not_own
-from tq.app.sending.namespace_checks import Origin, check_reference
+from tq.app.sending.connection import AppConnection
+from tq.app.sending.namespace_checks import check_reference
 from tq.app.sending.plain_sends import note_signal
 from tq.app.sending.reading import NO_DEFAULT, Reading
 from tq.app.values.classes import ValueTypes
@@ -31,20 +32,8 @@ from tq.model.task import CANCELLED, COMPLETED
 
 if TYPE_CHECKING:
     from tq.app.values.typed import Unpack
-    from tq.client.aio.client import AsyncClient
     from tq.client.info import Restarted, TaskInfo
-    from tq.client.sync.client import Client
     from tq.messages import WorkflowTree
-
-
-class ClientProvider(Origin, Protocol):
-    """The part of an App that a handle uses."""
-
-    @property
-    def client(self) -> Client: ...
-
-    @property
-    def async_client(self) -> AsyncClient: ...
 
 
 class _Counts(NamedTuple):
@@ -91,11 +80,11 @@ class Handle[R]:
     `send` returns a handle. In another process, get one with `App.handle(id)`.
     """
 
-    __slots__ = ("_app", "_id", "_is_raw", "_types", "_unpack")
+    __slots__ = ("_connection", "_id", "_is_raw", "_types", "_unpack")
 
     def __init__(
         self,
-        app: ClientProvider,
+        connection: AppConnection,
         task_id: str,
         *,
         is_raw: bool = False,
@@ -103,7 +92,7 @@ class Handle[R]:
         unpack: Unpack = unpack_result,
     ) -> None:
         """Refer to a task by its id. With `is_raw`, the result is returned as bytes."""
-        self._app = app
+        self._connection = connection
         self._id = task_id
         self._is_raw = is_raw
         self._types = types
@@ -123,7 +112,7 @@ class Handle[R]:
         """
         _warn_if_in_task()
         try:
-            return self._value(self._app.client.wait_for_result(self._id, timeout))
+            return self._value(self._connection.client.wait_for_result(self._id, timeout))
         except TaskFailed as failure:
             explain_failure(failure)
             raise self._typed(failure)  # noqa: B904  its cause is the task's exception
@@ -132,21 +121,21 @@ class Handle[R]:
         """`result` for async code."""
         _warn_if_in_task()
         try:
-            result = await self._app.async_client.wait_for_result(self._id, timeout)
+            result = await self._connection.async_client.wait_for_result(self._id, timeout)
         except TaskFailed as failure:
             explain_failure(failure)
             raise self._typed(failure)  # noqa: B904  its cause is the task's exception
-        if len(result) > PAYLOAD_BYTES_MAX or needs_download(result, self._app):
+        if len(result) > PAYLOAD_BYTES_MAX or needs_download(result, self._connection):
             return await in_thread(self._value, result)
         return self._value(result)
 
     def info(self) -> TaskInfo:
         """Return the task's details. Raises TaskNotFound if it has been deleted."""
-        return self._app.client.get_task(self._id)
+        return self._connection.client.get_task(self._id)
 
     async def ainfo(self) -> TaskInfo:
         """`info` for async code."""
-        return await self._app.async_client.get_task(self._id)
+        return await self._connection.async_client.get_task(self._id)
 
     def status(self) -> str:
         """Return the status: pending, in_progress, completed, failed (awaiting a retry), dead_letter, ..."""
@@ -164,7 +153,7 @@ class Handle[R]:
         a cancelled task does nothing, unless `compensate` is false, which it is too late for.
         """
         try:
-            self._app.client.cancel_task(self._id, force=force, compensate=compensate)
+            self._connection.client.cancel_task(self._id, force=force, compensate=compensate)
         except InvalidStatus:
             with suppress(TqError):  # the key may not permit the read
                 if compensate and self.info().state == CANCELLED:
@@ -174,7 +163,7 @@ class Handle[R]:
     async def acancel(self, *, force: bool = False, compensate: bool = True) -> None:
         """`cancel` for async code."""
         try:
-            await self._app.async_client.cancel_task(self._id, force=force, compensate=compensate)
+            await self._connection.async_client.cancel_task(self._id, force=force, compensate=compensate)
         except InvalidStatus:
             with suppress(TqError):
                 if compensate and (await self.ainfo()).state == CANCELLED:
@@ -187,11 +176,11 @@ class Handle[R]:
         when: a time with a zone, or a duration to add to its present due time, such as "2h" or "-10m".
         Raises InvalidStatus if the task is in another state, or would expire before the new time.
         """
-        self._app.client.reschedule(self._id, when)
+        self._connection.client.reschedule(self._id, when)
 
     async def areschedule(self, when: Timestamp | Duration) -> None:
         """`reschedule` for async code."""
-        await self._app.async_client.reschedule(self._id, when)
+        await self._connection.async_client.reschedule(self._id, when)
 
     def retry(self, *, restart: bool = False, from_step: str = "") -> None:
         """Resume a dead-lettered or cancelled task or workflow. Completed members and steps are not repeated.
@@ -203,20 +192,20 @@ class Handle[R]:
         task. The broker refuses if a compensation would be discarded, or has already run.
         Raises InvalidStatus if the task is in any other state, or while its compensations are running.
         """
-        self._app.client.retry_task(self._id, restart=restart, from_step=from_step)
+        self._connection.client.retry_task(self._id, restart=restart, from_step=from_step)
 
     async def aretry(self, *, restart: bool = False, from_step: str = "") -> None:
         """`retry` for async code."""
-        await self._app.async_client.retry_task(self._id, restart=restart, from_step=from_step)
+        await self._connection.async_client.retry_task(self._id, restart=restart, from_step=from_step)
 
     def progress(self) -> Progress:
         """Count the tasks of a chain, a group or a task and its calls, and get a task's latest report."""
-        tree = cast("WorkflowTree", self._app.client.call(self._counting()))
+        tree = cast("WorkflowTree", self._connection.client.call(self._counting()))
         return _progress(tree, self.info() if _may_have_report(tree) else None)
 
     async def aprogress(self) -> Progress:
         """`progress` for async code."""
-        tree = cast("WorkflowTree", await self._app.async_client.call(self._counting()))
+        tree = cast("WorkflowTree", await self._connection.async_client.call(self._counting()))
         return _progress(tree, await self.ainfo() if _may_have_report(tree) else None)
 
     def _counting(self) -> GetWorkflow:
@@ -227,11 +216,11 @@ class Handle[R]:
 
         They include the members that were cancelled after an earlier one failed. A retry takes tasks out.
         """
-        return [self._error_of(task) for task in sync_results.failed_tasks(self._app.client, self._id)]
+        return [self._error_of(task) for task in sync_results.failed_tasks(self._connection.client, self._id)]
 
     async def afailures(self) -> list[TaskFailed]:
         """`failures` for async code."""
-        tasks = await aio_results.failed_tasks(self._app.async_client, self._id)
+        tasks = await aio_results.failed_tasks(self._connection.async_client, self._id)
         return [self._error_of(task) for task in tasks]
 
     def stream(self, timeout: Duration | None = None, *, after: int = 0) -> Iterator[Any]:
@@ -245,7 +234,7 @@ class Handle[R]:
         """
         _warn_if_in_task()
         try:
-            for item in self._app.client.streams.read(self._id, after=after, timeout=timeout):
+            for item in self._connection.client.streams.read(self._id, after=after, timeout=timeout):
                 yield self._emitted(item)
         except TaskFailed as failure:
             raise self._typed(failure)  # noqa: B904  as in `result`
@@ -254,8 +243,10 @@ class Handle[R]:
         """`stream` for async code."""
         _warn_if_in_task()
         try:
-            async for item in self._app.async_client.streams.read(self._id, after=after, timeout=timeout):
-                is_remote = isinstance(item, bytes) and needs_download(item, self._app)
+            async for item in self._connection.async_client.streams.read(
+                self._id, after=after, timeout=timeout
+            ):
+                is_remote = isinstance(item, bytes) and needs_download(item, self._connection)
                 yield await in_thread(self._emitted, item) if is_remote else self._emitted(item)
         except TaskFailed as failure:
             raise self._typed(failure)  # noqa: B904  as in `result`
@@ -269,14 +260,14 @@ class Handle[R]:
         App has no `offload`. May also raise BadRequest or OffloadFailed.
         """
         note_signal(name, key)
-        stored = SignalValue(self._app, self._types, value).store()
-        self._app.client.signal(self._id, name, stored, key=key)
+        stored = SignalValue(self._connection, self._types, value).store()
+        self._connection.client.signal(self._id, name, stored, key=key)
 
     async def asignal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """`signal` for async code."""
         note_signal(name, key)
-        stored = await SignalValue(self._app, self._types, value).astore()
-        await self._app.async_client.signal(self._id, name, stored, key=key)
+        stored = await SignalValue(self._connection, self._types, value).astore()
+        await self._connection.async_client.signal(self._id, name, stored, key=key)
 
     @overload
     def ask[T](
@@ -316,8 +307,10 @@ class Handle[R]:
         it has finished or closed. After a TimeoutError the task keeps the message, and may still act on it.
         """
         check_not_own(self._id)
-        question = Question(self._app, self._types, value, key, type)
-        return question.read(self._app.client.answers.ask(self._id, name, question.store(), timeout, key=key))
+        question = Question(self._connection, self._types, value, key, type)
+        return question.read(
+            self._connection.client.answers.ask(self._id, name, question.store(), timeout, key=key)
+        )
 
     @overload
     async def aask[T](
@@ -350,10 +343,10 @@ class Handle[R]:
     ) -> Any:
         """`ask` for async code."""
         check_not_own(self._id)
-        question = Question(self._app, self._types, value, key, type)
+        question = Question(self._connection, self._types, value, key, type)
         stored = await question.astore()
         return await question.aread(
-            await self._app.async_client.answers.ask(self._id, name, stored, timeout, key=key)
+            await self._connection.async_client.answers.ask(self._id, name, stored, timeout, key=key)
         )
 
     @overload
@@ -378,8 +371,8 @@ class Handle[R]:
         Raises TaskNotFound for an unknown task, even with a default.
         """
         reading = Reading(self._id, name, default, type)
-        reply = self._app.client.published.read(self._id, name, timeout)
-        return reading.value_of(reply, self._app.encryption, self._types)
+        reply = self._connection.client.published.read(self._id, name, timeout)
+        return reading.value_of(reply, self._connection.encryption, self._types)
 
     @overload
     async def aread[T](self, name: str, timeout: Duration | None = ..., *, type: type[T]) -> T: ...
@@ -396,8 +389,8 @@ class Handle[R]:
     ) -> Any:
         """`read` for async code."""
         reading = Reading(self._id, name, default, type)
-        reply = await self._app.async_client.published.read(self._id, name, timeout)
-        return reading.value_of(reply, self._app.encryption, self._types)
+        reply = await self._connection.async_client.published.read(self._id, name, timeout)
+        return reading.value_of(reply, self._connection.encryption, self._types)
 
     def _error_of(self, task: TaskInfo) -> TaskFailed:
         """Return what `result` raises for this task."""
@@ -408,15 +401,15 @@ class Handle[R]:
         return self._typed(failure)
 
     def _typed(self, failure: TaskFailed) -> TaskFailed:
-        return typed_failure(failure, self._types, self._app.encryption)
+        return typed_failure(failure, self._types, self._connection.encryption)
 
     def _emitted(self, item: bytes | Restarted) -> object:
         if not isinstance(item, bytes):
             return item
-        return unpack_result(from_stored(item, self._app), self._types)
+        return unpack_result(from_stored(item, self._connection), self._types)
 
     def _value(self, result: bytes) -> R:
-        result = from_stored(result, self._app)
+        result = from_stored(result, self._connection)
         # R comes from the function's annotation and is not checked at run time.
         return cast("R", result if self._is_raw else self._unpack(result, self._types))
 
@@ -455,10 +448,10 @@ def blocking_handle_class() -> type[Handle[Any]]:
     return Handle if running_loop is None or running_loop() is None else _BlockingHandle
 
 
-def check_handle(sender: Origin, task: object, role: str) -> None:
+def check_handle(sender: AppConnection, task: object, role: str) -> None:
     """Raise BadRequest if `task` is a handle from another namespace. An id does not tell."""
     if isinstance(task, Handle):
-        check_reference(sender, task._app, f"{role} {task.id}")
+        check_reference(sender, task._connection, f"{role} {task.id}")
 
 
 def _may_have_report(tree: WorkflowTree) -> bool:

@@ -8,7 +8,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from tq.app.sending.handle import ClientProvider, Handle
+from tq.app.sending.connection import AppConnection
+from tq.app.sending.handle import Handle
 from tq.clock import sleep_interruptibly
 from tq.errors import InvalidStatus, PermissionDenied, TaskNotFound
 from tq.messages import Signal
@@ -35,7 +36,7 @@ class StartOrSignal:
         self._ended_ids: list[str] = []
 
     def run[H: Handle[Any], T](
-        self, app: ClientProvider, start: Callable[[], H], send: Callable[[H, float | None], T]
+        self, connection: AppConnection, start: Callable[[], H], send: Callable[[H, float | None], T]
     ) -> T:
         """Start the task or find it, and send it the signal, until a task accepts that.
 
@@ -48,7 +49,7 @@ class StartOrSignal:
             except (InvalidStatus, TaskNotFound) as refusal:
                 self._on_refused(handle.id, refusal)
             try:
-                app.client.wait_for_tasks([handle.id], self._wait_s)
+                connection.client.wait_for_tasks([handle.id], self._wait_s)
             except (TimeoutError, TaskNotFound, PermissionDenied) as error:
                 sleep_interruptibly(self._pause_s(handle.id, error))
             else:
@@ -56,7 +57,7 @@ class StartOrSignal:
 
     async def arun[H: Handle[Any], T](
         self,
-        app: ClientProvider,
+        connection: AppConnection,
         start: Callable[[], Awaitable[H]],
         send: Callable[[H, float | None], Awaitable[T]],
     ) -> T:
@@ -69,7 +70,7 @@ class StartOrSignal:
             except (InvalidStatus, TaskNotFound) as refusal:
                 self._on_refused(handle.id, refusal)
             try:
-                await app.async_client.wait_for_tasks([handle.id], self._wait_s)
+                await connection.async_client.wait_for_tasks([handle.id], self._wait_s)
             except (TimeoutError, TaskNotFound, PermissionDenied) as error:
                 await asyncio.sleep(self._pause_s(handle.id, error))
             else:

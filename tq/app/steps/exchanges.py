@@ -7,14 +7,12 @@ The requests use the App's clients, are fenced by the lease token and are idempo
 from asyncio import CancelledError
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from tq.app.control import Stopped, Suspended
 from tq.app.running import RunningTask
-from tq.app.sending.handle import ClientProvider
-from tq.app.sending.hooks import SendHooks
+from tq.app.sending.connection import AppConnection
 from tq.app.steps.keys import Key, refusal
-from tq.app.values.classes import ValueTypes
 from tq.errors import (
     AuthenticationFailed,
     BrokerUnavailable,
@@ -37,16 +35,6 @@ POSTPONE_MS = 5_000
 type ClientCall = Callable[[Any], Any]
 type Exchange[T] = Generator[ClientCall, Any, T]
 """Yields calls on a blocking or async client, and receives their results. A rejection is raised in it."""
-
-
-class StepApp(ClientProvider, Protocol):
-    """The part of an App that steps use."""
-
-    _send_hooks: SendHooks
-    _running_since_ms: float
-
-    @property
-    def value_types(self) -> ValueTypes: ...
 
 
 class EndRun(BaseException):
@@ -91,16 +79,16 @@ class Exchanges:
     With `is_save`, an exchange records something that has already happened, so a cancel does not end it.
     """
 
-    def __init__(self, context: RunningTask, app: StepApp) -> None:
+    def __init__(self, context: RunningTask, connection: AppConnection) -> None:
         self._context = context
-        self._app = app
+        self._connection = connection
 
     def run[T](self, key: Key, exchange: Exchange[T], *, is_save: bool = False) -> T:
         try:
             call, tries = next(exchange), 0
             while True:
                 try:
-                    reply = call(self._app.client)
+                    reply = call(self._connection.client)
                 except TqError as error:
                     call, tries = self._after_error(key, exchange, call, error, tries + 1, is_save)
                 else:
@@ -124,7 +112,7 @@ class Exchanges:
             call, tries = next(exchange), 0
             while True:
                 try:
-                    reply = await call(self._app.async_client)
+                    reply = await call(self._connection.async_client)
                 except TqError as error:
                     call, tries = self._after_error(key, exchange, call, error, tries + 1, is_save)
                 except CancelledError as cancel:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from tq.app.interpreter.shared_locks import new_shared_lock
-from tq.app.sending.handle import ClientProvider
+from tq.app.sending.connection import AppConnection
 from tq.app.steps.exchanges import Exchange, request
 from tq.errors import Outcome, TqError
 from tq.messages import Delivery, Emit, Emitted
@@ -35,10 +35,12 @@ class EmitBuffer:
     is_rejected: the broker has rejected a request that was sent in the background.
     """
 
-    def __init__(self, app: ClientProvider, delivery: Delivery, *, drops_checkpoint: bool = False) -> None:
+    def __init__(
+        self, connection: AppConnection, delivery: Delivery, *, drops_checkpoint: bool = False
+    ) -> None:
         self._drops_checkpoint = drops_checkpoint
         self.is_rejected = False
-        self._app = app
+        self._connection = connection
         self._lease = delivery.task_id, delivery.token
         self._lock = threading.Lock()
         self._values: list[bytes] = []
@@ -72,7 +74,7 @@ class EmitBuffer:
             offset = self._stored + len(self._values) - 1
             was_queued, self._is_queued = self._is_queued, True
         if not was_queued:
-            _Sender.queue(self._app, self)
+            _Sender.queue(self._connection, self)
         return offset
 
     def request(self) -> Emit:
@@ -127,20 +129,20 @@ class _Sender:
     """One thread per App. Each round pipelines one request for each attempt that has values."""
 
     _lock = new_shared_lock()
-    _running: dict[ClientProvider, _Sender] = {}  # noqa: RUF012  shared by design
+    _running: dict[AppConnection, _Sender] = {}  # noqa: RUF012  shared by design
 
-    def __init__(self, app: ClientProvider) -> None:
-        self._app = app
+    def __init__(self, connection: AppConnection) -> None:
+        self._connection = connection
         self._queued: dict[EmitBuffer, None] = {}
         self._has_work = threading.Condition(self._lock)
 
     @classmethod
-    def queue(cls, app: ClientProvider, buffer: EmitBuffer) -> None:
+    def queue(cls, connection: AppConnection, buffer: EmitBuffer) -> None:
         with cls._lock:
-            if (sender := cls._running.get(app)) is None:
-                sender = cls(app)
+            if (sender := cls._running.get(connection)) is None:
+                sender = cls(connection)
                 threading.Thread(target=sender._run, name="tq-emit", daemon=True).start()
-                cls._running[app] = sender
+                cls._running[connection] = sender
             sender._queued[buffer] = None
             sender._has_work.notify()
 
@@ -161,7 +163,7 @@ class _Sender:
         size = 0
         with self._lock:
             if not self._has_work.wait_for(lambda: self._queued, IDLE_SECONDS):
-                del self._running[self._app]
+                del self._running[self._connection]
             while self._queued and size < ROUND_BYTES_MAX and len(requests) < ROUND_STREAMS_MAX:
                 buffer = next(iter(self._queued))
                 del self._queued[buffer]
@@ -174,7 +176,7 @@ class _Sender:
         replies = []
         with suppress(TqError):  # the App's client was closed meanwhile
             if requests:
-                replies = self._app.client.streams.try_emit(list(requests.values()), REQUEST_SECONDS)
+                replies = self._connection.client.streams.try_emit(list(requests.values()), REQUEST_SECONDS)
         answered = 0
         for (buffer, emit), reply in zip(requests.items(), replies, strict=False):
             if isinstance(reply, Emitted):

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Mapping, Sequence
 
 from tq.app.running import RunningTask
-from tq.app.sending.handle import ClientProvider
+from tq.app.sending.connection import AppConnection
 from tq.app.steps.exchanges import BestEffort, Exchange, request
 from tq.app.streams.buffer import EmitBuffer
 from tq.app.streams.references import Checkpoint, ItemReader, Reference, read_pass
@@ -28,7 +28,7 @@ class Writer:
     def __init__(
         self,
         context: RunningTask,
-        app: ClientProvider,
+        connection: AppConnection,
         pass_: Pass,
         lock: threading.Lock,
     ) -> None:
@@ -39,7 +39,7 @@ class Writer:
         self.continued: list[int] = []
         self.copied: dict[bytes, int] = {}
         self._context = context
-        self._app = app
+        self._connection = connection
         self._pass = pass_
         self._lock = lock
         self._buffer: EmitBuffer | None = None
@@ -63,7 +63,7 @@ class Writer:
         return not (self.needs_marker or self.queue or (buffer and (buffer.is_full or buffer.is_rejected)))
 
     def append(self, segment: Segment, value: bytes) -> None:
-        self._buffer = self._buffer or EmitBuffer(self._app, self._context.delivery)
+        self._buffer = self._buffer or EmitBuffer(self._connection, self._context.delivery)
         offset = self._buffer.add(value)
         segment.offsets.append(offset)
         if not segment.steps:
@@ -112,7 +112,7 @@ class Writer:
         """Let the next run continue after these waits, if any, and the broker copy from these children."""
         if not (self._buffer or streaming or self.copied or self.continued):
             return
-        buffer = self._buffer or EmitBuffer(self._app, self._context.delivery)
+        buffer = self._buffer or EmitBuffer(self._connection, self._context.delivery)
         checkpoint = b""
         # A late branch may not have come to a call whose values are in the stream.
         if waits and self.copied.keys() <= {segment.child_id for segment in self._pass.segments}:
@@ -152,7 +152,9 @@ class Writer:
         """Append a marker, and queue the whole pass after it."""
         with self._lock:
             markers = self._markers
-            buffer = self._buffer or EmitBuffer(self._app, self._context.delivery, drops_checkpoint=True)
+            buffer = self._buffer or EmitBuffer(
+                self._connection, self._context.delivery, drops_checkpoint=True
+            )
             self._buffer = buffer
         acknowledge = yield from buffer.send_marker()
         with self._lock:

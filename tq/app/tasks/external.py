@@ -42,7 +42,7 @@ def external_definition(definition: Definition) -> Definition:
 
 class ExternalSender[**P, R](Sender[P, R]):
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
-        return ExternalSender(self._app, self._definition, self._options.merged(changes))
+        return ExternalSender(self._connection, self._definition, self._options.merged(changes))
 
     def _unpacker(self) -> Callable[[bytes, ValueTypes], object]:
         return lambda data, types: convert_value(

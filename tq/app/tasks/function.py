@@ -18,13 +18,14 @@ from uuid import UUID
 
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.running import DIRECT_CALL
+from tq.app.sending.connection import AppConnection
 from tq.app.sending.handle import Handle, blocking_handle_class, check_handle
 from tq.app.sending.plain_sends import note_plain_send
 from tq.app.tasks.definition import Definition
 from tq.app.tasks.key_templates import key_templates
 from tq.app.tasks.named_ids import named_id
 from tq.app.tasks.options import OptionChanges, SubmitOptions
-from tq.app.tasks.prepared import Prepared, Submitter
+from tq.app.tasks.prepared import Prepared, submit_on_commit
 from tq.app.tasks.workflows import Signature, Target
 from tq.app.values.classes import ValueTypes
 from tq.app.values.object_store import in_thread
@@ -69,8 +70,8 @@ class _TakesAll[R, *Ts](Protocol):
 class Sender[**P, R]:
     """Sends calls of one function with fixed options. Immutable."""
 
-    def __init__(self, app: Submitter, definition: Definition, options: SubmitOptions) -> None:
-        self._app = app
+    def __init__(self, connection: AppConnection, definition: Definition, options: SubmitOptions) -> None:
+        self._connection = connection
         self._definition = definition
         self._options = options
         self._constant_fields: tuple[Any, ...] | None = None
@@ -81,7 +82,7 @@ class Sender[**P, R]:
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
-        return Sender(self._app, self._definition, self._options.merged(changes))
+        return Sender(self._connection, self._definition, self._options.merged(changes))
 
     def named(self, key: str | int | UUID) -> Sender[P, R]:
         """Return a sender whose `task_id` follows from the task's name and a key, such as an order number.
@@ -108,7 +109,7 @@ class Sender[**P, R]:
         (possibly submitted; resend with the same `task_id`).
         """
         specs = self._one(args, kwargs)
-        (task_id,) = self._app.submit_specs(specs if self._is_plain else self._stored(specs))
+        (task_id,) = self._connection.submit_specs(specs if self._is_plain else self._stored(specs))
         return self._handle(task_id, blocking_handle_class())
 
     delay = send
@@ -117,7 +118,9 @@ class Sender[**P, R]:
     async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """`send` for async code."""
         specs = self._one(args, kwargs)
-        (task_id,) = await self._app.asubmit_specs(specs if self._is_plain else await self._astored(specs))
+        (task_id,) = await self._connection.asubmit_specs(
+            specs if self._is_plain else await self._astored(specs)
+        )
         return self._handle(task_id)
 
     def send_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -125,23 +128,23 @@ class Sender[**P, R]:
 
         Needs a framework integration, such as `tq.integrations.django`.
         """
-        return self._app.submit_on_commit(self.prepare(*args, **kwargs))
+        return submit_on_commit(self._connection, self.prepare(*args, **kwargs))
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
         """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""
         definition, payload, upload = self._definition, self._serialize(args, kwargs), None
         if not self._is_plain:
-            store = functools.partial(definition.store_call, payload, self._app.send_timeout_s)
+            store = functools.partial(definition.store_call, payload, self._connection.send_timeout_s)
             # The caller may be on an event loop, so the upload is left to whatever submits the call.
             payload, upload = (b"", store) if is_large(payload, definition) else (store(), None)
-        task = self._task(payload, self._app.new_ids(1)[0])
+        task = self._task(payload, self._connection.new_ids(1)[0])
         if self._keys is not None:
             task = self._keys.apply(task, args, kwargs)
         return Prepared(
             task,
             is_raw=definition.is_raw,
             types=definition.types,
-            app=self._app,
+            connection=self._connection,
             upload=upload,
             unpack=self._unpack,
             has_random_id=not self._options.task_id,
@@ -182,7 +185,7 @@ class Sender[**P, R]:
 
         For keyword arguments or several functions, use `app.submit_many([f.prepare(...), ...])`.
         """
-        return list(map(self._handle, self._app.submit_specs(self._stored(self._batch(calls)))))
+        return list(map(self._handle, self._connection.submit_specs(self._stored(self._batch(calls)))))
 
     @overload
     async def asend_many(self: _TakesNone[R], calls: Iterable[tuple[()]]) -> list[Handle[R]]: ...
@@ -201,7 +204,7 @@ class Sender[**P, R]:
     async def asend_many(self, calls: Iterable[tuple[Any, ...]]) -> list[Handle[R]]:
         """`send_many` for async code."""
         specs = await self._astored(self._batch(calls))
-        return list(map(self._handle, await self._app.asubmit_specs(specs)))
+        return list(map(self._handle, await self._connection.asubmit_specs(specs)))
 
     def _unpacker(self) -> Callable[[bytes, ValueTypes], object]:
         return self._definition.unpack_result
@@ -215,16 +218,16 @@ class Sender[**P, R]:
     def _own_target(self) -> Target:
         if self._target is None:
             self._fields()  # validates the options
-            self._target = Target(self._app, self._definition, self._options, self._keys, self._fields)
+            self._target = Target(self._connection, self._definition, self._options, self._keys, self._fields)
         return self._target
 
     def _one(self, args: Sequence[object], kwargs: dict[str, object]) -> list[TaskSpec]:
         payload = self._serialize(args, kwargs)
         given_id, fields = self._options.task_id, self._constant_fields or self._fields()
-        task_id = ids.from_text(given_id) if given_id else self._app.new_ids(1)[0]
+        task_id = ids.from_text(given_id) if given_id else self._connection.new_ids(1)[0]
         spec = tuple.__new__(TaskSpec, (task_id, self._definition.name, payload, *fields))
-        if self._app._send_hooks:
-            spec = self._app._send_hooks.apply(spec)
+        if self._connection.send_hooks:
+            spec = self._connection.send_hooks.apply(spec)
         if self._keys is not None:
             spec = self._keys.apply(spec, args, kwargs)
         if not (given_id or spec.unique_ttl_ms):
@@ -239,7 +242,7 @@ class Sender[**P, R]:
                 f"{self._definition.name}: the calls of send_many share one unique_key, so only the first"
                 ' would be sent; give each its own key, with a template such as unique="{order}"'
             )
-        specs = self._app._send_hooks.apply_to_all(self._specs(payloads))
+        specs = self._connection.send_hooks.apply_to_all(self._specs(payloads))
         if self._keys is not None:
             specs = [self._keys.apply(spec, args, {}) for spec, args in zip(specs, calls, strict=True)]
         if specs and not (self._options.task_id or specs[0].unique_ttl_ms):
@@ -249,7 +252,7 @@ class Sender[**P, R]:
     def _stored(self, specs: list[TaskSpec]) -> list[TaskSpec]:
         if self._is_plain:
             return specs
-        store, seconds, uploads = self._definition.store_call, self._app.send_timeout_s, Uploads()
+        store, seconds, uploads = self._definition.store_call, self._connection.send_timeout_s, Uploads()
         stored = [spec._replace(payload=store(spec.payload, seconds, uploads=uploads)) for spec in specs]
         uploads.write()
         return stored
@@ -282,10 +285,14 @@ class Sender[**P, R]:
     def _task(self, payload: bytes, new_id: bytes) -> TaskSpec:
         name, queue = self._definition.name, self._options.queue
         task = self._options.spec(
-            name, payload, new_id=new_id, clock=self._app.clock, is_external=self._definition.is_external
+            name,
+            payload,
+            new_id=new_id,
+            clock=self._connection.clock,
+            is_external=self._definition.is_external,
         )
         for dependency in self._options.dependencies:
-            check_handle(self._app, dependency, "the dependency")
+            check_handle(self._connection, dependency, "the dependency")
         if queue != queue.strip():
             warn_once(f"{name} is sent to the queue {queue!r}, whose name starts or ends with a space")
         if task.unique_key and self._definition.aliases:
@@ -309,7 +316,9 @@ class Sender[**P, R]:
     def _specs(self, payloads: list[bytes]) -> list[TaskSpec]:
         options, fields = self._options, self._constant_fields or self._fields()
         count, name = len(payloads), self._definition.name
-        task_ids = [ids.from_text(options.task_id)] * count if options.task_id else self._app.new_ids(count)
+        task_ids = (
+            [ids.from_text(options.task_id)] * count if options.task_id else self._connection.new_ids(count)
+        )
         return [
             TaskSpec._make((task_id, name, payload, *fields))
             for task_id, payload in zip(task_ids, payloads, strict=True)
@@ -317,7 +326,9 @@ class Sender[**P, R]:
 
     def _handle(self, task_id: str, cls: type[Handle[R]] = Handle) -> Handle[R]:
         definition = self._definition
-        return cls(self._app, task_id, is_raw=definition.is_raw, types=definition.types, unpack=self._unpack)
+        return cls(
+            self._connection, task_id, is_raw=definition.is_raw, types=definition.types, unpack=self._unpack
+        )
 
 
 class TaskFunction[**P, C, R](Sender[P, R]):
@@ -327,14 +338,14 @@ class TaskFunction[**P, C, R](Sender[P, R]):
     def`, C is the coroutine and R the value it returns.
     """
 
-    def __init__(self, app: Submitter, definition: Definition) -> None:
+    def __init__(self, connection: AppConnection, definition: Definition) -> None:
         # This comes first, because a function that wraps another task has that task's attributes.
         functools.update_wrapper(
             cast("Callable[..., object]", self),
             definition.function,
             updated=("__dict__",) if inspect.isroutine(definition.function) else (),
         )
-        super().__init__(app, definition, definition.options)
+        super().__init__(connection, definition, definition.options)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
         """Call the function in this process, without the broker."""

@@ -1,21 +1,20 @@
-"""What task functions and signatures hand to their App, and what they need from it."""
+"""Calls that are serialized now and submitted later, in bulk or after a commit."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol
 
-from tq.app.sending.handle import ClientProvider, Handle
+from tq.app.sending.connection import AppConnection
+from tq.app.sending.handle import Handle
 from tq.app.sending.hooks import SendHooks
-from tq.app.sending.namespace_checks import Origin, check_task
+from tq.app.sending.namespace_checks import check_task
 from tq.app.sending.plain_sends import note_plain_send
 from tq.app.values.classes import ValueTypes
 from tq.app.values.offload import Uploads
 from tq.app.values.serialization import STANDARD_TYPES, unpack_result
 from tq.app.values.typed import Unpack
 from tq.client.task import Task
-from tq.clock import Clock
 from tq.errors import BadRequest
+from tq.model import ids
 from tq.model.task import TaskSpec
-from tq.workflows.tree import Node
 
 
 class Prepared[R]:
@@ -25,7 +24,16 @@ class Prepared[R]:
     `draft` is the task without one.
     """
 
-    __slots__ = ("_has_random_id", "_has_run_hooks", "app", "draft", "is_raw", "types", "unpack", "upload")
+    __slots__ = (
+        "_has_random_id",
+        "_has_run_hooks",
+        "connection",
+        "draft",
+        "is_raw",
+        "types",
+        "unpack",
+        "upload",
+    )
 
     def __init__(
         self,
@@ -33,12 +41,12 @@ class Prepared[R]:
         *,
         is_raw: bool,
         types: ValueTypes = STANDARD_TYPES,
-        app: Origin | None = None,
+        connection: AppConnection | None = None,
         upload: Callable[..., bytes] | None = None,
         unpack: Unpack = unpack_result,
         has_random_id: bool = False,
     ) -> None:
-        self.app = app
+        self.connection = connection
         self.draft = task
         self.is_raw = is_raw
         self.types = types
@@ -89,12 +97,14 @@ def upload_calls[R](calls: Iterable[Prepared[R]]) -> None:
         call.upload = None
 
 
-def check_calls[R](sender: Origin, calls: Sequence[Prepared[R]], sent_with: str) -> None:
+def check_calls[R](sender: AppConnection, calls: Sequence[Prepared[R]], sent_with: str) -> None:
     """Note a plain send, and apply `check_task` to the calls that other Apps have prepared."""
     plain = (call.draft for call in calls if call._has_random_id and not _keeps_key(call.draft))
     if (task := next(plain, None)) is not None:
         note_plain_send(task.task_type)
-    others = {(call.app, call.draft.task_type): None for call in calls if call.app is not sender}
+    others = {
+        (call.connection, call.draft.task_type): None for call in calls if call.connection is not sender
+    }
     for owner, task_type in others:
         if owner is not None:
             check_task(sender, owner, task_type, sent_with)
@@ -105,28 +115,20 @@ def _keeps_key(task: TaskSpec) -> bool:
     return bool(task.unique_key and task.unique_ttl_ms)
 
 
-class Submitter(ClientProvider, Protocol):
-    """The part of an App that a sender uses."""
+def submit_on_commit[R](connection: AppConnection, call: Prepared[R]) -> Handle[R]:
+    """Submit a prepared call if the current database transaction commits.
 
-    clock: Clock
-    _send_hooks: SendHooks
-
-    @property
-    def has_address(self) -> bool: ...
-
-    @property
-    def send_timeout_s(self) -> float | None: ...
-
-    def new_id(self) -> str: ...
-
-    def new_ids(self, count: int) -> list[bytes]: ...
-
-    def submit_specs(self, specs: list[TaskSpec], *, is_start: bool = False) -> list[str]: ...
-
-    async def asubmit_specs(self, specs: list[TaskSpec], *, is_start: bool = False) -> list[str]: ...
-
-    def submit_on_commit[R](self, call: Prepared[R]) -> Handle[R]: ...
-
-    def submit_workflow(self, root: Node) -> str: ...
-
-    async def asubmit_workflow(self, root: Node) -> str: ...
+    The handle's task does not exist until then, and never does if a `unique_key` matches another task.
+    Raises BadRequest if no framework integration is installed.
+    """
+    if AppConnection.commit_hook is None:
+        raise BadRequest(
+            "send_on_commit cannot see the database transaction; in Django, add "
+            "'tq.integrations.django' to INSTALLED_APPS, and elsewhere call send after the commit"
+        )
+    check_calls(connection, [call], "submit_on_commit")
+    call._run_hooks(connection.send_hooks)
+    upload_calls([call])  # it must fail now, and not after the commit
+    AppConnection.commit_hook(connection.owner, call)
+    task_id = ids.to_text(call.draft.task_id)
+    return Handle(connection, task_id, is_raw=call.is_raw, types=call.types, unpack=call.unpack)

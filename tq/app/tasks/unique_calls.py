@@ -9,10 +9,10 @@ from typing import (
 )
 
 from tq.app.sending.asking import Question, SignalValue, check_not_own
+from tq.app.sending.connection import AppConnection
 from tq.app.sending.handle import Handle
 from tq.app.sending.plain_sends import note_signal
 from tq.app.sending.start_or_signal import StartOrSignal
-from tq.app.tasks.prepared import Submitter
 from tq.app.values.classes import ValueTypes
 from tq.errors import TaskNotFound
 from tq.messages.answers import Answer
@@ -44,15 +44,15 @@ class UniqueCall(ABC, Generic[R_co]):
         Raises BadRequest without a unique key, and InvalidStatus at `timeout`, or at once if `unique_ttl`
         holds the key of a finished task.
         """
-        app, delivery = self._own_app(), self._start_or_signal(name, key, timeout)
+        connection, delivery = self._own_connection(), self._start_or_signal(name, key, timeout)
         note_signal(name, key)
-        stored = SignalValue(app, self.result_types(), value).store()
+        stored = SignalValue(connection, self.result_types(), value).store()
 
         def send(handle: Handle[R_co], _: float | None) -> Handle[R_co]:
-            app.client._signal(handle.id, name, stored, key=key, may_start=start)
+            connection.client._signal(handle.id, name, stored, key=key, may_start=start)
             return handle
 
-        return delivery.run(app, self._start if start else self._holder, send)
+        return delivery.run(connection, self._start if start else self._holder, send)
 
     async def asignal(
         self,
@@ -64,15 +64,15 @@ class UniqueCall(ABC, Generic[R_co]):
         start: bool = False,
     ) -> Handle[R_co]:
         """`signal` for async code."""
-        app, delivery = self._own_app(), self._start_or_signal(name, key, timeout)
+        connection, delivery = self._own_connection(), self._start_or_signal(name, key, timeout)
         note_signal(name, key)
-        stored = await SignalValue(app, self.result_types(), value).astore()
+        stored = await SignalValue(connection, self.result_types(), value).astore()
 
         async def send(handle: Handle[R_co], _: float | None) -> Handle[R_co]:
-            await app.async_client._signal(handle.id, name, stored, key=key, may_start=start)
+            await connection.async_client._signal(handle.id, name, stored, key=key, may_start=start)
             return handle
 
-        return await delivery.arun(app, self._astart if start else self._aholder, send)
+        return await delivery.arun(connection, self._astart if start else self._aholder, send)
 
     @overload
     def ask(
@@ -110,15 +110,15 @@ class UniqueCall(ABC, Generic[R_co]):
 
         A task that this call starts knows no `key` of an earlier task.
         """
-        app, delivery = self._own_app(), self._start_or_signal(name, key, timeout)
-        question = Question(app, self.result_types(), value, key, type)
+        connection, delivery = self._own_connection(), self._start_or_signal(name, key, timeout)
+        question = Question(connection, self.result_types(), value, key, type)
         stored = question.store()
 
         def send(handle: Handle[R_co], left_s: float | None) -> Answer:
             check_not_own(handle.id)
-            return app.client.answers.ask(handle.id, name, stored, left_s, key=key)
+            return connection.client.answers.ask(handle.id, name, stored, left_s, key=key)
 
-        return question.read(delivery.run(app, self._start if start else self._holder, send))
+        return question.read(delivery.run(connection, self._start if start else self._holder, send))
 
     @overload
     async def aask(
@@ -153,15 +153,17 @@ class UniqueCall(ABC, Generic[R_co]):
         type: object = Any,
     ) -> Any:
         """`ask` for async code."""
-        app, delivery = self._own_app(), self._start_or_signal(name, key, timeout)
-        question = Question(app, self.result_types(), value, key, type)
+        connection, delivery = self._own_connection(), self._start_or_signal(name, key, timeout)
+        question = Question(connection, self.result_types(), value, key, type)
         stored = await question.astore()
 
         async def send(handle: Handle[R_co], left_s: float | None) -> Answer:
             check_not_own(handle.id)
-            return await app.async_client.answers.ask(handle.id, name, stored, left_s, key=key)
+            return await connection.async_client.answers.ask(handle.id, name, stored, left_s, key=key)
 
-        return await question.aread(await delivery.arun(app, self._astart if start else self._aholder, send))
+        return await question.aread(
+            await delivery.arun(connection, self._astart if start else self._aholder, send)
+        )
 
     def _required(self, holder: Handle[R_co] | None) -> Handle[R_co]:
         if holder is None:
@@ -188,7 +190,7 @@ class UniqueCall(ABC, Generic[R_co]):
     def result_types(self) -> ValueTypes: ...
 
     @abstractmethod
-    def _own_app(self) -> Submitter: ...
+    def _own_connection(self) -> AppConnection: ...
 
     @abstractmethod
     def _start(self) -> Handle[R_co]: ...

@@ -2,7 +2,7 @@
 
 from django.apps import AppConfig
 
-from tq import App
+from tq.app.framework.sending import AppConnection
 from tq.integrations.django.transactions import submit_on_commit
 
 
@@ -11,4 +11,4 @@ class TqConfig(AppConfig):
     label = "tq"
 
     def ready(self) -> None:
-        App.commit_hook = submit_on_commit
+        AppConnection.commit_hook = submit_on_commit

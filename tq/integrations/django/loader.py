@@ -52,7 +52,7 @@ def _complete(app: App) -> App:
         # connection: one each could exceed the database's limit.
         from tq.integrations.django.connections import clean_connections
 
-        app.sync_middleware.insert(0, clean_connections)
+        app._sync_middleware.insert(0, clean_connections)
         return _apply_settings(app)
     return _integrate(app)
 
@@ -83,10 +83,10 @@ def _integrate(app: App) -> App:
 
     autodiscover_modules("tasks")
     connections.close_all()  # opened by queries at import
-    if clean_connections not in app.sync_middleware:
+    if clean_connections not in app._sync_middleware:
         # Outermost, because the application's middleware may use the database too.
-        app.sync_middleware.insert(0, clean_connections)
-        app.async_middleware.insert(0, clean_connections_async)
+        app._sync_middleware.insert(0, clean_connections)
+        app._async_middleware.insert(0, clean_connections_async)
     return _apply_settings(app)
 
 
@@ -95,6 +95,6 @@ def _apply_settings(app: App) -> App:
 
     from tq.integrations.django.worker_settings import default_concurrency, sqlite_problems
 
-    app.default_concurrency = default_concurrency(getattr(settings, "TQ_CONCURRENCY", None))
-    app.settings_check = partial(sqlite_problems, settings.DATABASES)
+    app._default_concurrency = default_concurrency(getattr(settings, "TQ_CONCURRENCY", None))
+    app._settings_check = partial(sqlite_problems, settings.DATABASES)
     return app

@@ -139,10 +139,10 @@ def mark_started(result: TaskResult, first: datetime | None, last: datetime | No
     update(result, enqueued_at=earliest, started_at=first, last_attempted_at=last)
 
 
-def result_of(info: TaskInfo, app: ValueOwner) -> TaskResult:
+def result_of(info: TaskInfo, owner: ValueOwner) -> TaskResult:
     """Convert a task that was read with its payload. Raises BadRequest unless it is a Django task."""
     view, attempts = info.view, info.attempts
-    args, kwargs = decode_call(from_stored(info.payload or b"", app))
+    args, kwargs = decode_call(from_stored(info.payload or b"", owner))
     # A retry moves the scheduled time. A sender that records the time of the call also records `run_after`.
     scheduled_ms = 0 if attempts and ENQUEUED_AT_KEY in info.metadata else view.schedule_at_ms
     task = as_enqueued(find_task(info.task_type), info.queue, info.priority, info.metadata, scheduled_ms)
@@ -159,7 +159,7 @@ def result_of(info: TaskInfo, app: ValueOwner) -> TaskResult:
         finished_at=to_datetime(view.ended_ms) if info.has_ended else None,
         errors=errors,
         worker_ids=[attempt.worker_id for attempt in attempts],
-        _return_value=json.loads(from_stored(info.result or b"null", app)),
+        _return_value=json.loads(from_stored(info.result or b"null", owner)),
     )
     return result
 

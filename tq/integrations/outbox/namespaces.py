@@ -64,8 +64,8 @@ def owner_of(call: Prepared[Any], sender: App) -> App:
     That is the sender, unless the call's own App selects a namespace by name or by a different key. Where a
     key is involved, only the broker can tell whether the two differ.
     """
-    other = call.app
-    if other is sender or not isinstance(other, App) or not other.destination.is_own:
+    other = call.connection and call.connection.owner
+    if other is sender or not isinstance(other, App) or not other._connection.destination.is_own:
         return sender
     selection = Selection.of(other)
     return other if any(selection) and selection != Selection.of(sender) else sender

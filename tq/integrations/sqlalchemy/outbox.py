@@ -102,13 +102,15 @@ class Outbox:
         """
         if not isinstance(call, Prepared):
             raise BadRequest(f"outbox.send needs a call such as f.prepare(42), not a {type(call).__name__}")
-        check_calls(self._app, [call], "outbox.send")
-        call._run_hooks(self._app._send_hooks)
+        check_calls(self._app._connection, [call], "outbox.send")
+        call._run_hooks(self._app._connection.send_hooks)
         row = self._row_class(**columns_of(Task.from_spec(call.draft)))
         row.large_call = None if call.upload is None else call
         row.app, row.encoded, row.send_number = owner_of(call, self._app), row.spec, next(_send_numbers)
         handle_class = AwaitableHandle if hasattr(session, "aclose") else Handle
-        handle: Handle[R] = handle_class(row.app, row.task_id, is_raw=call.is_raw, types=call.types)
+        handle: Handle[R] = handle_class(
+            row.app._connection, row.task_id, is_raw=call.is_raw, types=call.types
+        )
         if isinstance(session, Connection):
             self._insert(session, row)
         elif hasattr(session, "sync_connection"):

@@ -75,7 +75,7 @@ async def invoke_async(
     CancelledError also becomes a result. The consumer then replaces its cause with the reason for the stop.
     """
     RUNNING.set(context)
-    context.origin = (app, definition.types, new_steps)
+    context.origin = (app._connection, definition.types, new_steps)
     context.handler_id = id(asyncio.current_task())
     user = begin_use(context)
     result: AttemptResult | None = None
@@ -104,10 +104,10 @@ async def _run_async(app: App, definition: Definition, context: RunningTask, pay
             call = cast("AsyncCall", await in_thread(_bound, definition, context, payload))
         else:
             call = cast("AsyncCall", _bound(definition, context, payload))
-        if app.async_middleware:
+        if app._async_middleware:
             context.is_in_middleware = True
             call = partial(_asnooze_if_suspended, _refusing_repeats(call, context), context)
-            call = wrap_async(app.async_middleware, call, context)
+            call = wrap_async(app._async_middleware, call, context)
         value = await call()
         result = _suspended(context) or result_from_value(definition, value)
         if result.cause == DONE:
@@ -157,7 +157,7 @@ def invoke_sync(
         except BaseException as error:  # noqa: BLE001  a Stopped that hits the loop instead of the handler
             return result_from_exception(error)
     RUNNING.set(context)
-    context.origin = (app, definition.types, new_steps)
+    context.origin = (app._connection, definition.types, new_steps)
     context.handler_id = id(threading.current_thread())
     user = begin_use(context)
     result: AttemptResult | None = None
@@ -187,10 +187,10 @@ def _run_sync(
         if definition.is_fallback and app._decline and (declined := app._decline(context.delivery)):
             return result_from_value(definition, declined)
         call: Callable[[], object] = partial(_call_to_completion, _bound(definition, context, payload))
-        if app.sync_middleware:
+        if app._sync_middleware:
             context.is_in_middleware = True
             call = partial(_snooze_if_suspended, _refusing_repeats(call, context), context)
-            call = wrap_sync(app.sync_middleware, call, context)
+            call = wrap_sync(app._sync_middleware, call, context)
         value = call()
         result = _suspended(context) or result_from_value(definition, value)
         if (steps := _steps_of(context)) is not None:
@@ -217,7 +217,7 @@ async def _run_batch_async(app: App, definition: Definition, context: RunningTas
         batch = BatchCall(definition, context, _decode_item)
     try:
         call = cast("AsyncCall", partial(definition.function, batch.values))
-        value = await wrap_async(app.async_middleware, call, context)() if batch.values else None
+        value = await wrap_async(app._async_middleware, call, context)() if batch.values else None
         if definition.offload is None or value is None:
             return batch.returned(value)
         return await in_thread(batch.returned, value)
@@ -231,7 +231,7 @@ def _run_batch_sync(app: App, definition: Definition, context: RunningTask) -> A
     batch = BatchCall(definition, context, _decode_item)
     try:
         call = partial(_call_to_completion, partial(definition.function, batch.values))
-        return batch.returned(wrap_sync(app.sync_middleware, call, context)() if batch.values else None)
+        return batch.returned(wrap_sync(app._sync_middleware, call, context)() if batch.values else None)
     except BaseException as error:  # noqa: BLE001  as above
         keep_command_errors(error)
         return batch.raised(error)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from tq.app.reporter import NullReporter
 from tq.app.running import RunningTask
-from tq.app.steps import StepApp
+from tq.app.sending.connection import AppConnection
 from tq.app.steps.deploys.advice import WARNING_EVENTS
 from tq.app.steps.deploys.checker import Listed
 from tq.app.steps.exchanges import Exchange
@@ -113,8 +113,8 @@ class _DryContext(RunningTask):
     def logger(self) -> _SilentLogger:
         return self._logger
 
-    def create_steps(self, new_steps: object, app: StepApp, types: ValueTypes) -> Steps:
-        offline: Any = _OfflineApp(app, self.client)
+    def create_steps(self, new_steps: object, connection: AppConnection, types: ValueTypes) -> Steps:
+        offline: Any = _OfflineConnection(connection, self.client)
         return Steps(self, offline, types, _NoStream, self.call, is_dry=True)
 
 
@@ -128,16 +128,16 @@ class _SilentLogger(TaskLogger):
             self.first_warning = args[1]
 
 
-class _OfflineApp:
-    """An App whose clients answer from a history."""
+class _OfflineConnection:
+    """A connection whose clients answer from a history."""
 
-    def __init__(self, app: StepApp, client: _Client) -> None:
-        self._app = app
+    def __init__(self, connection: AppConnection, client: _Client) -> None:
+        self._connection = connection
         self.client = client
         self.async_client = _AsyncClient(self.client)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._app, name)
+        return getattr(self._connection, name)
 
 
 class _Client:

@@ -22,7 +22,8 @@ from django.utils.functional import empty
 from lab.processes import TCP_ONLY, Process, broker_address
 from lab.servers import PostgresServer
 from tests.support.brokers import start_broker
-from tq import App, Client
+from tq import Client
+from tq.app.sending.connection import AppConnection
 
 PROJECT = Path(__file__).with_name("project")
 
@@ -65,7 +66,7 @@ def store(servers):
     """The project's tasks and its model."""
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(PROJECT)
-        patch.setattr(App, "commit_hook", None)
+        patch.setattr(AppConnection, "commit_hook", None)
         for name, value in servers.env.items():
             patch.setenv(name, value)
         values = runpy.run_path(PROJECT / "store" / "settings.py")

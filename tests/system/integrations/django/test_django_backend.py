@@ -15,7 +15,8 @@ from django_tasks import task_backends
 from django_tasks.exceptions import TaskResultDoesNotExist
 from django_tasks.signals import task_enqueued
 
-from tq import App, BadRequest, TaskFailed, TaskNotFound
+from tq import BadRequest, TaskFailed, TaskNotFound
+from tq.app.sending.connection import AppConnection
 
 pytestmark = pytest.mark.usefixtures("worker", "without_outbox")
 
@@ -76,7 +77,7 @@ def test_enqueue_runs_the_apps_hook_once_and_before_the_commit(servers, store):
             result = store.echo.enqueue(1)
             assert seen == ["store.tasks.echo"]
     finally:
-        app._send_hooks.clear()
+        app._connection.send_hooks.clear()
 
     assert servers.client.get_task(result.id).metadata["request_id"] == "r1" and len(seen) == 1
 
@@ -274,7 +275,7 @@ def test_sending_outside_a_transaction_opens_no_database_connection(servers, sto
 
 
 def test_send_on_commit_without_the_integration_says_what_to_install(store, monkeypatch):
-    monkeypatch.setattr(App, "commit_hook", None)
+    monkeypatch.setattr(AppConnection, "commit_hook", None)
 
     with pytest.raises(BadRequest, match="INSTALLED_APPS"):
         store.read.send_on_commit(1)

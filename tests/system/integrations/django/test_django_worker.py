@@ -201,7 +201,7 @@ def test_a_module_that_sets_django_up_itself_runs_first_and_chooses_its_tasks(se
         @app.task
         def check():
             assert "billing.tasks" not in sys.modules
-            assert [each.__name__ for each in app.sync_middleware] == ["clean_connections"]
+            assert [each.__name__ for each in app._sync_middleware] == ["clean_connections"]
     """
 
     task, _ = run_plain_worker(servers, tmp_path, source, "own_settings", "plain.check")

@@ -16,7 +16,7 @@ import tq
 
 app = tq.App()
 for kind in ("thread", "process"):
-    app.task(name=kind, kind=kind)(lambda: [tq.current().idempotency_key, app._is_connected])
+    app.task(name=kind, kind=kind)(lambda: [tq.current().idempotency_key, app._connection._is_connected])
 """
 
 

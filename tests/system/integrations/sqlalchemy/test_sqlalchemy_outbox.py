@@ -30,6 +30,7 @@ from tq import (
     OffloadFailed,
     Rate,
 )
+from tq.app.sending.connection import AppConnection
 from tq.integrations.outbox import relay as shared_relay
 from tq.integrations.sqlalchemy import Outbox, relay
 
@@ -320,7 +321,7 @@ def test_a_slow_relay_does_not_delete_a_new_row_that_reuses_an_id(shop, monkeypa
 
 def test_commits_succeed_while_the_broker_is_down_and_a_relay_catches_up(shop, monkeypatch, caplog):
     with ReservedPort() as port, Client(f"127.0.0.1:{port.number}") as down, monkeypatch.context() as patch:
-        patch.setattr(App, "client", down)
+        patch.setattr(AppConnection, "client", down)
         patch.setattr(shared_relay, "FIRST_TIMEOUT_S", 0.01)
         patch.setattr(shared_relay, "SECOND_TIMEOUT_S", 0.01)
         shop.commit(1)

@@ -19,7 +19,7 @@ from tq.model.payloads import Tag
 
 def read_as(cls, state):
     tag = msgpack.ExtType(Tag.OBJECT, f"earlier:{cls.__qualname__}".encode())
-    return unpack_result(msgpack.packb([tag, state]), App().value_types.including(cls))
+    return unpack_result(msgpack.packb([tag, state]), App()._connection.value_types.including(cls))
 
 
 @pydantic.dataclasses.dataclass
@@ -95,7 +95,7 @@ def test_a_new_field_gets_what_the_constructor_gives_it(cls):
 
 @CLASSES
 def test_a_field_that_the_class_lacks_is_not_dropped(cls):
-    types = App().value_types.including(cls)
+    types = App()._connection.value_types.including(cls)
     _, state = msgpack.unpackb(pack_result(cls(cents=5), types))
 
     with pytest.raises(BadRequest, match=r"'currency'.*removed on purpose") as raised:
@@ -106,7 +106,7 @@ def test_a_field_that_the_class_lacks_is_not_dropped(cls):
 def test_attributes_that_are_no_fields_arrive():
     record = Record(5)
     record.note = "kept"
-    types = App().value_types.including(Record).including(Hooked)
+    types = App()._connection.value_types.including(Record).including(Hooked)
 
     assert unpack_result(pack_result(record, types), types).note == "kept"
     assert vars(unpack_result(pack_result(Hooked(5), types), types)) == vars(Hooked(5))

@@ -7,8 +7,8 @@ from typing import Any
 
 from tq.app.idempotency import CHILD, CHILD_COMPENSATION, OWN_COMPENSATION, derive_child_key, derive_id
 from tq.app.running import RunningTask
+from tq.app.sending.connection import AppConnection
 from tq.app.steps.deploys.other_inputs import Use
-from tq.app.steps.exchanges import StepApp
 from tq.app.steps.inputs import given
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.run.operations import Operation
@@ -31,9 +31,9 @@ INHERITED_BYTES_MAX = 32 * 1024 * 1024
 
 
 class Flows:
-    def __init__(self, context: RunningTask, app: StepApp, replay: Replay) -> None:
+    def __init__(self, context: RunningTask, connection: AppConnection, replay: Replay) -> None:
         self._context = context
-        self._app = app
+        self._connection = connection
         self._replay = replay
 
     async def of_call(self, op: Operation, workflow: Workflow[Any]) -> Node:
@@ -113,7 +113,7 @@ class Flows:
     async def _built(self, op: Operation, workflow: Workflow[Any], *, has_input: bool) -> Node:
         """Build the tree of a workflow, and upload its large values."""
         key, task_type = op.key, self._context.delivery.task_type
-        build = partial(workflow.to_node, sender=self._app, sent_with=task_type, has_input=has_input)
+        build = partial(workflow.to_node, sender=self._connection, sent_with=task_type, has_input=has_input)
         try:
             return build(may_block=False)
         except NeedsUpload:
@@ -123,7 +123,7 @@ class Flows:
 
     def _hooked(self, key: Key, root: Node) -> Node:
         try:
-            return self._app._send_hooks.apply_to_tree(root)
+            return self._connection.send_hooks.apply_to_tree(root)
         except BadRequest as error:
             raise refusal(key, error) from None
 

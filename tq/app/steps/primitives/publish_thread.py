@@ -6,7 +6,7 @@ from itertools import batched
 from typing import Protocol
 
 from tq.app.interpreter.shared_locks import new_shared_lock
-from tq.app.sending.handle import ClientProvider
+from tq.app.sending.connection import AppConnection
 from tq.app.steps.exchanges import REQUEST_SECONDS
 from tq.clock import sleep_interruptibly
 from tq.errors import TqError
@@ -28,40 +28,42 @@ class PublishingRun(Protocol):
 
 
 _lock = new_shared_lock()
-_runs: dict[ClientProvider, dict[PublishingRun, None]] = {}
+_runs: dict[AppConnection, dict[PublishingRun, None]] = {}
 """The runs that have work, for each App that has a thread."""
-_threads: dict[ClientProvider, threading.Thread] = {}
+_threads: dict[AppConnection, threading.Thread] = {}
 
 
-def watch(app: ClientProvider, run: PublishingRun) -> None:
+def watch(connection: AppConnection, run: PublishingRun) -> None:
     """Serve a run in each round until it has no work."""
     with _lock:
-        if app not in _threads or not _threads[app].is_alive():
-            _threads[app] = threading.Thread(target=_serve, args=(app,), name="tq-publish", daemon=True)
-            _threads[app].start()
-        _runs.setdefault(app, {})[run] = None
+        if connection not in _threads or not _threads[connection].is_alive():
+            _threads[connection] = threading.Thread(
+                target=_serve, args=(connection,), name="tq-publish", daemon=True
+            )
+            _threads[connection].start()
+        _runs.setdefault(connection, {})[run] = None
 
 
-def _serve(app: ClientProvider) -> None:
-    while runs := _next_round(app):
+def _serve(connection: AppConnection) -> None:
+    while runs := _next_round(connection):
         due = [(run, request) for run in runs if (request := run.next_request()) is not None]
         for part in batched(due, PIPELINED_REQUESTS_MAX):
-            _send(app, dict(part))
+            _send(connection, dict(part))
 
 
-def _next_round(app: ClientProvider) -> list[PublishingRun]:
+def _next_round(connection: AppConnection) -> list[PublishingRun]:
     """Pause, and return the runs that have work. If there are none, the thread must end."""
     sleep_interruptibly(ROUND_SECONDS)
     with _lock:
-        if runs := [run for run in _runs.pop(app, ()) if run.has_work]:
-            _runs[app] = dict.fromkeys(runs)
+        if runs := [run for run in _runs.pop(connection, ()) if run.has_work]:
+            _runs[connection] = dict.fromkeys(runs)
         else:
-            _threads.pop(app, None)
+            _threads.pop(connection, None)
     return runs
 
 
-def _send(app: ClientProvider, requests: dict[PublishingRun, Request]) -> None:
+def _send(connection: AppConnection, requests: dict[PublishingRun, Request]) -> None:
     with suppress(TqError):  # the App's client was closed meanwhile
-        replies = app.client.published._try_send(list(requests.values()), REQUEST_SECONDS)
+        replies = connection.client.published._try_send(list(requests.values()), REQUEST_SECONDS)
         for (run, request), reply in zip(requests.items(), replies, strict=True):
             run.on_reply(request, reply)

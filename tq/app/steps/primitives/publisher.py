@@ -6,8 +6,9 @@ from functools import lru_cache
 from itertools import count
 
 from tq.app.control import mark_final
+from tq.app.sending.connection import AppConnection
 from tq.app.steps.deploys.checker import ReplayChecker
-from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
+from tq.app.steps.exchanges import BestEffort, Exchange, request
 from tq.app.steps.keys import PUBLISHED, Key
 from tq.app.steps.lazy import lazy
 from tq.app.steps.primitives import publish_thread
@@ -35,14 +36,16 @@ _FULL = (
 class Publisher:
     """Stores the values that one run publishes. Its threads and asyncio tasks may share it."""
 
-    def __init__(self, shared: Shared, app: StepApp, checker: ReplayChecker, types: ValueTypes) -> None:
+    def __init__(
+        self, shared: Shared, connection: AppConnection, checker: ReplayChecker, types: ValueTypes
+    ) -> None:
         self.is_used = False
         """The run has published. Until then, only `note_new_work` needs to be called."""
         self.operations: set[Operation] = set()
         """Those in progress. The runner adds and removes them."""
         self._context = shared.context
         self._replay = shared.replay
-        self._app = app
+        self._connection = connection
         self._checker = checker
         self._types = types
         self._has_caught_up = False
@@ -54,7 +57,7 @@ class Publisher:
 
     @lazy
     def _values(self) -> RunValues:
-        return RunValues(self._context, self._app.encryption)
+        return RunValues(self._context, self._connection.encryption)
 
     def publish(self, name: str, value: object, enclosing: Sequence[Key]) -> None:
         try:
@@ -68,7 +71,7 @@ class Publisher:
             raise mark_final(type(error)(f"ctx.publish({name!r:.80}): {error.text}")) from error
         self.is_used = True
         if self.has_work:
-            publish_thread.watch(self._app, self)
+            publish_thread.watch(self._connection, self)
 
     # Catching up
 

@@ -13,9 +13,10 @@ from typing import Any, Protocol, TypeAlias
 from tq.app.idempotency import derive_id
 from tq.app.running import RunningTask
 from tq.app.sending.asking import SignalValue
+from tq.app.sending.connection import AppConnection
 from tq.app.sending.handle import Handle, blocking_handle_class, check_handle
 from tq.app.steps.deploys.other_inputs import Use
-from tq.app.steps.exchanges import REQUEST_SECONDS, StepApp, once
+from tq.app.steps.exchanges import REQUEST_SECONDS, once
 from tq.app.steps.inputs import given
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.primitives.flows import Flows, check_flow
@@ -62,10 +63,10 @@ class Runner(Protocol):
 class Sends:
     """Sends the tasks and signals of one run."""
 
-    def __init__(self, steps: Runner, context: RunningTask, app: StepApp, flows: Flows) -> None:
+    def __init__(self, steps: Runner, context: RunningTask, connection: AppConnection, flows: Flows) -> None:
         self._steps = steps
         self._context = context
-        self._app = app
+        self._connection = connection
         self._flows = flows
 
     async def send[R](self, op: Operation, flow: Workflow[R]) -> Handle[R]:
@@ -79,12 +80,12 @@ class Sends:
         use = self._flows.use_of(op.key, flow)
         task_id = await self._step(op, submit, use, self._flows.fingerprint_of(flow, use))
         cls = Handle if isinstance(op, AsyncOperation) else blocking_handle_class()
-        return flow._handle(self._app, task_id, cls)
+        return flow._handle(self._connection, task_id, cls)
 
     async def signal(self, op: Operation, to: object, signal: str, value: object, start: bool) -> None:
         with _refusing(op.key):
-            receiver = receiver_of(to, self._app, self._app.value_types, start=start)
-            check_handle(self._app, receiver, "the receiver")
+            receiver = receiver_of(to, self._connection, self._connection.value_types, start=start)
+            check_handle(self._connection, receiver, "the receiver")
             _check_signal_name(signal)
         keys = self._steps.replay.values.encryption
         address: str | bytes
@@ -123,9 +124,9 @@ class Sends:
             op, receiver, await self._flows.of_send(op, receiver) if may_start else None, key
         )
         if isinstance(op, AsyncOperation):
-            await delivery.arun(self._app, start, send_to)
+            await delivery.arun(self._connection, start, send_to)
         else:
-            delivery.run(self._app, partial(_call_blocking, start), partial(_call_blocking, send_to))
+            delivery.run(self._connection, partial(_call_blocking, start), partial(_call_blocking, send_to))
 
     def _starter(self, op: Operation, receiver: Signature[Any], root: Node | None, key: str) -> Work:
         """Return a function that finds the next holder of a unique key or, given a tree, starts it.
@@ -157,18 +158,18 @@ class Sends:
             elif task_id != last_id:
                 await self._inner_step(op, partial(_returning, task_id))
             last_id = task_id
-            return Handle(self._app, task_id)
+            return Handle(self._connection, task_id)
 
         return start
 
     async def _stored(self, op: Operation, receiver: Handle[Any] | Signature[Any], value: object) -> bytes:
         """Serialize, encrypt and offload a signal's value as the receiver's App does."""
         if isinstance(receiver, Handle):
-            app, types = receiver._app, receiver._types
+            connection, types = receiver._connection, receiver._types
         else:
-            app, types = receiver._app(), receiver.result_types()
+            connection, types = receiver._connection(), receiver.result_types()
         with _refusing(op.key):
-            packed = SignalValue(app, types, value)
+            packed = SignalValue(connection, types, value)
             if not packed.is_large:
                 return packed.store()
         return await op.run(transfer(op.key, partial(packed.store, self._context)), is_save=True)

@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 
 from tq.app.control import mark_final
 from tq.app.running import RunningTask
+from tq.app.sending.connection import AppConnection
 from tq.app.sending.handle import Handle, check_handle
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.deploys.checker import ReplayChecker
 from tq.app.steps.deploys.fingerprinting import Fingerprinter
-from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, ask, once, request, waiting_for
+from tq.app.steps.exchanges import BestEffort, Exchange, ask, once, request, waiting_for
 from tq.app.steps.keys import Key, answer_name, refusal
 from tq.app.steps.lazy import lazy
 from tq.app.steps.primitives.compensations import Compensations
@@ -85,7 +86,7 @@ class Waits:
     def __init__(
         self,
         context: RunningTask,
-        app: StepApp,
+        connection: AppConnection,
         replay: Replay,
         stream: StreamEvents,
         in_progress: StepsInProgress,
@@ -101,7 +102,7 @@ class Waits:
         """What the last `ctx.receive` accepted. A loop's next turn need not check the same again."""
         self._fingerprinter = fingerprinter
         self._context = context
-        self._app = app
+        self._connection = connection
         self._replay = replay
         self._stream = stream
         self._in_progress = in_progress
@@ -257,7 +258,7 @@ class Waits:
     def _decode(self, key: Key, step: Step, unpack: Unpack, accepted: Accepted) -> Any:
         """An empty value is None, which only `receive` compares with its type."""
         value = step.value or (_NIL if accepted.is_receive and unpack is not unpack_result else b"")
-        return self._replay.values.decode(key, value, self._app.value_types, unpack)
+        return self._replay.values.decode(key, value, self._connection.value_types, unpack)
 
     def _check_taken(self, key: Key, step: Step, name: str, accepted: Accepted) -> None:
         if name not in accepted.hints:
@@ -367,7 +368,7 @@ class Waits:
             if not step.is_asked:  # a caller who waits is told, and can send it again
                 was_tried = Key(SLEEP, _pause_name(key), 1) in self._replay.saved
                 if not was_tried:  # a signal that the earlier code could not read either is no loss
-                    self.checker.check_unreadable_signal(key, step, error, self._app._running_since_ms)
+                    self.checker.check_unreadable_signal(key, step, error, self._connection.running_since_ms)
                 await self._wait_for_newer_worker(op, step, error)
         reason = "its value is not msgpack" if is_junk else summary(error.text)
         await op.run(ask(AwaitStep(self._replay.ref(key), SIGNAL, rejection=reason)))
@@ -413,7 +414,7 @@ class Waits:
         Every run does all of it again: a signal's id is derived from its step, so the successor gets it once.
         """
         try:
-            check_handle(self._app, successor, "the successor")
+            check_handle(self._connection, successor, "the successor")
         except BadRequest as error:
             raise refusal(op.key, error) from None
         target_id = ids.from_text(getattr(successor, "id", successor))  # type: ignore[arg-type]

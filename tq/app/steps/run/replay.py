@@ -39,11 +39,13 @@ class Replay:
     last_wait: the latest wait or call that the task's own function has passed, and that every run passes.
     """
 
-    def __init__(self, context: RunningTask, app: ValueOwner, definition: Definition | None = None) -> None:
+    def __init__(
+        self, context: RunningTask, connection: ValueOwner, definition: Definition | None = None
+    ) -> None:
         self._log = RunLog(context)
         self.warn = self._log.warn
-        self.values = SavedValues(context, app, self.warn)
-        self.digester = Digester(app.encryption, partial(lasting_of, definition))
+        self.values = SavedValues(context, connection, self.warn)
+        self.digester = Digester(connection.encryption, partial(lasting_of, definition))
         self.history = SavedHistory(context.delivery)
         self.saved = self.history.steps
         self.is_loaded = not context.delivery.saved_steps

@@ -25,11 +25,13 @@ class SavedValues:
     encryption, offload: the App's keys and object store.
     """
 
-    def __init__(self, context: RunningTask, app: ValueOwner, warn: Callable[[str, str], None]) -> None:
-        self.encryption = app.encryption
-        self.offload = app.offload
-        self._results = app._results
-        self._offloader = app._offloader
+    def __init__(
+        self, context: RunningTask, connection: ValueOwner, warn: Callable[[str, str], None]
+    ) -> None:
+        self.encryption = connection.encryption
+        self.offload = connection.offload
+        self._results = connection._results
+        self._offloader = connection._offloader
         self._context = context
         self._warn = warn
 
