@@ -53,27 +53,37 @@ _new_tuple = tuple.__new__
 NO_TIMEOUT = 'timeout is None, but every attempt has one; leave it out for the default, or pass up to "30d"'
 
 
-class SendOptions(TypedDict, total=False):
-    """The keyword arguments of `Task` and `Client.submit_task`, which describes them."""
+class PolicyOptions(TypedDict, total=False):
+    """The options that a task's definition and a send both take, in every Python API with the same types."""
 
-    task_id: str | UUID | None
-    queue: str | None
-    schedule_at: Timestamp | None
-    delay: Duration | None
     timeout: Duration
-    max_retries: int | None
     retry: RetryLike | None
-    dependencies: Sequence[str | UUID]
-    expires_at: Timestamp | None
-    unique_key: str
     unique_ttl: Duration | None
-    metadata: Mapping[str, str]
     result_ttl: Duration | None
     concurrency: ConcurrencyLike | None
     rate: RateLike | None
     fair_by: str
     debounce: DebounceLike | None
     breaker: Breaker | None
+
+
+class CallOptions(TypedDict, total=False):
+    """The options that only a send takes, in every Python API with the same types."""
+
+    task_id: str | UUID | None
+    schedule_at: Timestamp | None
+    delay: Duration | None
+    unique_key: str
+
+
+class SendOptions(PolicyOptions, CallOptions, total=False):
+    """The keyword arguments of `Task` and `Client.submit_task`, which describes them."""
+
+    queue: str | None
+    max_retries: int | None
+    dependencies: Sequence[str | UUID]
+    expires_at: Timestamp | None
+    metadata: Mapping[str, str]
 
 
 _KEYWORDS = SendOptions.__optional_keys__

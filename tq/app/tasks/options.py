@@ -4,13 +4,21 @@ import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from typing import Any, Literal, Protocol, TypeAlias, TypedDict, cast, get_args
+from typing import Any, Literal, Protocol, TypeAlias, cast, get_args
 from uuid import UUID
 
 from tq.app.hints import OPTION_HINTS
 from tq.app.tasks.named_ids import NamedId
 from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flow_spec
-from tq.client.task import NO_TIMEOUT, PriorityLike, RetryLike, task_spec, without_omissions
+from tq.client.task import (
+    NO_TIMEOUT,
+    CallOptions,
+    PolicyOptions,
+    PriorityLike,
+    RetryLike,
+    task_spec,
+    without_omissions,
+)
 from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.model.limits import WARM_MS_MAX
@@ -74,34 +82,21 @@ class HasId(Protocol):
     def id(self) -> str: ...
 
 
-class _SharedOptions(TypedDict, total=False):
+class _SharedOptions(PolicyOptions, total=False):
     """The options that `@app.task(...)` and `.options(...)` take with the same types."""
 
     queue: str
     priority: int | Literal["high", "normal", "low", "HIGH", "NORMAL", "LOW"]
     max_retries: int
-    timeout: Duration
-    retry: RetryLike | None
-    unique_ttl: Duration | None
-    result_ttl: Duration | None
-    concurrency: ConcurrencyLike | None
-    rate: RateLike | None
-    fair_by: str
-    debounce: DebounceLike | None
-    breaker: Breaker | None
     unique: str | None
 
 
-class OptionChanges(_SharedOptions, total=False):
+class OptionChanges(_SharedOptions, CallOptions, total=False):
     """Keyword arguments of `.options(...)`. See `SubmitOptions`."""
 
-    delay: Duration | None
-    schedule_at: Timestamp | None
-    unique_key: str
     expires: Duration | Timestamp | None
     dependencies: Sequence[str | UUID | HasId]
     metadata: Mapping[str, str] | None
-    task_id: str | UUID | None
 
 
 ReplayMode: TypeAlias = Literal["lenient", "strict"]
