@@ -1,27 +1,30 @@
 """Reads large results and failed members. `scripts/unasync.py` generates `sync/results.py` from this file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from io import BytesIO
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 from tq.client.info import TaskInfo
 from tq.errors import TaskNotFound
-from tq.messages import GetWorkflow, LoadResults, ReadResults, ResultPage, WorkflowTree
+from tq.messages import GetWorkflow, LoadResults, ReadResults, Reply, Request, ResultPage, WorkflowTree
 from tq.messages.workflows import TASK
 from tq.model import ids
 from tq.model.limits import PAGE_NODES_MAX
 from tq.model.task import COMPLETED
 from tq.workflows.results import Reference, reference_in
 
-if TYPE_CHECKING:
-    from tq.client.aio.client import AsyncClient
+
+class Reader(Protocol):
+    """The methods of a client that this module uses."""
+
+    async def call(self, request: Request, /) -> Reply: ...
+
+    async def get_task(self, task_id: str, /) -> TaskInfo: ...
 
 
 async def result_pages(
-    client: AsyncClient, reference: Reference, lease: tuple[bytes, int] | None = None
+    client: Reader, reference: Reference, lease: tuple[bytes, int] | None = None
 ) -> AsyncIterator[bytes]:
     """Yield the bytes that a reference stands for. With a lease, a worker needs no permission to read."""
     cursor = ""
@@ -34,7 +37,7 @@ async def result_pages(
             return
 
 
-async def whole_result(client: AsyncClient, task: TaskInfo) -> bytes:
+async def whole_result(client: Reader, task: TaskInfo) -> bytes:
     """Return the result of a task that has ended. Raises TaskFailed, or TaskNotFound if it is deleted."""
     result = task.result_or_raise()
     if (reference := reference_in(result)) is None:
@@ -45,7 +48,7 @@ async def whole_result(client: AsyncClient, task: TaskInfo) -> bytes:
     return whole.getvalue()
 
 
-async def failed_tasks(client: AsyncClient, task_id: str) -> list[TaskInfo]:
+async def failed_tasks(client: Reader, task_id: str) -> list[TaskInfo]:
     """Return the tasks that `NodeView.failed` counts, in member order. A task follows those of its calls."""
     tasks = []
     for failed_id in await _failed_ids(client, ids.from_text(task_id)):
@@ -54,7 +57,7 @@ async def failed_tasks(client: AsyncClient, task_id: str) -> list[TaskInfo]:
     return [task for task in tasks if task.state > COMPLETED]  # the others have been retried meanwhile
 
 
-async def _failed_ids(client: AsyncClient, root_id: bytes) -> dict[bytes, None]:
+async def _failed_ids(client: Reader, root_id: bytes) -> dict[bytes, None]:
     first = GetWorkflow(root_id, 0, PAGE_NODES_MAX, PAGE_NODES_MAX, counts_calls=True, failed_only=True)
     found: dict[bytes, None] = {}
     stack: list[GetWorkflow | bytes] = [first]

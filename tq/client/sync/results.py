@@ -3,28 +3,31 @@
 Generated from `tq/client/aio/results.py` by `scripts/unasync.py`. Do not edit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from io import BytesIO
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 from tq.client.info import TaskInfo
 from tq.errors import TaskNotFound
-from tq.messages import GetWorkflow, LoadResults, ReadResults, ResultPage, WorkflowTree
+from tq.messages import GetWorkflow, LoadResults, ReadResults, Reply, Request, ResultPage, WorkflowTree
 from tq.messages.workflows import TASK
 from tq.model import ids
 from tq.model.limits import PAGE_NODES_MAX
 from tq.model.task import COMPLETED
 from tq.workflows.results import Reference, reference_in
 
-if TYPE_CHECKING:
-    from tq.client.sync.client import Client
+
+class Reader(Protocol):
+    """The methods of a client that this module uses."""
+
+    def call(self, request: Request, /) -> Reply: ...
+
+    def get_task(self, task_id: str, /) -> TaskInfo: ...
 
 
 def result_pages(
-    client: Client, reference: Reference, lease: tuple[bytes, int] | None = None
+    client: Reader, reference: Reference, lease: tuple[bytes, int] | None = None
 ) -> Iterator[bytes]:
     """Yield the bytes that a reference stands for. With a lease, a worker needs no permission to read."""
     cursor = ""
@@ -37,7 +40,7 @@ def result_pages(
             return
 
 
-def whole_result(client: Client, task: TaskInfo) -> bytes:
+def whole_result(client: Reader, task: TaskInfo) -> bytes:
     """Return the result of a task that has ended. Raises TaskFailed, or TaskNotFound if it is deleted."""
     result = task.result_or_raise()
     if (reference := reference_in(result)) is None:
@@ -48,7 +51,7 @@ def whole_result(client: Client, task: TaskInfo) -> bytes:
     return whole.getvalue()
 
 
-def failed_tasks(client: Client, task_id: str) -> list[TaskInfo]:
+def failed_tasks(client: Reader, task_id: str) -> list[TaskInfo]:
     """Return the tasks that `NodeView.failed` counts, in member order. A task follows those of its calls."""
     tasks = []
     for failed_id in _failed_ids(client, ids.from_text(task_id)):
@@ -57,7 +60,7 @@ def failed_tasks(client: Client, task_id: str) -> list[TaskInfo]:
     return [task for task in tasks if task.state > COMPLETED]  # the others have been retried meanwhile
 
 
-def _failed_ids(client: Client, root_id: bytes) -> dict[bytes, None]:
+def _failed_ids(client: Reader, root_id: bytes) -> dict[bytes, None]:
     first = GetWorkflow(root_id, 0, PAGE_NODES_MAX, PAGE_NODES_MAX, counts_calls=True, failed_only=True)
     found: dict[bytes, None] = {}
     stack: list[GetWorkflow | bytes] = [first]
