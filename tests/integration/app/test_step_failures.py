@@ -292,8 +292,10 @@ def test_a_class_defined_in_the_task_matches_in_every_run(tq_app, app, effects):
             pass
 
         classes.append(Local)
-        with suppress(Local):
+        try:
             current().step("card", effects.failing, "card", Local())
+        except Local as error:
+            assert type(error) is Local
         current().sleep("a", 1)
         current().sleep("b", 1)
 

@@ -60,10 +60,13 @@ def public_losses(cls: type, record: Record) -> dict[str, str]:
     }
 
 
-def unpack_exception(packed: bytes, types: ValueTypes) -> BaseException:
-    """Decode the output of `pack_exception`. Raises BadRequest, as when the class is not loaded."""
+def unpack_exception(packed: bytes, types: ValueTypes, given: object = None) -> BaseException:
+    """Decode the output of `pack_exception`. Raises BadRequest, as when the class is not loaded.
+
+    given: the step's function and arguments, which tell classes of the same name apart.
+    """
     try:
-        return ExceptionReader("the step", is_replay=True).read(msgpack.unpackb(packed), types)
+        return ExceptionReader("the step", is_replay=True, given=given).read(msgpack.unpackb(packed), types)
     except BadRequest:
         raise
     except Exception as error:
@@ -80,11 +83,13 @@ def summary(text: str) -> str:
 class ExceptionReader:
     """Restores one exception, with those that it holds."""
 
-    def __init__(self, source: str, *, is_replay: bool = False) -> None:
+    def __init__(self, source: str, *, is_replay: bool = False, given: object = None) -> None:
         """Prepare to read what the step or task `source` has raised.
 
         is_replay: a value that cannot be decoded raises BadRequest, because the first run had it.
+        given: as for `unpack_exception`.
         """
+        self._given = given
         self._source = source
         self._is_replay = is_replay
         self._open: list[BaseException] = []
@@ -92,7 +97,7 @@ class ExceptionReader:
 
     def read(self, record: Record, types: ValueTypes) -> BaseException:
         """Return the exception of a saved form. Raises BadRequest if its class is not loaded."""
-        cls: Any = find_class(record["type"], types)
+        cls: Any = find_class(record["type"], types, self._given)
         if not (issubclass(cls, Exception) or record.get("is_base")):
             cls = old_data.as_exception(cls)
         types = types_of(cls, types)

@@ -1,7 +1,7 @@
 """The classes of a `TaskFailed` that is also an instance of the exception that failed its task."""
 
 from abc import ABCMeta
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType
@@ -98,6 +98,13 @@ def incomplete_class(cls: Any) -> Any:
     """Return a subclass of `cls` and Incomplete that has the name of `cls`. Raises TypeError."""
     names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, STAND_IN: True}
     return _subclass(type(cls), cls.__name__, (Incomplete, cls), names)
+
+
+def common_subclass[E: BaseException](classes: Sequence[type[E]]) -> type[E]:
+    """Return a subclass of several classes of one name, oldest first, with that name. Raises TypeError."""
+    newest = classes[-1]
+    names = {"__module__": newest.__module__, "__qualname__": newest.__qualname__, STAND_IN: True}
+    return _subclass(type(newest), newest.__name__, tuple(reversed(classes)), names)
 
 
 def _subclass(metaclass: type[type], name: str, bases: tuple[type, ...], names: dict[str, Any]) -> type:

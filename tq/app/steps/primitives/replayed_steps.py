@@ -38,8 +38,13 @@ class ReplayedSteps:
     def changes(self) -> StepChanges:
         return StepChanges(self._replay, self._checker)
 
-    async def outcome(self, op: Operation, saved: Step, types: ValueTypes, inputs: Inputs | None) -> Step:
-        """Return the step with its whole value, or raise its failure."""
+    async def outcome(
+        self, op: Operation, saved: Step, types: ValueTypes, inputs: Inputs | None, given: object = None
+    ) -> Step:
+        """Return the step with its whole value, or raise its failure.
+
+        given: the step's function and arguments.
+        """
         key, replay = op.key, self._replay
         replay.reach(key)
         replay.skip_inside(key)
@@ -59,7 +64,7 @@ class ReplayedSteps:
         if replay.fingerprint(replay.stored(key)).flags & HAS_CHANGES:
             saved = await self.changes.restore(op, saved, inputs, types)
         if saved.state == FAILED:
-            raise carried(self._failures.replay(key, saved, types))
+            raise carried(self._failures.replay(key, saved, types, given))
         return await op.download(saved) if may_be_offloaded(saved) else saved
 
     async def cancellation(self, op: Operation, saved: Step, types: ValueTypes, inputs: Inputs) -> None:

@@ -7,6 +7,7 @@ undone earlier work, the failure stays saved and the task is parked.
 
 import sys
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
 
 from tq.app.control import UNSERIALIZABLE_ATTRIBUTE, Fatal, RetryLater, Snooze, handled_by, is_final
@@ -165,9 +166,10 @@ class Failures:
             if each.name.startswith(key.scope):
                 self.unsaved.pop(each, None)
 
-    def replay(self, key: Key, step: Step, types: ValueTypes) -> BaseException:
-        """Return the exception that an earlier run saved."""
-        error: BaseException = self._replay.values.read(key, step, types, unpack_exception)
+    def replay(self, key: Key, step: Step, types: ValueTypes, given: object) -> BaseException:
+        """Return the exception that an earlier run saved. `given` is the step's function and arguments."""
+        unpack = partial(unpack_exception, given=given)
+        error: BaseException = self._replay.values.read(key, step, types, unpack)
         self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._tracker.raised(error))
         return error
 
