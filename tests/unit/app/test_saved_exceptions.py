@@ -21,7 +21,7 @@ from tq.app.values.without_pydantic import NeedsPydantic
     ],
 )
 def test_a_moved_exception_keeps_its_released_name(cls, released_name):
-    types = tq.App().value_types
+    types = tq.App()._connection.value_types
 
     packed, _ = pack_exception(cls("why"), types)
 
