@@ -3,27 +3,14 @@
  * Python converts a value to its annotation, so two types are refused only if no value of one converts to the other.
  */
 
-import type { Workflow } from "./workflows.js";
-
 /** What `chain` returns in place of a Workflow. It cannot be sent or called, and the error shows both types. */
 export interface ChainMismatch<Result, Parameter> {
   readonly result: Result;
   readonly parameter: Parameter;
 }
 
-export type ResultOf<Member> = Member extends Workflow<infer Result> ? Result : never;
-export type TakenBy<Member> =
-  Member extends Workflow<unknown, infer Taken> ? Extract<Taken, [unknown]> : never;
-
-/** The mismatches between neighbours, or `never`. */
-export type Mismatches<Members> = Members extends readonly [infer First, infer Second, ...infer Rest]
-  ? Mismatch<ResultOf<First>, TakenBy<Second>> | Mismatches<[Second, ...Rest]>
-  : never;
-
-/** An overload whose parameter has this type applies only to a chain with a mismatch. */
-export type Mismatched<Members> = Members & ([Mismatches<Members>] extends [never] ? never : unknown);
-
-type Mismatch<Result, Taken> = Taken extends [infer Parameter]
+/** A ChainMismatch if no result can be the first of the parameters `Taken`, or else `never`. */
+export type Mismatch<Result, Taken> = Taken extends [infer Parameter]
   ? true extends MayFit<Result, Parameter, []>
     ? never
     : ChainMismatch<Result, Parameter>

@@ -5,19 +5,7 @@ import { isDeepStrictEqual } from "node:util";
 import { Decoder } from "@msgpack/msgpack";
 
 import { Unsupported } from "../errors.js";
-import { FIELDS, type Rows } from "../generated/messages.js";
-
-export interface Field {
-  name: string;
-  /** The default, as it is on the wire. */
-  fallback?: unknown;
-  /** The class of a nested row, or of each row in a list. */
-  row?: keyof Rows;
-  rows?: keyof Rows;
-  isMap?: true;
-  /** The protocol version that added it. An older broker would ignore it. */
-  since?: number;
-}
+import { type Field, FIELDS, type Rows } from "../generated/messages.js";
 
 /** The library refuses this key, which any sender can put in a task's metadata. */
 const PROTO = "__proto__";

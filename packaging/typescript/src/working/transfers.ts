@@ -8,9 +8,8 @@ import { findLargeResult, withLargeResult } from "../values/large-results.js";
 import { mayHaveReferences } from "../values/references.js";
 import { pause } from "../waiting.js";
 import type { Attempt } from "./attempt.js";
-import { EndRun } from "./durable/link.js";
 import { headline } from "./error-text.js";
-import { parked, unintended } from "./outcomes.js";
+import { EndRun, parked, unintended } from "./outcomes.js";
 
 const [PAUSE_MS, PAUSE_MS_MAX] = [100, 2_000];
 /** How long a finished value is kept for a store that is unavailable: at most, and if its task allows no retry. */

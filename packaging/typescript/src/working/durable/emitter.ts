@@ -12,22 +12,13 @@ import type { Objects } from "../../offload/offloader.js";
 import { pack } from "../../values/pack.js";
 import { unpack } from "../../values/unpack.js";
 import type { Link } from "./link.js";
-import type { Operation } from "./operation.js";
+import type { Entry, Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
 
 /** Beyond either, `ctx.emit` waits for the broker. */
 const [BACKLOG_VALUES_MAX, BACKLOG_BYTES_MAX] = [10_000, 1024 * 1024];
 /** Tells the broker that the next run continues the stream. */
 const CHECKPOINT = Uint8Array.of(1);
-
-/** A value of the pass. A replayed one has only its index in the stream, and a new one gets that when it is stored. */
-export interface Entry {
-  bytes?: Uint8Array;
-  /** What `bytes` refers to, until that is in the object store. */
-  objects?: Objects | undefined;
-  index?: number;
-  isTakenBack?: boolean;
-}
 
 export class Emitter {
   /** Whether a replayed step has values that code outside it emitted. */

@@ -6,23 +6,12 @@ import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
 import type { Attempt } from "../attempt.js";
 import { describe, headline } from "../error-text.js";
-import { parked, type Settlement, Stopped, unintended } from "../outcomes.js";
+import { EndRun, parked, Stopped, unintended } from "../outcomes.js";
 import type { Transfers } from "../transfers.js";
 
 const TRY_MS = 5_000;
 /** Outlasts a restart of the broker, since giving up discards the result of a step. */
 const TRIES_MAX = 24;
-
-/** Ends the run. The handler never sees it, so it cannot take one of tq's errors for a step's failure. */
-export class EndRun extends Error {
-  /** `isFromStore`: the object store is the cause, so it says nothing about whether the code fits. */
-  constructor(
-    readonly settlement: Settlement,
-    readonly isFromStore = false,
-  ) {
-    super(settlement.error);
-  }
-}
 
 /** Wraps an error that is meant for the handler. Any other, except Stopped, ends the run. */
 export class ForHandler extends Error {

@@ -4,9 +4,18 @@ import { AsyncLocalStorage } from "node:async_hooks";
 
 import { NAME_CHARS_MAX, StepKind } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
-import type { Entry } from "./emitter.js";
+import type { Objects } from "../../offload/offloader.js";
 
 export type Kind = (typeof StepKind)[keyof typeof StepKind];
+
+/** A value that a run has emitted. A replayed one has only its index in the stream, and a new one gets that when it is stored. */
+export interface Entry {
+  bytes?: Uint8Array;
+  /** What `bytes` refers to, until that is in the object store. */
+  objects?: Objects | undefined;
+  index?: number;
+  isTakenBack?: boolean;
+}
 
 /** The step whose function is running. A callback may inherit that of another task, through a shared socket. */
 export const currentStep = new AsyncLocalStorage<Operation>();
