@@ -6,10 +6,9 @@ import { checkInteger, checkOptions } from "../arguments.js";
 import { BadRequest, OffloadFailed } from "../errors.js";
 import * as constants from "../generated/constants.js";
 import type { TaskSpec, WorkflowNode } from "../generated/messages.js";
-import type { Sender } from "../sending/sender.js";
 import { findReferences, referenceTo, spliceObjects } from "../values/references.js";
 import { nameOf, StoreFault, tryOnce } from "./faults.js";
-import { Registry } from "./registry.js";
+import { type Broker, Registry } from "./registry.js";
 import type { ObjectStore, OffloadOptions } from "./stores.js";
 
 const ABOVE_BYTES = 512 * 1024;
@@ -25,7 +24,7 @@ export class Offloader {
   /** The bytes of the transfers under way, which share a link. */
   #movingBytes = 0;
 
-  constructor(sender: Sender, options: OffloadOptions | undefined) {
+  constructor(broker: Broker, options: OffloadOptions | undefined) {
     if (options === undefined) return;
     checkOptions(options, ["store", "above", "readFrom"], "offload");
     const { store, above = ABOVE_BYTES, readFrom = [] } = options;
@@ -42,7 +41,7 @@ export class Offloader {
       constants.OFFLOAD_ABOVE_BYTES_MIN,
       constants.OFFLOAD_ABOVE_BYTES_MAX,
     );
-    this.#registry = new Registry(sender, stores);
+    this.#registry = new Registry(broker, stores);
   }
 
   /** Return the largest serialized value, given the broker's limit. */

@@ -4,7 +4,9 @@
  */
 
 import { messageOf, OffloadFailed, TqError } from "../errors.js";
-import type { Sender } from "../sending/sender.js";
+import type { Rows } from "../generated/messages.js";
+import type { ReplyTo, RequestName } from "../transport/connection.js";
+import type { Settings } from "../transport/settings.js";
 import { nameOf, StoreFault, tryOnce } from "./faults.js";
 import { idOf, MARKER, type ObjectStore } from "./stores.js";
 
@@ -14,13 +16,24 @@ const CALL_MS = 2_000;
 const RECORD_AGAIN_MS = 60_000;
 const UNNAMED = "a store without a name";
 
+/** The App's link to the broker, which keeps the record. */
+export interface Broker {
+  readonly settings: Settings;
+  call<Name extends RequestName>(
+    name: Name,
+    request: Rows[Name],
+    signal?: AbortSignal,
+    timeoutMs?: number,
+  ): Promise<ReplyTo<Name>>;
+}
+
 export class Registry {
   #recorded = "";
   #recordAtMs = 0;
 
   /** `stores` begins with the one that is written to. */
   constructor(
-    readonly sender: Sender,
+    readonly broker: Broker,
     readonly stores: readonly [ObjectStore, ...ObjectStore[]],
   ) {}
 
@@ -47,12 +60,12 @@ export class Registry {
 
   /** Call after a write, and before the request that refers to the object. A write does not depend on it. */
   async record(ids: string[]): Promise<void> {
-    const recorded = [...ids, ...this.sender.settings.addresses.map(({ text }) => text)].join();
+    const recorded = [...ids, ...this.broker.settings.addresses.map(({ text }) => text)].join();
     if (this.#recorded === recorded || performance.now() < this.#recordAtMs) return;
     const value = Buffer.from(this.stores[0].name ?? UNNAMED);
     try {
       for (const field of ids)
-        await this.sender.call("KvPut", { key: KEY, field, value, seal: true }, undefined, CALL_MS);
+        await this.broker.call("KvPut", { key: KEY, field, value, seal: true }, undefined, CALL_MS);
       this.#recorded = recorded;
     } catch {
       this.#recordAtMs = performance.now() + RECORD_AGAIN_MS;
@@ -78,7 +91,7 @@ export class Registry {
 
   /** Return the names of the stores on record that this App lacks, by id, or nothing if there is no record. */
   async #others(): Promise<Map<string, string> | undefined> {
-    const { items } = await this.sender.call("KvGet", { keys: [KEY] }, undefined, CALL_MS);
+    const { items } = await this.broker.call("KvGet", { keys: [KEY] }, undefined, CALL_MS);
     const own = (await Promise.all(this.stores.map(idsOf))).flat();
     const others = items.filter(({ field }) => !own.includes(field));
     return items.length

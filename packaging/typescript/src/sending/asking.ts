@@ -3,6 +3,7 @@
 import { createHash, randomUUID } from "node:crypto";
 
 import { checkOptions } from "../arguments.js";
+import { currentAttempt } from "../current-attempt.js";
 import { type Duration, durationMs } from "../durations.js";
 import { BadRequest, NoReply, OutcomeUnknown, Rejected, TimeoutError, TqError } from "../errors.js";
 import { AnswerState, LINEARIZABLE, MESSAGE_KEY_CHARS_MAX, STEP_BYTES_MAX } from "../generated/constants.js";
@@ -14,7 +15,6 @@ import { pack } from "../values/pack.js";
 import { checkInput, checkSchema, type Schema } from "../values/schemas.js";
 import { unpack } from "../values/unpack.js";
 import { pause, within } from "../waiting.js";
-import { currentAttempt } from "../working/stray-errors.js";
 import type { Abortable } from "./options.js";
 import type { Sender } from "./sender.js";
 

@@ -1,5 +1,6 @@
 /** An App's link to the broker, which its tasks, workflows and handles share. */
 
+import { currentAttempt } from "../current-attempt.js";
 import { OutcomeUnknown, TqError } from "../errors.js";
 import {
   BATCH_DEPENDENCIES_MAX,
@@ -17,7 +18,6 @@ import { copyRefusal } from "../transport/refusals.js";
 import type { ReplyTo, RequestName } from "../transport/connection.js";
 import type { Settings } from "../transport/settings.js";
 import { within } from "../waiting.js";
-import { currentAttempt } from "../working/stray-errors.js";
 import { checkHolder } from "./unique-keys.js";
 import { Watches } from "./watches.js";
 

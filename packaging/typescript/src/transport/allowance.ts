@@ -1,8 +1,8 @@
 /** Names the running task in a send that a full broker has refused, which lets it exceed the limit a little. */
 
+import { currentAttempt } from "../current-attempt.js";
 import type { QueueFull } from "../errors.js";
 import type { Submit, SubmitWorkflow } from "../generated/messages.js";
-import { currentAttempt } from "../working/stray-errors.js";
 
 /** A send that is refused for less time is only being slowed to the pace of the workers. */
 export const WARNING_DELAY_MS = 3_000;

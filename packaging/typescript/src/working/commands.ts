@@ -5,13 +5,13 @@ import { subscribe } from "node:diagnostics_channel";
 import { constants } from "node:os";
 import { setImmediate } from "node:timers/promises";
 
+import { type CurrentAttempt, currentAttempt } from "../current-attempt.js";
 import { Cause, DRAIN_KILLS_MAX } from "../generated/constants.js";
 import { pause } from "../waiting.js";
-import type { Attempt } from "./attempt.js";
 import { currentStep, type Operation } from "./durable/operation.js";
 import { originsOf } from "./error-text.js";
 import type { Settlement } from "./outcomes.js";
-import { currentAttempt } from "./stray-errors.js";
+import type { RunningAttempt } from "./running-attempt.js";
 
 export const STOP_SIGNALS = ["SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"] as const;
 /** How far apart two processes may notice a signal that was sent to both. */
@@ -26,7 +26,7 @@ interface FailedCommand {
   step?: Operation | undefined;
 }
 
-const failedCommands = new WeakMap<Attempt, FailedCommand[]>();
+const failedCommands = new WeakMap<CurrentAttempt, FailedCommand[]>();
 
 /** Call once. */
 export function watchCommands(): void {
@@ -44,7 +44,7 @@ export function watchCommands(): void {
 
 /** Return the settlement that replaces the failure of an attempt or step, if the worker's stop caused it. */
 export async function excuseFailure(
-  attempt: Attempt,
+  attempt: RunningAttempt,
   error: unknown,
   step?: Operation,
 ): Promise<Settlement | undefined> {
@@ -65,11 +65,14 @@ export async function excuseFailure(
 }
 
 /** Likewise for a step that has returned, perhaps with the partial output of a command. */
-export function excuseResult(attempt: Attempt, step: Operation): Promise<Settlement | undefined> {
+export function excuseResult(attempt: RunningAttempt, step: Operation): Promise<Settlement | undefined> {
   return excuseKilled(attempt, commandsOf(attempt, step));
 }
 
-async function excuseKilled(attempt: Attempt, commands: FailedCommand[]): Promise<Settlement | undefined> {
+async function excuseKilled(
+  attempt: RunningAttempt,
+  commands: FailedCommand[],
+): Promise<Settlement | undefined> {
   const killed = commands.findLast((each) => each.isKilled);
   if (!killed) return undefined;
   const untilMs = killed.endedMs + SPREAD_MS;
@@ -77,7 +80,7 @@ async function excuseKilled(attempt: Attempt, commands: FailedCommand[]): Promis
   return attempt.owner.drainBeganMs < untilMs ? requeued(attempt) : undefined;
 }
 
-function commandsOf(attempt: Attempt, step: Operation | undefined): FailedCommand[] {
+function commandsOf(attempt: RunningAttempt, step: Operation | undefined): FailedCommand[] {
   return (failedCommands.get(attempt) ?? []).filter((each) => !step || each.step?.ancestry.includes(step));
 }
 
@@ -96,7 +99,7 @@ function isKilledSyncCommand(error: unknown): boolean {
 }
 
 /** A task that signals its own workers must end, and the broker excuses only so many lost leases. */
-function requeued(attempt: Attempt): Settlement {
+function requeued(attempt: RunningAttempt): Settlement {
   const error = "it was cut short by the signal that stopped its worker; this uses no retry";
   attempt.warn("task_requeued", `the task is requeued: ${error}`);
   const freeAttempts = attempt.delivery.attempt - 1 - Math.max(attempt.delivery.failures, 0);

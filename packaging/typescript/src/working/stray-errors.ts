@@ -5,11 +5,7 @@
  * not keep a task's error from a listener that exits.
  */
 
-import { AsyncLocalStorage } from "node:async_hooks";
-
-import type { Attempt } from "./attempt.js";
-
-export const currentAttempt = new AsyncLocalStorage<Attempt>();
+import { currentAttempt } from "../current-attempt.js";
 
 type Emit = (event: string, ...values: unknown[]) => boolean;
 

@@ -1,15 +1,17 @@
 /** A worker's use of the object store. Only a lost object fails a task; any fault of the store parks it. */
 
+import type { CurrentAttempt } from "../current-attempt.js";
 import { OffloadFailed, TaskNotFound } from "../errors.js";
 import { OFFLOADED_BYTES_MAX } from "../generated/constants.js";
 import { StoreFault } from "../offload/faults.js";
 import { nameFor, type Objects, type Offloader } from "../offload/offloader.js";
+import type { Client } from "../transport/client.js";
 import { findLargeResult, withLargeResult } from "../values/large-results.js";
 import { mayHaveReferences } from "../values/references.js";
 import { pause } from "../waiting.js";
-import type { Attempt } from "./attempt.js";
+import type { AttemptClock } from "./attempt-clock.js";
 import { headline } from "./error-text.js";
-import { EndRun, parked, unintended } from "./outcomes.js";
+import { EndRun, parked, type Stopped, unintended } from "./outcomes.js";
 
 const [PAUSE_MS, PAUSE_MS_MAX] = [100, 2_000];
 /** How long a finished value is kept for a store that is unavailable: at most, and if its task allows no retry. */
@@ -19,7 +21,16 @@ const PAGE_MS = 30_000;
 const UNWRITTEN_TASKS_MAX = 10_000;
 const PROBE = Uint8Array.of(0xc0);
 
-/** Its asynchronous methods throw EndRun. */
+/** The attempt for which a value is read or written. */
+export interface TransferringAttempt extends CurrentAttempt {
+  readonly owner: { readonly client: Client };
+  readonly clock: AttemptClock;
+  readonly isDurable: boolean;
+  /** Set once the attempt must stop. */
+  readonly stopped: Stopped | undefined;
+}
+
+/** Reads and writes a worker's offloaded values. The asynchronous methods throw EndRun. */
 export class Transfers {
   /** The tasks that were parked because a value could not be written, oldest first. */
   readonly unwritten = new Set<string>();
@@ -32,7 +43,7 @@ export class Transfers {
   constructor(readonly offloader: Offloader) {}
 
   /** Return a value as it was serialized. */
-  async restore(attempt: Attempt, stored: Uint8Array): Promise<Uint8Array> {
+  async restore(attempt: TransferringAttempt, stored: Uint8Array): Promise<Uint8Array> {
     const data =
       findLargeResult(stored) < 0 ? stored : await attempt.clock.without(loadLargeResult(attempt, stored));
     if (!mayHaveReferences(data)) return data;
@@ -41,26 +52,26 @@ export class Transfers {
   }
 
   /** Return what to send for a serialized value. */
-  async store(attempt: Attempt, data: Uint8Array, isCall = false): Promise<Uint8Array> {
+  async store(attempt: TransferringAttempt, data: Uint8Array, isCall = false): Promise<Uint8Array> {
     const objects: Objects = new Map();
     const stored = this.offloader.refer(data, objects, isCall);
     await this.write(attempt, objects);
     return stored;
   }
 
-  async write(attempt: Attempt, objects: Objects): Promise<void> {
+  async write(attempt: TransferringAttempt, objects: Objects): Promise<void> {
     if (!objects.size) return;
     await attempt.clock.without(this.#writeFinishedWork(attempt, objects)).catch(endRun);
     if (attempt.isDurable) for (const [name, data] of objects) this.#remember(name, data);
   }
 
   /** Call before the handler of a task in `unwritten`, so that its work is not lost a second time. */
-  async checkWritable(attempt: Attempt): Promise<void> {
+  async checkWritable(attempt: TransferringAttempt): Promise<void> {
     await attempt.clock.without(this.offloader.write(new Map([[nameFor(PROBE), PROBE]]), true)).catch(endRun);
     this.unwritten.delete(attempt.taskId);
   }
 
-  async #read(attempt: Attempt, name: string, size: number): Promise<Uint8Array> {
+  async #read(attempt: TransferringAttempt, name: string, size: number): Promise<Uint8Array> {
     const beganMs = performance.now();
     let data = this.#cache.get(name);
     if (!data && this.#outage && beganMs < this.#outage.untilMs) throw this.#outage.fault;
@@ -75,7 +86,7 @@ export class Transfers {
     return data;
   }
 
-  async #writeFinishedWork(attempt: Attempt, objects: Objects): Promise<void> {
+  async #writeFinishedWork(attempt: TransferringAttempt, objects: Objects): Promise<void> {
     const { maxRetries, timeoutMs } = attempt.delivery;
     const untilMs =
       performance.now() + (maxRetries ? Math.min(timeoutMs, KEEP_MS_MAX) : KEEP_UNREPEATABLE_MS);
@@ -110,7 +121,7 @@ export class Transfers {
 }
 
 /** Throws EndRun. Only a deleted result fails the task. */
-async function loadLargeResult(attempt: Attempt, data: Uint8Array): Promise<Uint8Array> {
+async function loadLargeResult(attempt: TransferringAttempt, data: Uint8Array): Promise<Uint8Array> {
   const { taskId: leasedId, token } = attempt.delivery;
   try {
     return await withLargeResult(data, (read) =>

@@ -4,9 +4,9 @@ import { AuthenticationFailed, LeaseLost, QueueFull, TqError, Unsupported } from
 import { STEP_BYTES_MAX } from "../../generated/constants.js";
 import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
-import type { Attempt } from "../attempt.js";
 import { describe, headline } from "../error-text.js";
 import { EndRun, parked, Stopped, unintended } from "../outcomes.js";
+import type { RunningAttempt } from "../running-attempt.js";
 import type { Transfers } from "../transfers.js";
 
 const TRY_MS = 5_000;
@@ -35,7 +35,7 @@ export function readable<T>(decode: () => T): T {
 }
 
 export class Link {
-  constructor(readonly attempt: Attempt) {}
+  constructor(readonly attempt: RunningAttempt) {}
 
   get transfers(): Transfers {
     return this.attempt.owner.program.transfers;

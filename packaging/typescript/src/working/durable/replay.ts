@@ -3,7 +3,7 @@
 import { NO_PROGRESS, StepKind, STEPS_BYTES_MAX, STEPS_MAX, StepState } from "../../generated/constants.js";
 import type { PublishedEntry, Step, StepRef } from "../../generated/messages.js";
 import { pack } from "../../values/pack.js";
-import type { Attempt } from "../attempt.js";
+import type { RunningAttempt } from "../running-attempt.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import { fieldsOf, checksum, type Fingerprint, fingerprintOf } from "./fingerprints.js";
@@ -65,7 +65,7 @@ export class Replay {
   /** Whether this run has come to one of `failedSteps`. */
   #isRetrying = false;
 
-  constructor(readonly attempt: Attempt) {}
+  constructor(readonly attempt: RunningAttempt) {}
 
   async load(link: Link): Promise<void> {
     const { taskId, token } = this.attempt.delivery;

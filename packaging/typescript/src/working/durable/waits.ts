@@ -4,8 +4,8 @@ import { BadRequest } from "../../errors.js";
 import { Cause, StepKind, StepState } from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
 import { onAbort, pause } from "../../waiting.js";
-import type { Attempt } from "../attempt.js";
 import { EndRun, markFinal, parked, Stopped } from "../outcomes.js";
+import type { RunningAttempt } from "../running-attempt.js";
 import { type ReplayChecker, withRemedy } from "./checker.js";
 import { ForHandler, type Link } from "./link.js";
 import type { Operation } from "./operation.js";
@@ -107,7 +107,7 @@ export class Waits {
   }
 
   /** Return a wait by which the broker can hold them all, unless a step or a timer may depend on the run's end. */
-  toHold(attempt: Attempt): Operation | undefined {
+  toHold(attempt: RunningAttempt): Operation | undefined {
     const waits = Array.from(this.#open, ({ wait }) => wait);
     const isUnsuitable = waits.some(({ op, signal }) => op.outer ?? (signal && !attempt.isOwnSignal(signal)));
     return isUnsuitable ? undefined : waits[0]?.op;

@@ -3,7 +3,7 @@
 import { StepKind, StepState } from "../../generated/constants.js";
 import type { HoldWait } from "../../generated/messages.js";
 import { warnOnce } from "../../text.js";
-import type { Attempt } from "../attempt.js";
+import type { RunningAttempt } from "../running-attempt.js";
 import type { WarmWait } from "../warm-runs.js";
 import type { Replay } from "./replay.js";
 import type { Waits } from "./waits.js";
@@ -30,7 +30,7 @@ export class Warmth {
   #replayMs = 0;
 
   constructor(
-    readonly attempt: Attempt,
+    readonly attempt: RunningAttempt,
     readonly replay: Replay,
     readonly waits: Waits,
     readonly onEnded: () => void,
