@@ -51,7 +51,8 @@ export default {
       for (const { target, pos } of importsOf(module, sourceCode.text)) {
         const loc = sourceCode.getLocFromIndex(pos);
         if (layerOf(target, layers) < layer) report({ loc, message: `${target} is in a higher layer` });
-        const chain = chainOf(target, module);
+        // `index.mts` re-exports `index.ts`.
+        const chain = target !== module && chainOf(target, module);
         if (chain) report({ loc, message: `a circle of imports: ${[module, ...chain].join(" > ")}` });
       }
     },

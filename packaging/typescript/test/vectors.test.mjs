@@ -9,9 +9,9 @@ import { FrameReader } from "../dist/transport/frames.js";
 import { unpackCall } from "../dist/values/calls.js";
 import { pack } from "../dist/values/pack.js";
 import { restoredException, unpack } from "../dist/values/unpack.js";
-import { describe } from "../dist/working/error-text.js";
+import { describe } from "../dist/error-text.js";
 import { deriveId, deriveKey } from "../dist/working/idempotency.js";
-import { maskUrls } from "../dist/working/masked-urls.js";
+import { maskUrls } from "../dist/masked-urls.js";
 import { packException } from "../dist/working/saved-exception.js";
 
 const BAD_REQUEST = { name: "BadRequest" };

@@ -1,8 +1,8 @@
 /** One bounded try of a store's method, and the failures that are the deployment's and not the task's. */
 
+import { headline } from "../error-text.js";
 import { OffloadFailed, TimeoutError } from "../errors.js";
 import { within } from "../waiting.js";
-import { headline } from "../working/error-text.js";
 import type { ObjectStore } from "./stores.js";
 
 /** A try gets the first, plus the time for its bytes at the second. */

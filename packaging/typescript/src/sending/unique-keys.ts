@@ -3,11 +3,11 @@
 import { isDeepStrictEqual } from "node:util";
 
 import { BadRequest } from "../errors.js";
+import { markFinal } from "../final-errors.js";
 import type { Existing, TaskSpec } from "../generated/messages.js";
 import { idToText } from "../ids.js";
 import { warnOnce } from "../text.js";
 import { unpackCall } from "../values/calls.js";
-import { markFinal } from "../working/outcomes.js";
 
 /** The task that sends, with its payload as it was before any offloading. */
 export interface Running {

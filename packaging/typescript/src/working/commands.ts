@@ -6,10 +6,10 @@ import { constants } from "node:os";
 import { setImmediate } from "node:timers/promises";
 
 import { type CurrentAttempt, currentAttempt } from "../current-attempt.js";
+import { originsOf } from "../error-text.js";
 import { Cause, DRAIN_KILLS_MAX } from "../generated/constants.js";
 import { pause } from "../waiting.js";
 import { currentStep, type Operation } from "./durable/operation.js";
-import { originsOf } from "./error-text.js";
 import type { Settlement } from "./outcomes.js";
 import type { RunningAttempt } from "./running-attempt.js";
 

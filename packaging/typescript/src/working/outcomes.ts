@@ -3,11 +3,12 @@
 import { checkOptions } from "../arguments.js";
 import { shareClasses } from "../classes.js";
 import { type Duration, durationMs } from "../durations.js";
+import { describe } from "../error-text.js";
 import { BadRequest, TimeoutError } from "../errors.js";
+import { isMarkedFinal } from "../final-errors.js";
 import { Cause, PARK_REASON_CHARS_MAX, PAUSE_ALL } from "../generated/constants.js";
 import type { SettleItem } from "../generated/messages.js";
 import { fitsName, show } from "../text.js";
-import { describe } from "./error-text.js";
 
 const DELAY_MS_MAX = 365 * 86_400_000;
 /** When a broker that cannot park a task runs it again. */
@@ -78,16 +79,8 @@ export const SUSPENSION: Settlement = { cause: Cause.SNOOZED, delayMs: 0 };
 /** @internal */
 export const CONTINUATION: Settlement = { ...SUSPENSION };
 
-const finalErrors = new WeakSet<object>();
-
-/** Mark an error that every replay would raise again. If it leaves the task, the task is not retried. */
-export function markFinal<E extends Error>(error: E): E {
-  finalErrors.add(error);
-  return error;
-}
-
 export function isFinal(error: unknown): boolean {
-  return error instanceof Fatal || finalErrors.has(error as object);
+  return error instanceof Fatal || isMarkedFinal(error);
 }
 
 const intendedFailures = new WeakSet<object>();

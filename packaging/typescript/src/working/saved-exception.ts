@@ -1,14 +1,14 @@
 /** Saves the error that fails a task, so that its `TaskFailed` has it as `exception`. */
 
 import { isPlainObject } from "../arguments.js";
+import { errorName } from "../error-text.js";
 import { TaskFailed } from "../errors.js";
 import { EXCEPTION_BYTES_MAX, NAME_CHARS_MAX } from "../generated/constants.js";
+import { maskUrls } from "../masked-urls.js";
 import { shorten } from "../text.js";
 import { pack } from "../values/pack.js";
 import { type SavedRecord, savedExceptions } from "../values/unpack.js";
-import { isError, toSaved } from "./durable/saved-errors.js";
-import { errorName } from "./error-text.js";
-import { maskUrls } from "./masked-urls.js";
+import { isError, toSaved } from "./saved-errors.js";
 
 const TEXT_CHARS_MAX = 1_000;
 const VALUES_BYTES_MAX = EXCEPTION_BYTES_MAX / 2;

@@ -1,6 +1,7 @@
 /** A worker's use of the object store. Only a lost object fails a task; any fault of the store parks it. */
 
 import type { CurrentAttempt } from "../current-attempt.js";
+import { headline } from "../error-text.js";
 import { OffloadFailed, TaskNotFound } from "../errors.js";
 import { OFFLOADED_BYTES_MAX } from "../generated/constants.js";
 import { StoreFault } from "../offload/faults.js";
@@ -10,7 +11,6 @@ import { findLargeResult, withLargeResult } from "../values/large-results.js";
 import { mayHaveReferences } from "../values/references.js";
 import { pause } from "../waiting.js";
 import type { AttemptClock } from "./attempt-clock.js";
-import { headline } from "./error-text.js";
 import { EndRun, parked, type Stopped, unintended } from "./outcomes.js";
 
 const [PAUSE_MS, PAUSE_MS_MAX] = [100, 2_000];

@@ -4,13 +4,13 @@
  */
 
 import { BadRequest, messageOf, PayloadTooLarge } from "../../errors.js";
+import { markFinal } from "../../final-errors.js";
 import { AnswerState, STEP_ERROR_CHARS_MAX, StepKind } from "../../generated/constants.js";
 import type { NewAnswer, Step } from "../../generated/messages.js";
 import { idToText } from "../../ids.js";
 import { show } from "../../text.js";
 import { pack } from "../../values/pack.js";
 import type { Message } from "../message.js";
-import { markFinal } from "../outcomes.js";
 import { ForHandler } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";

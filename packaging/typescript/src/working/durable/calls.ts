@@ -2,7 +2,9 @@
 
 import { checkOptions } from "../../arguments.js";
 import { type Duration, durationMs, epochMs, isDuration, type Time } from "../../durations.js";
+import { headline } from "../../error-text.js";
 import { BadRequest, TimeoutError } from "../../errors.js";
+import { markFinal } from "../../final-errors.js";
 import { NO_PROGRESS, STEP_BYTES_MAX, StepKind, STEPS_MAX, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { idFromText, idToText } from "../../ids.js";
@@ -17,14 +19,13 @@ import { checkInput } from "../../values/schemas.js";
 import { unpack } from "../../values/unpack.js";
 import { excuseFailure, excuseResult } from "../commands.js";
 import type { ChildOptions, SignalOptions } from "../context.js";
-import { headline } from "../error-text.js";
-import { EndRun, CONTINUATION, markFinal, Stopped, markIntended } from "../outcomes.js";
+import { EndRun, CONTINUATION, Stopped, markIntended } from "../outcomes.js";
 import { Children } from "./children.js";
+import { checksum, type Fingerprint, type Identity, identityOf } from "./fingerprints.js";
 import { ForHandler, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Run } from "./run.js";
 import { AT_ONCE } from "./sequencer.js";
-import { checksum, type Fingerprint, type Identity, identityOf } from "./fingerprints.js";
 import type { Wait } from "./waits.js";
 
 const NO_TIMEOUT = -1;

@@ -9,6 +9,7 @@
  * already, so the step must not be called again.
  */
 
+import { headline, originsOf } from "../../error-text.js";
 import {
   NO_PROGRESS,
   STEP_EXCEPTION_BYTES_MAX,
@@ -19,13 +20,12 @@ import type { Step } from "../../generated/messages.js";
 import { shorten } from "../../text.js";
 import { packExactly } from "../../values/pack.js";
 import { unpack } from "../../values/unpack.js";
-import { headline, originsOf } from "../error-text.js";
 import { isFinal } from "../outcomes.js";
+import { isError, lossesOf, type SavedError, toSaved } from "../saved-errors.js";
 import { type Link, readable } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";
 import { fromSaved } from "./restored-errors.js";
-import { isError, lossesOf, type SavedError, toSaved } from "./saved-errors.js";
 
 const LOSSES_NAMED_MAX = 10;
 export const LOSS_ADVICE = "test the error's name or plain properties, or catch it inside the step";

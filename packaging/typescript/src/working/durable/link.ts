@@ -1,10 +1,10 @@
 /** The requests of one run. They are fenced by its lease and idempotent, so they are repeated through an outage. */
 
+import { describe, headline } from "../../error-text.js";
 import { AuthenticationFailed, LeaseLost, QueueFull, TqError, Unsupported } from "../../errors.js";
 import { STEP_BYTES_MAX } from "../../generated/constants.js";
 import type { Rows, Step } from "../../generated/messages.js";
 import type { ReplyTo, RequestName } from "../../transport/connection.js";
-import { describe, headline } from "../error-text.js";
 import { EndRun, parked, Stopped, unintended } from "../outcomes.js";
 import type { RunningAttempt } from "../running-attempt.js";
 import type { Transfers } from "../transfers.js";

@@ -1,6 +1,7 @@
 /** `ctx.receive`: waits for one of several signals, and passes over those whose values the code cannot use. */
 
 import { checkOptions, isPlainObject } from "../../arguments.js";
+import { headline } from "../../error-text.js";
 import { BadRequest, DecryptionFailed, InvalidInput, ProtocolError } from "../../errors.js";
 import * as constants from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
@@ -8,14 +9,13 @@ import { decodeResult } from "../../sending/handle.js";
 import { checkSignalName, shorten, show } from "../../text.js";
 import { checkInput, checkSchema, type Schema } from "../../values/schemas.js";
 import type { ReceiveOptions } from "../context.js";
-import { headline } from "../error-text.js";
 import type { Message } from "../message.js";
 import { EndRun, parked } from "../outcomes.js";
 import { answerName, toMessage } from "./answers.js";
 import { timeoutMsOf } from "./calls.js";
+import { fingerprintOf } from "./fingerprints.js";
 import { Operation } from "./operation.js";
 import type { Run } from "./run.js";
-import { fingerprintOf } from "./fingerprints.js";
 
 const { Cause, StepKind, StepState } = constants;
 

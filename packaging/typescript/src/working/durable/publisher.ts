@@ -6,6 +6,7 @@
 import { createHash } from "node:crypto";
 
 import { BadRequest, PayloadTooLarge, TqError, Unsupported } from "../../errors.js";
+import { markFinal } from "../../final-errors.js";
 import {
   PUBLISHED_BYTES_MAX,
   PUBLISHED_DIGEST_BYTES,
@@ -14,7 +15,7 @@ import {
 import type { NewValue, PublishedEntry } from "../../generated/messages.js";
 import { checkPublishedName, show } from "../../text.js";
 import { pack } from "../../values/pack.js";
-import { markFinal, Stopped } from "../outcomes.js";
+import { Stopped } from "../outcomes.js";
 import type { Link } from "./link.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";

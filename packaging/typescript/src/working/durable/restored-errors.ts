@@ -1,7 +1,8 @@
 /** Rebuilds the error that `saved-errors` has saved, and notices when the code looks for something that it has lost. */
 
 import { SHARED_PROTOTYPES } from "../../classes.js";
-import { markFinal, markIntended } from "../outcomes.js";
+import { markFinal } from "../../final-errors.js";
+import { markIntended } from "../outcomes.js";
 import {
   BUILT_IN_PROTOTYPES,
   type ErrorKind,
@@ -10,7 +11,7 @@ import {
   type Path,
   recordedLosses,
   type SavedError,
-} from "./saved-errors.js";
+} from "../saved-errors.js";
 
 /** `onMissed` is called whenever code reads a value that was left out, or tests a class that was lost. */
 export function fromSaved(saved: SavedError, onMissed: () => void): unknown {

@@ -7,6 +7,7 @@
 
 import { checkOptions } from "../../arguments.js";
 import { BadRequest, InvalidStatus, TaskNotFound, TqError } from "../../errors.js";
+import { markFinal } from "../../final-errors.js";
 import { StepKind } from "../../generated/constants.js";
 import type { WorkflowNode } from "../../generated/messages.js";
 import { idFromText, idToText } from "../../ids.js";
@@ -29,7 +30,6 @@ import { checkSignalName, show } from "../../text.js";
 import { withTrace } from "../../tracing.js";
 import { pack } from "../../values/pack.js";
 import { deriveId } from "../idempotency.js";
-import { markFinal } from "../outcomes.js";
 import { performStep, step } from "./calls.js";
 import { checksum, type Identity, identityOf, inputOf } from "./fingerprints.js";
 import { refusal } from "./link.js";

@@ -5,8 +5,8 @@
  * only one that begins in direct reaction does, since the others may belong to concurrent branches.
  */
 
+import { originsOf } from "../../error-text.js";
 import { StepKind } from "../../generated/constants.js";
-import { originsOf } from "../error-text.js";
 import { membersOf, RetryLater, Snooze } from "../outcomes.js";
 import type { Operation } from "./operation.js";
 import type { Replay } from "./replay.js";

@@ -1,10 +1,11 @@
 /** What sleeps, calls and waits for signals have in common: opening, asking again, taking a turn and withdrawing. */
 
 import { BadRequest } from "../../errors.js";
+import { markFinal } from "../../final-errors.js";
 import { Cause, StepKind, StepState } from "../../generated/constants.js";
 import type { AwaitStep, Step } from "../../generated/messages.js";
 import { onAbort, pause } from "../../waiting.js";
-import { EndRun, markFinal, parked, Stopped } from "../outcomes.js";
+import { EndRun, parked, Stopped } from "../outcomes.js";
 import type { RunningAttempt } from "../running-attempt.js";
 import { type ReplayChecker, withRemedy } from "./checker.js";
 import { ForHandler, type Link } from "./link.js";

@@ -7,13 +7,13 @@
 
 import { types } from "node:util";
 
-import { isPlainObject } from "../../arguments.js";
-import { sharedName } from "../../classes.js";
-import { NAME_CHARS_MAX, STEP_EXCEPTION_BYTES_MAX } from "../../generated/constants.js";
-import { shorten } from "../../text.js";
-import { hasToJson, packExactly } from "../../values/pack.js";
+import { isPlainObject } from "../arguments.js";
+import { sharedName } from "../classes.js";
 import { headline } from "../error-text.js";
-import { isFinal, isIntended } from "../outcomes.js";
+import { NAME_CHARS_MAX, STEP_EXCEPTION_BYTES_MAX } from "../generated/constants.js";
+import { shorten } from "../text.js";
+import { hasToJson, packExactly } from "../values/pack.js";
+import { isFinal, isIntended } from "./outcomes.js";
 
 /** The keys that lead from a thrown value to one inside it. */
 export type Path = string[];

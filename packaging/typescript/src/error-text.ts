@@ -3,9 +3,9 @@
  * It has no other property, because those of an HTTP client's error hold the request and its credentials.
  */
 
-import { ERROR_CHARS_MAX } from "../generated/constants.js";
-import { shorten, show } from "../text.js";
+import { ERROR_CHARS_MAX } from "./generated/constants.js";
 import { maskUrls } from "./masked-urls.js";
+import { shorten, show } from "./text.js";
 
 const ORIGINS_MAX = 1_000;
 const DESCRIBED_MAX = 10;
