@@ -8,7 +8,7 @@ from tq.broker.machine.flow.invariants import check_flow
 from tq.broker.machine.flow.keys import QUEUE, TYPE, KeyId
 from tq.broker.machine.flow.selection import has_work
 from tq.broker.machine.isolation import count_leases
-from tq.broker.machine.outliers.table import OutlierTable
+from tq.broker.machine.outliers.table import GONE, OutlierTable
 from tq.broker.machine.outliers.tracking import offering_sessions
 from tq.broker.machine.parked_tasks import BacklogKey, Entry, backlog_key
 from tq.broker.machine.ready_queue import ReadyQueue
@@ -189,7 +189,8 @@ def _check_outliers(state: MachineState) -> None:
     for number, records in table.records.items():
         queue_type = state.queue_types_by_number[number]
         for session_id, record in records.items():
-            assert state.sessions[session_id].group.serves(queue_type), "a record is of a served queue type"
+            is_served = session_id == GONE or state.sessions[session_id].group.serves(queue_type)
+            assert is_served, "a record is of a served queue type"
             rebuilt.restore(number, session_id, *record)
         if any(each.is_held and each.alone_until_ms <= state.clock_ms for each in records.values()):
             offering = offering_sessions(state, queue_type)

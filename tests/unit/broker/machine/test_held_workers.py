@@ -16,7 +16,7 @@ from tq.broker.machine.commands import (
     FreeQueueTypes,
 )
 from tq.broker.machine.outliers import placement, tracking
-from tq.broker.machine.outliers.rule import ALONE_MS
+from tq.broker.machine.outliers.rule import ALONE_MS, RESTART_MS
 from tq.model.retry import FIXED, RetryPolicy
 from tq.model.task import PENDING, Cause, FlowSpec
 
@@ -432,3 +432,42 @@ def test_a_hold_outlasts_a_deploy_of_the_other_workers(gap_ms, is_held):
     it.run()
 
     assert (it.ends == (400, 0)) == is_held
+
+
+STOPS = {
+    "closed": lambda it, name: it.close(name),
+    "killed": lambda it, name: it.apply(ChangeCapacity(name.encode(), 0, is_away=True)),
+}
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize(("healthy_ms", "total"), [(100_000, 8), (10_000, 20)])
+def test_restarting_a_worker_that_stays_broken_costs_no_task(healthy_ms, total, stop):
+    it = with_one_held(healthy_ms, total=total)
+    name = "bad"
+    for number in range(6):
+        it.run(45_000)
+        STOPS[stop](it, name)
+        it.add(name := f"bad{number}", broken)
+    it.run(45_000)
+
+    assert it.ends[1] == 0
+
+
+@pytest.mark.parametrize(("after_ms", "is_failing"), [(RESTART_MS, True), (RESTART_MS + 1, False)])
+def test_only_a_worker_of_the_same_type_that_starts_soon_counts_as_the_restarted_one(after_ms, is_failing):
+    it = Fleet()
+    it.add("bad", broken)
+    it.send(max_retries=0)
+    it.run()
+    it.close("bad")
+    it.wait(after_ms)
+    it.add("unrelated", broken, queues=("other",))
+    it.add("repaired", takes(10))
+    outliers = it.machine.state.outliers
+    assert [list(each) for each in outliers.failing.values()] == [[b"repaired"]] * is_failing
+    assert bool(outliers.records) == is_failing
+
+    it.send(max_retries=0)
+    it.run()
+    assert (it.ends, outliers.failing) == ((1, 1), {})

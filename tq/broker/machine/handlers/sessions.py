@@ -32,7 +32,7 @@ from tq.broker.machine.old_data import (
     RESUMED_STOPPING_VERSION,
     SESSION_RELEASE_VERSION,
 )
-from tq.broker.machine.outliers.tracking import forget_unserved
+from tq.broker.machine.outliers.tracking import forget_unserved, note_successor
 from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
@@ -56,7 +56,10 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     Leases that the worker does not list are delivered again with the same token. Leases that it lists but no
     longer owns are returned as lost, so that it stops those tasks.
     """
+    is_new = command.session_id not in state.sessions
     session = _session_of(state, command)
+    if is_new:
+        note_successor(state, session)
     state.opened_or_closed.append(session)
     state.parked.review()
     held, listed = session.held, frozenset(command.holds)

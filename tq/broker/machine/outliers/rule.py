@@ -7,6 +7,8 @@
 3. Without a peer nobody is held. That covers a general outage, and the last worker. Only if the others have
    gone, as in a deploy, does a hold last for another ALONE_MS.
 4. A held worker is probed at intervals that double, and returns after SUCCESSES_MIN successes in a row.
+5. A worker that starts just after a failing one has gone may be that worker restarted. So it begins with one
+   failure, and gets no last attempt until it has had a success.
 """
 
 from typing import NamedTuple
@@ -19,6 +21,8 @@ FORGOTTEN_SUCCESSES = 100
 """After this many successes in a row a record is dropped, and successes cost nothing again."""
 PROBE_MS_MIN, PROBE_MS_MAX = 1_000, 60_000
 ALONE_MS = 30_000
+RESTART_MS = 360_000
+"""Longer than the five minutes for which Kubernetes delays a container that keeps exiting."""
 OUTLASTED_MS = 1_000
 """An attempt is going well once it lasts this much longer than twice its worker's last failed one."""
 
@@ -92,6 +96,16 @@ def after_success(record: Record, now_ms: int) -> Record:
     if successes >= FORGOTTEN_SUCCESSES:
         return CLEAN
     return Record(0, successes, max(record.usual_failures, min(record.failures, USUAL_FAILURES_MAX)))
+
+
+def left_by(record: Record, now_ms: int) -> Record:
+    """Return what is kept of a failing worker that has gone."""
+    return Record(retrier=record.retrier, failed_ms=now_ms)
+
+
+def of_successor(left: Record, now_ms: int) -> Record:
+    """Return the first record of a worker that starts after a failing one has gone."""
+    return left._replace(failures=1) if now_ms - left.failed_ms <= RESTART_MS else CLEAN
 
 
 def outlasting_start_ms(record: Record, now_ms: int) -> int:

@@ -8,6 +8,8 @@ from tq.broker.machine.sorted_set import SortedSet
 
 OUTLIER_PREFIX = "outlier/"
 """Prefix of the META key of a record."""
+GONE = b""
+"""Stands for a session id. Its record says when the last failing worker of a queue type left."""
 
 
 class OutlierTable:

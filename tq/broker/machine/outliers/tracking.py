@@ -6,7 +6,7 @@ from operator import itemgetter
 from tq.broker.machine.effects import NotifyHeld
 from tq.broker.machine.outliers import rule
 from tq.broker.machine.outliers.rule import CLEAN, Record
-from tq.broker.machine.outliers.table import OUTLIER_PREFIX
+from tq.broker.machine.outliers.table import GONE, OUTLIER_PREFIX
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.sessions import Session
@@ -60,9 +60,27 @@ def forget_unserved(state: MachineState, session: Session) -> None:
     """Call when a session has registered or closed."""
     is_open = session.session_id in state.sessions
     for number in sorted(state.outliers.by_session.get(session.session_id, ())):
+        record = state.outliers.get(number, session.session_id)
+        if record.failures and not is_open:
+            state.outliers.put(number, GONE, rule.left_by(record, state.clock_ms))
         if not (is_open and session.group.serves(state.queue_types_by_number[number])):
             _replace(state, number, session.session_id, CLEAN)
     state.outliers.review_held()
+
+
+def note_successor(state: MachineState, session: Session) -> None:
+    """Call for a new session. A worker that was killed still has a session, which has no slots."""
+    table = state.outliers
+    for number in sorted(table.records)[:RECORDS_MAX]:
+        record = rule.of_successor(table.get(number, GONE), state.clock_ms)
+        if record is CLEAN:
+            table.put(number, GONE, CLEAN)
+        for session_id in sorted(table.failing.get(number, ())):
+            if not state.sessions[session_id].slots:
+                left = rule.left_by(table.get(number, session_id), state.clock_ms)
+                record = rule.of_successor(left, state.clock_ms)
+        if session.group.serves(state.queue_types_by_number[number]):
+            table.put(number, session.session_id, record)
 
 
 def forget_queue_type(state: MachineState, number: int) -> None:
