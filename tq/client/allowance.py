@@ -12,7 +12,7 @@ from tq.messages import Delivery, Request, Sender, Submit, SubmitWorkflow
 from tq.telemetry.logs import get_logger
 
 WARNING_DELAY_S = 3.0
-"""A send that is refused for less time is only being slowed to the pace of the workers."""
+"""How long a task's send is refused before a warning. Until then it is only slowed to the workers' pace."""
 
 
 class Attempt(Protocol):
@@ -23,9 +23,9 @@ class Attempt(Protocol):
 
 
 ATTEMPT: ContextVar[Attempt] = ContextVar("tq_current_task")
-"""Set by the executors around each handler call."""
+"""The running attempt. The executors set it around each handler call."""
 FIND_SENDER: ContextVar[Callable[[], Sender | None]] = ContextVar("tq_find_sender")
-"""Set around a send by an integration whose tasks run in another framework's worker."""
+"""Finds the sending task. Set around a send by an integration whose tasks run in another worker."""
 
 _log = get_logger("worker")
 _warned: set[str] = set()

@@ -100,7 +100,7 @@ def _ended_bytes_max(task: EndedTask) -> int:
 
 
 def _extras_bytes_max(task: TaskSpec | EndedTask) -> int:
-    """Metadata and retry policy."""
+    """Return an upper bound on the encoded size of a task's metadata and retry policy."""
     size = sum(10 + 4 * (len(name) + len(value)) for name, value in task.metadata.items())
     return size + (10 * (8 + len(task.retry.delays_ms)) if task.retry else 0)
 

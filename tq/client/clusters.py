@@ -16,7 +16,7 @@ from tq.messages import Cluster, GetCluster
 from tq.model.parsing import Address
 
 PROBE_SECONDS = 1.0
-"""A broker that takes longer to connect or to reply is left out of the comparison."""
+"""How long a broker gets to connect or reply before it is left out of the comparison."""
 
 
 def mixed_clusters_warning(addresses: Sequence[Address], api_key: str, tls: ssl.SSLContext | None) -> str:

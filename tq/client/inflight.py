@@ -67,7 +67,7 @@ class Waiter(Protocol):
     def deadline(self) -> float: ...
 
     def settle(self, reply: Reply | TqError) -> None:
-        """Called once by InflightRequests; must not call back into it."""
+        """Receive the reply. InflightRequests calls this once, and must not be called back."""
         ...
 
 
@@ -178,7 +178,7 @@ class InflightRequests:
     """Matches replies to waiters and passes every push to `on_push`."""
 
     def __init__(self, peer: str, on_push: Callable[[Push], None] | None = None) -> None:
-        """peer: the address, for error texts."""
+        """Start without requests. peer: the address, for error texts."""
         self._peer = peer
         self._on_push = on_push
         self._connection = Connection(Role.PEER)
@@ -196,9 +196,9 @@ class InflightRequests:
         self.requests_max = limits.REQUESTS_MAX
         """In-flight limit: the lower of ours and the broker's."""
         self.welcomed: Welcomed | None = None
-        """Set once the handshake completes."""
+        """The broker's WELCOME, once the handshake has completed."""
         self.close_reason: TqError | None = None
-        """None while the connection is open."""
+        """Why the connection has closed, or None while it is open."""
         self.draining: Draining | None = None
         """Set once the broker announces that it is stopping."""
 
@@ -364,7 +364,7 @@ class InflightRequests:
     # ------------------------------------------------------------ key changes and topic messages
 
     def collect_pushes(self) -> None:
-        """Keep them for `take_pushes` from now on."""
+        """Keep pushes for `take_pushes` from now on."""
         self._pushes = []
 
     def take_pushes(self) -> list[Push]:

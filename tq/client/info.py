@@ -81,12 +81,15 @@ class TaskInfo(NamedTuple):
 
     @property
     def result(self) -> bytes | None:
-        """None until it has completed. For a group's above 8 MiB, a reference; use `wait_for_result`."""
+        """The task's result, or None until it has completed.
+
+        For a group's above 8 MiB, a reference; use `wait_for_result`.
+        """
         return self.view.result
 
     @property
     def payload(self) -> bytes | None:
-        """None unless requested with `with_payload`."""
+        """The task's payload, or None unless it was requested with `with_payload`."""
         return self.view.payload
 
     @property

@@ -10,7 +10,7 @@ from typing import Protocol
 from tq.host import LINUX_TCP_INFO
 
 _PROGRESS = Struct("=120xQ16xI")
-"""Of `struct tcp_info` in linux/tcp.h: tcpi_bytes_acked and tcpi_notsent_bytes."""
+"""Reads tcpi_bytes_acked and tcpi_notsent_bytes from the `struct tcp_info` of linux/tcp.h."""
 
 
 class Socket(Protocol):

@@ -9,14 +9,14 @@ from tq.model.task import PARKED_PREFIX
 
 FIRST_CHECK_S = 3.0
 CHECK_INTERVAL_S_MAX = 300.0
-"""The time between the checks of one wait doubles up to this."""
+"""The longest time between the checks of one wait. The time doubles up to this."""
 CHECK_GRID_S = 0.25
 """Checks fall on multiples of this, because a connection scans all its waits at each distinct deadline."""
 CHECK_REPLY_S = 1.0
 CHECK_GAP_S = 0.05
 """The least time between two checks of a client, however many of its calls wait."""
 REPEAT_S = 60.0
-"""A client logs one cause at most this often."""
+"""The least time between two logs of one cause by a client."""
 CAUSES_REMEMBERED_MAX = 256
 
 _STALLED = ("no connected worker serves ", "every worker that serves ", "queue ", PARKED_PREFIX)

@@ -101,7 +101,10 @@ class Task:
         priority: PriorityLike | None = None,
         **options: Unpack[SendOptions],
     ) -> None:
-        """The arguments are those of `Client.submit_task`. Raises BadRequest or PayloadTooLarge."""
+        """Validate a task, whose arguments are those of `Client.submit_task`.
+
+        Raises BadRequest or PayloadTooLarge.
+        """
         self._spec = task_spec(task_type, payload, priority, options)
 
     @classmethod

@@ -95,7 +95,7 @@ async def _look_up_on_loop(route: Route) -> Sequence[Endpoint]:
 
 
 async def _within[T](seconds: float, step: Awaitable[T]) -> T:
-    """Raises TimeoutError."""
+    """Await a step. Raises TimeoutError after `seconds`."""
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(None) as timeout:
         timer = loop.call_later(seconds, lambda: timeout.reschedule(loop.time() + LAST_POLL_S))
@@ -152,7 +152,10 @@ async def _open(endpoint: Endpoint) -> _Opened:
 
 
 async def _connect_socket(sock: socket.socket, endpoint: Endpoint) -> None:
-    """uvloop's `sock_connect` looks up even an IP address, and so waits behind the application's lookups."""
+    """Connect a socket.
+
+    uvloop's `sock_connect` looks up even an IP address, and so waits behind the application's lookups.
+    """
     loop = asyncio.get_running_loop()
     if isinstance(loop, asyncio.BaseEventLoop):  # the one on Windows has no `add_writer`
         await loop.sock_connect(sock, endpoint.sockaddr)

@@ -12,7 +12,7 @@ from tq.dialling.routes import REPEAT_S, SLOW_LOOKUP_S, STAGGER_S, Dial, Endpoin
 from tq.host import socket_error
 
 TIMEOUT_S_MIN = 0.001
-"""A timeout of zero would make a socket non-blocking."""
+"""The shortest socket timeout. One of zero would make the socket non-blocking."""
 
 
 def connect(

@@ -11,11 +11,11 @@ from tq.model.parsing import ADDRESSES_MAX, Address
 FIRST_TRY_S = 0.5
 """How long an address first gets to answer, if there is another to try. A dead host never refuses."""
 BRIEF_TRIES = 4
-"""An address that was silent this often gets the whole timeout."""
+"""How often a silent address gets a short try before it gets the whole timeout."""
 MEMORY_S = 60.0
 """How long a failure is remembered. Longer than a round of all addresses."""
 RECORDS_MAX = 2 * ADDRESSES_MAX
-"""Leaves room for leaders that are not among the configured addresses."""
+"""The most addresses that are remembered, including leaders that are not among the configured ones."""
 
 
 @dataclass(slots=True)

@@ -33,7 +33,7 @@ class LeaderInquiry:
     """The questions of one connection to a cluster's node."""
 
     def __init__(self, own: Dial, welcome: Welcomed) -> None:
-        """own, welcome: the attempt that opened the connection, and the node's answer."""
+        """Start an inquiry. own, welcome: the attempt that opened the connection, and the node's answer."""
         self._own = own
         self._welcome = welcome
         # The only address may lead to other nodes too.

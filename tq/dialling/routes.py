@@ -20,9 +20,9 @@ REPEAT_S = 0.5
 """How long TCP stays unanswered before the only address is tried again beside it."""
 REPEATS_MAX = 8
 SLOW_LOOKUP_S = 0.25
-"""The result of a lookup that took this long is kept, because the attempt that began it may have given up."""
+"""How slow a lookup must be for its result to be kept, since the attempt that began it may have given up."""
 KEEP_ANSWER_S = 30.0
-"""Covers one search for the leader."""
+"""How long a lookup's answer is kept, which covers one search for the leader."""
 KEEP_FAILURE_S_MAX = 5.0
 KEEP_REFUSALS_MAX = 5
 """The answer for the only address outlasts this many refusals, which may be those of a balancer's picks."""
@@ -46,7 +46,7 @@ class Route:
         self.lookup: Future[Sequence[Endpoint]] | None = None
         """The latest lookup in the background. It outlives the attempt that began it."""
         self.loop_lookup: Any = None
-        """The same as an asyncio task, in a program whose threads are greenlets."""
+        """The latest lookup as an asyncio task, in a program whose threads are greenlets."""
         self._latest: Sequence[Endpoint] = ()
         self._kept: Sequence[Endpoint] | OSError = ()
         self._kept_until_s = -inf

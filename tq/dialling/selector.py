@@ -27,7 +27,7 @@ from tq.protocol.operations import OPERATIONS, Idempotency
 BACK_OFF_FIRST_S = 0.05
 """Initial backoff."""
 BACK_OFF_CAP_S = 3.0
-"""Bounds the extra delay after an outage ends."""
+"""The longest backoff, which bounds the extra delay after an outage ends."""
 BALANCED_TRIES = 4
 """Failures in a row before a backoff, if the only address has led to a cluster. A balancer picks anew."""
 ELECTION_DOUBLINGS = 2
@@ -49,7 +49,7 @@ ROUND_DOUBLINGS_MAX = 4
 FULL_SECONDS = 10.0
 """How long a refusal at the connection limit explains later failures, such as redirects to that node."""
 SEARCH_IDLE_S = 10.0
-"""A search is over after this long without a redirect or failure. Longer than any backoff."""
+"""How long a search lasts without a redirect or failure. Longer than any backoff."""
 UNREACHABLE_HINTS_MAX = 16
 
 
@@ -74,7 +74,7 @@ class NodeSelector:
     """
 
     def __init__(self, addresses: Sequence[Address], now_s: Callable[[], float]) -> None:
-        """addresses: at least one; the first is tried first. now_s: a monotonic clock."""
+        """Start with the first of the addresses, of which there is at least one. now_s: a monotonic clock."""
         self._nodes = tuple(addresses)
         self._now_s = now_s
         self._at = 0
@@ -275,7 +275,7 @@ class RetryState:
         self._idempotency = OPERATIONS[cls].idempotency
         self._request_name = cls.__name__
         self._failures = 0
-        """Those for which the broker suggested no pause."""
+        """The number of failures for which the broker suggested no pause."""
         self._hints = 0
         self._unknown: TqError | None = None
         self._last: TqError | None = None

@@ -47,7 +47,7 @@ class Timeouts(NamedTuple):
     idle_s: float = inf
     """The silence before a ping while nothing is awaited."""
     counts_while_idle: bool = False
-    """Whether the first two also apply while nothing is awaited."""
+    """Whether `ping_s` and `answer_s` also apply while nothing is awaited."""
 
 
 class Awaited(StrEnum):
@@ -75,7 +75,7 @@ class Silence:
     def __init__(self, timeouts: Timeouts, now_s: float) -> None:
         self.timeouts = timeouts
         self.inquiry: LeaderInquiry | None = None
-        """Set after the handshake with a cluster's node. Rules 5 to 10 need it."""
+        """The inquiry about the leader, after the handshake with a cluster's node. Rules 5 to 10 need it."""
         self._has_pinged = False
         self.heard(now_s, Awaited.NOTHING)
 

@@ -618,7 +618,7 @@ class AsyncClient(AsyncBulkMethods):
     def _call[Reply: messages.Reply](
         self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
     ) -> Awaitable[Reply]:
-        """`reply_type` is only for type checking; the decoder guarantees it."""
+        """Send a request and return its reply. `reply_type` is only for type checking."""
         pool = self._pools.get(current_scope()) or self._pool()
         return pool.call(request, self._timeout_for(call_timeout))  # type: ignore[return-value]
 
@@ -639,7 +639,7 @@ class AsyncClient(AsyncBulkMethods):
         return f"{text} could not be read"
 
     async def _is_cancelled(self, task_id: bytes, timeout_s: float) -> bool:
-        """Returns False if the task cannot be read in time."""
+        """Whether the task is cancelled. False if it cannot be read in time."""
         if timeout_s > 0:
             with suppress(TqError):
                 return (await self._call(messages.GetTask(task_id), TaskView, timeout_s)).state == CANCELLED

@@ -34,17 +34,17 @@ KEEPALIVE_SECONDS = 10.0
 IDLE_SECONDS = 10.0
 """Ping interval of idle connections, of which a broker may have thousands."""
 RECENT_DATA_SECONDS = 0.5
-"""Data received within this time counts as progress."""
+"""How recent data must be to count as progress."""
 CLOSE_SECONDS = 1.0
 """Time allowed for a graceful close before the socket is aborted."""
 UNSENT_REQUESTS_MAX = 48
-"""So many are written at once, so that the broker works on them while the loop makes more."""
+"""How many requests are written at once, so that the broker works on them while the loop makes more."""
 RESUME_FRACTION = 0.75
-"""Blocked callers resume at this fraction of the in-flight limit, so that they wake in batches."""
+"""The fraction of the in-flight limit at which blocked callers resume, so that they wake in batches."""
 
 
 class ClientConnection(asyncio.Protocol):
-    """Create it with `open`. It does not reconnect."""
+    """An async connection to one node. Create it with `open`. It does not reconnect."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class ClientConnection(asyncio.Protocol):
         keepalive_s: float = KEEPALIVE_SECONDS,
         on_push: Callable[[Push], None] | None = None,
     ) -> None:
-        """open_other: `open`, with this connection's role and credentials."""
+        """Prepare a connection. open_other: `open`, with this connection's role and credentials."""
         self.dial = dial
         self.address = dial.address
         self._loop = asyncio.get_running_loop()

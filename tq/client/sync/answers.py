@@ -19,7 +19,7 @@ from tq.protocol.validate import check_request
 
 ASK_TIMEOUT = "30s"
 SEND_SECONDS_MIN = 5.0
-"""A short timeout is for the answer. Sending gets this long, so that the caller learns whether it worked."""
+"""The least time for sending, even with a shorter timeout, so that the caller learns whether it worked."""
 POLL_SECONDS = 20.0
 """The longest that one request waits for the answer."""
 REPLY_SECONDS = 2.0
@@ -36,7 +36,7 @@ class Answers:
         call_timeout_s: float,
         describe: Callable[[bytes], str],
     ) -> None:
-        """describe: says what the task with this id is doing."""
+        """Use this transport. describe: says what the task with an id is doing."""
         self._describe = describe
         self._transport = transport
         self._call_timeout_s = call_timeout_s
@@ -72,7 +72,7 @@ class Answers:
         raise TimeoutError(f"{problem}; {self._describe(wanted)}; it keeps the message, so {advice}")
 
     def _wait(self, request: ReadAnswer, deadline: float) -> Answer:
-        """The text of its TimeoutError names the last outage, if any."""
+        """Wait for the answer. The text of its TimeoutError names the last outage, if any."""
         now_s = clock()
         while True:
             wait_s, outage = min(max(0.0, deadline - now_s()), POLL_SECONDS), ""

@@ -607,7 +607,7 @@ class Client(BulkMethods):
     def _call[Reply: messages.Reply](
         self, request: messages.Request, reply_type: type[Reply], call_timeout: Duration | None
     ) -> Reply:
-        """`reply_type` is only for type checking; the decoder guarantees it."""
+        """Send a request and return its reply. `reply_type` is only for type checking."""
         pool = self._pools.get(current_scope()) or self._pool()
         return pool.call(request, self._timeout_for(call_timeout))  # type: ignore[return-value]
 
@@ -628,7 +628,7 @@ class Client(BulkMethods):
         return f"{text} could not be read"
 
     def _is_cancelled(self, task_id: bytes, timeout_s: float) -> bool:
-        """Returns False if the task cannot be read in time."""
+        """Whether the task is cancelled. False if it cannot be read in time."""
         if timeout_s > 0:
             with suppress(TqError):
                 return (self._call(messages.GetTask(task_id), TaskView, timeout_s)).state == CANCELLED

@@ -50,7 +50,7 @@ KEEPALIVE_SECONDS = 10.0
 """While a caller waits, a silent broker is pinged after half of this time and dropped after all of it."""
 IDLE_PROBES = 2
 PROBE_INTERVAL_S_MAX = 32_767
-"""The longest interval that Linux accepts."""
+"""The longest interval of keepalive probes that Linux accepts."""
 READ_BYTES = 64 * 1024
 """Size of one recv. At twice this size, the allocator makes a system call per read."""
 
@@ -92,12 +92,12 @@ class ThreadWaiter:
 
 
 class ClientConnection:
-    """Create it with `open`. Thread-safe; does not reconnect."""
+    """A blocking connection to one node. Create it with `open`. Thread-safe; does not reconnect."""
 
     def __init__(
         self, dial: Dial, sock: socket.socket, keepalive_s: float, open_other: Callable[..., ClientConnection]
     ) -> None:
-        """open_other: `open`, with this connection's role and credentials."""
+        """Take over a socket. open_other: `open`, with this connection's role and credentials."""
         self.dial = dial
         self.address = dial.address
         sock.setblocking(False)
@@ -378,7 +378,10 @@ class ClientConnection:
             self._write()
 
     def _poll(self, events: int, seconds: float) -> None:
-        """The caller must be in `_present` or own the connection, so that the socket stays open."""
+        """Wait for events on the socket.
+
+        The caller must be in `_present` or own the connection, so that the socket stays open.
+        """
         wait_for_socket(self._sock, events, seconds)
 
     # ------------------------------------------------------------ socket I/O (mutex held)
@@ -462,7 +465,7 @@ class ClientConnection:
         self._silence.expect(monotonic_s())
 
     def _check_silence(self, now: float) -> None:
-        """A question is left for the leading thread to find."""
+        """Apply the rules for a silent broker. A question is left for the leading thread to find."""
         is_draining = self._send_probe.is_draining(self._sock)
         action = self._silence.check(now, is_draining=is_draining, is_repeatable=self._inflight.is_repeatable)
         if action is Action.LEAVE:

@@ -38,7 +38,7 @@ THROTTLED_SECONDS_MAX = 5.0
 POLL_SECONDS = 1.0
 """How long a removal may take to reach the broker, since `unfollow` does not wake the runner."""
 IDLE_SECONDS = 10.0
-"""The runner ends after this long with nothing to follow."""
+"""How long the runner stays with nothing to follow."""
 
 _Stream: TypeAlias = Stream[Any]
 
@@ -73,7 +73,7 @@ class _Routes:
             self.unwanted[name] = None
 
     def reset(self) -> None:
-        """A new connection has no registrations."""
+        """Forget the registrations, which a new connection lacks."""
         self.unconfirmed, self.unwanted = dict.fromkeys(self.streams), {}
 
     def views(self, name: str) -> Iterable[tuple[_Stream, KeyView]]:
@@ -120,7 +120,10 @@ class Listener:
             raise BrokerUnavailable(f"{stream.request.__name__} was not confirmed in {timeout_s:g} s{cause}")
 
     def unfollow(self, stream: _Stream, names: list[str]) -> None:
-        """Takes no lock, because the garbage collector may call it while one is held."""
+        """Stop following names.
+
+        Takes no lock, because the garbage collector may call it while one is held.
+        """
         if stream.is_closed:
             self._open_streams.discard(stream)
         if names:
@@ -304,7 +307,7 @@ def _deliver(stream: _Stream, changes: list[Change]) -> None:
 
 
 def _first(names: dict[str, None]) -> tuple[str, ...]:
-    """As many as fit one request."""
+    """Return as many of the names as fit one request."""
     return tuple(islice(names, KV_ITEMS_MAX))
 
 

@@ -30,7 +30,7 @@ from tq.messages import Reply, Request, Watch
 from tq.model.task import TaskView
 
 POOL_SIZE_MAX = 64
-"""One connection carries thousands of requests at once; more than a few gain nothing."""
+"""The most connections of a pool. One carries thousands of requests at once, so more gain nothing."""
 FAILOVER_SECONDS = 3.0
 """Keepalive timeout with several addresses: by then the other nodes have replaced a stuck leader. A slow disk
 does not trigger it, because brokers answer pings during an fsync.

@@ -18,12 +18,12 @@ from tq.messages import KvDelete, KvPut, Reply
 
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
 WRITE_OVERHEAD_BYTES = 2_000
-"""Added to each write's size, for its future and bookkeeping."""
+"""What is added to each write's size, for its future and bookkeeping."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
-"""A batch ends with the write that passes this size."""
+"""The size at which a batch of writes ends."""
 BATCH_WRITES_MAX = 1_000
 IDLE_SECONDS = 0.2
-"""The runner ends after this long without work. Until then it keeps the process from exiting."""
+"""How long the runner stays without work. Until then it keeps the process from exiting."""
 
 _log = logging.getLogger("tq.client")
 
