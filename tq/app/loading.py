@@ -98,7 +98,7 @@ class _Target:
         )
 
     def error(self, problem: str) -> BadRequest:
-        """Add the likely cure."""
+        """Return the error for a problem with this target, with its likely remedy."""
         if names := [*self._factory_names(), *self._app_names()][:SUGGESTIONS_MAX]:
             choices = " or ".join(f"{self._module_name}:{name}" for name in names)
             return BadRequest(f"{problem}; did you mean {choices}?")
@@ -161,13 +161,16 @@ def _returns_app(function: FunctionType) -> bool:
 
 
 def _may_give_app(found: object) -> bool:
-    """False if it is missing, or an object such as a command line, which must not be run to find out."""
+    """Whether an attribute may be or return an App. A command line, for one, must not be run to find out."""
     is_proxy = hasattr(type(found), "_get_current_object")
     return is_proxy or _is_function(found) or (found is not None and not callable(found))
 
 
 def _is_factory(found: object, args: list[object], kwargs: dict[str, object]) -> bool:
-    """A WSGI or ASGI application is callable too, but needs a request."""
+    """Whether an object can be called with these arguments to make an App.
+
+    A WSGI or ASGI application is callable too, but needs a request.
+    """
     if not callable(found) or isinstance(found, App | TaskFunction):
         return False
     try:
@@ -178,7 +181,7 @@ def _is_factory(found: object, args: list[object], kwargs: dict[str, object]) ->
 
 
 def _name_clash(name: str) -> str:
-    """Explain it if the application's module could not be imported, because another has its name."""
+    """Explain that another module has the name of the application's, if that is why its import failed."""
     own, loaded = PathFinder.find_spec(name, sys.path[:1]), getattr(sys.modules.get(name), "__spec__", None)
     if own is None or loaded is None or own.origin == loaded.origin:
         return ""

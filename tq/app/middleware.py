@@ -55,5 +55,5 @@ def describe_missing(
 
 
 def _is_applications(layer: object) -> bool:
-    """False for the middleware that tq adds for Django."""
+    """Whether a middleware is the application's own, and not one that tq adds for Django."""
     return not str(getattr(layer, "__module__", "")).startswith("tq.")

@@ -31,7 +31,7 @@ class Meaning(IntEnum):
     STOPPED = 0
     SNOOZE = 1
     NOT_RETRYABLE = 2
-    """By `retry_on` or `no_retry_on`. It dead-letters the task, unless another member is retried."""
+    """`retry_on` or `no_retry_on` rules out a retry, unless another member is retried."""
     RETRY = 3
     FATAL = 4
     CLOSED = 5
@@ -73,7 +73,7 @@ def decide(error: BaseException, definition: Definition | None = None) -> Decisi
 
 
 def is_snooze(error: BaseException) -> bool:
-    """Whether it is a Snooze, or a group that acts as one."""
+    """Whether an exception is a Snooze, or a group that acts as one."""
     return decide(error).meaning is Meaning.SNOOZE
 
 

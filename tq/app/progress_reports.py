@@ -9,7 +9,7 @@ from tq.model.limits import PROGRESS_CHARS_MAX
 
 EXPECTED_FORM = 'write ctx.progress(done / total, "text"), with a fraction from 0.0 to 1.0'
 ROUNDING = 0.001
-"""A sum of fractions may be this far out of range."""
+"""How far a sum of fractions may be out of range through rounding."""
 
 
 class Report(NamedTuple):
@@ -73,7 +73,7 @@ def _finite(value: Any) -> float | None:
 
 
 def _sendable(value: object) -> str:
-    """Lone surrogates would make the heartbeat impossible to encode."""
+    """Return text without lone surrogates, which would make the heartbeat impossible to encode."""
     try:
         text = "" if value is None else value if isinstance(value, str) else str(value)
     except Exception:  # noqa: BLE001  any __str__

@@ -11,7 +11,10 @@ class Reporter(Protocol):
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None: ...
 
     def request_extension(self, delivery: Delivery, ms: int) -> None:
-        """The deadline is now `ms` away. The lease must last longer, so that the worker reports a timeout."""
+        """Ask the broker to extend the lease.
+
+        The deadline is now `ms` away. The lease must last longer, so that the worker reports a timeout.
+        """
 
 
 class NullReporter:

@@ -110,20 +110,23 @@ class RunningTask:
         self.handler_id = 0
         """The `id` of the asyncio task that runs the handler. A reference to it would form a cycle."""
         self.handler_context: object = None
-        """Its `TaskContext`, once the handler has asked for one. The two form a cycle until the run ends."""
+        """The task's `TaskContext`, once the handler has asked for one.
+
+        The two form a cycle until the run ends.
+        """
         self.steps: Any = None
-        """Its `Steps`, from their first use. They are built on this class, so it cannot name their type."""
+        """The run's `Steps`, from their first use. They are built on this class, which cannot name them."""
         self.ended_run: Any = None
-        """Set once the steps have been freed."""
+        """What is kept of the run once its steps have been freed."""
         self.warmth: Warmth | None = None
-        """The worker sets it if the run may stay warm."""
+        """What lets the run stay warm, if the worker allows that."""
         self.before_warm_wait: Callable[[], bool | Awaitable[bool]] | None = None
         """Returns a framework's database connections, and tells whether they have uncommitted writes."""
         self.log_lines: deque[str] | None = None
         self.unfinished_lines: dict[tuple[str, int], str] | None = None
         self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
         self.expects_dead_letter = False
-        """`is_out_of_retries` has said so, and the handler may have acted on it."""
+        """Whether `is_out_of_retries` has returned True, on which the handler may have acted."""
 
     @property
     def task_id(self) -> str:
@@ -305,6 +308,6 @@ class RunningTask:
 
 _CREATING_STEPS = new_shared_lock()
 RUNNING = cast("ContextVar[RunningTask]", ATTEMPT)
-"""Set by the executors around each handler call."""
+"""The running task. The executors set it around each handler call."""
 DIRECT_CALL: ContextVar[tuple[str, str]] = ContextVar("tq_direct_call")
 """The type and queue of a task function that is being called directly."""

@@ -98,7 +98,7 @@ class AppUnderTest:
         self._deployed_ms: dict[int, int] = {}
         """When each App first ran, as if its worker had started then."""
         self._parked: set[str] = set()
-        """Those that wait for other code."""
+        """The tasks that wait for other code."""
         self._compensated_failures = CompensatedFailures()
         self._declared: set[tuple[int, str]] = set()
         self._missing_limits: dict[Definition, MissingLimits] = {}
@@ -110,7 +110,7 @@ class AppUnderTest:
         self._turns = DrainTurns()
         self._keepers: dict[bytes, KeptRuns] = {}
         self._failures: list[TaskFailed] = []
-        """One for each failed attempt, also of the drains that waiting tasks run."""
+        """An entry for each failed attempt, also in the drains that waiting tasks run."""
         self._clients: dict[Encryption | None, Client] = {}
         self._async_clients: dict[asyncio.AbstractEventLoop, dict[Encryption | None, AsyncClient]] = {}
 
@@ -209,13 +209,13 @@ class AppUnderTest:
         return clients[connection.encryption]
 
     def register_members[R](self, workflow: Workflow[R]) -> Workflow[R]:
-        """Called before a workflow is sent. Its tasks may belong to Apps that send nothing."""
+        """Register the Apps of a workflow that is about to be sent. Some may send nothing themselves."""
         for app in workflow.apps():
             self._register(app)
         return workflow
 
     def _connect(self, connection: AppConnection) -> None:
-        """Until the test ends, `configure` treats the App as connected."""
+        """Register the App, which `configure` treats as connected until the test ends."""
         self._register(connection.owner)
         if not connection._is_connected:
             connection._is_connected = True
@@ -332,7 +332,7 @@ class AppUnderTest:
         raise RuntimeError(f"{TIMERS_MAX} timers have fired and the task has not ended: does it loop?")
 
     def _check_not_parked(self, task_id: str) -> None:
-        """A parked task would be tried in vain every hour, or not at all."""
+        """Fail a wait for a parked task, which would be tried in vain every hour, or not at all."""
         if self._failures:
             self._raise_if_parked(task_id)
 
@@ -344,7 +344,7 @@ class AppUnderTest:
                 raise TaskFailed(text, task_id=info.task_id, status=info.status, error=info.error)
 
     def _resume_parked(self) -> None:
-        """The broker resumes them only for a worker that has slots."""
+        """Resume the parked tasks. The broker does that only for a worker that has slots."""
         while self._parked:
             with suppress(InvalidStatus, TaskNotFound):
                 self.client.run_now(self._parked.pop())
@@ -390,7 +390,10 @@ class AppUnderTest:
         call_sync: CallPlain = asyncio.to_thread,
         block: Block = Future.result,
     ) -> list[Sent]:
-        """timers: moves the clock. While runs are kept, this drain goes on from timer to timer itself."""
+        """Run the tasks that are due.
+
+        timers: moves the clock. While runs are kept, this drain goes on from timer to timer itself.
+        """
         earlier = len(self._failures)
 
         def must_raise() -> bool:
@@ -574,7 +577,10 @@ class AppUnderTest:
                 await app.resources.open_async()
 
     def _finish_ticks(self) -> None:
-        """The broker starts and joins a large group over several ticks, which must be over before a claim."""
+        """Let the broker finish its ticks.
+
+        The broker starts and joins a large group over several ticks, which must be over before a claim.
+        """
         due_ms = self._broker.next_timer_ms()
         if due_ms is not None and due_ms <= self.clock.now_ms():
             self.advance(0)

@@ -112,7 +112,7 @@ class Claimer:
         progress: tuple[int, str] | None,
         failed_steps: tuple[str, ...],
     ) -> None:
-        """Sends one request each, because together they may exceed a frame."""
+        """Settle attempts, with one request each, because together they may exceed a frame."""
         for delivery, result in outcomes:
             report = None if result.cause == DONE else progress
             item = result.as_item((delivery.task_id, delivery.token), report, failed_steps)
@@ -155,7 +155,7 @@ class Claimer:
         return batch
 
     def _on_push(self, push: Push) -> None:
-        """What does not fit the reply to a claim is pushed."""
+        """Receive the deliveries that did not fit the reply to a claim."""
         if isinstance(push, Deliver):
             self._received += push.tasks
         elif isinstance(push, Recall):

@@ -19,7 +19,7 @@ from tq.workflows.tree import WORKFLOW_QUEUE
 
 PAGE = 1_000
 FIRST_PAGE = 10
-"""Most listings need only the newest few tasks."""
+"""The size of the first page. Most listings need only the newest few tasks."""
 
 
 class Sent(NamedTuple):
@@ -38,7 +38,7 @@ class FinishedTasks:
     """The latest known state of every task, oldest first."""
 
     def __init__(self, client: Callable[[], Client], find: Callable[[str], Definition | None]) -> None:
-        """find: returns the definition of a task type."""
+        """Read through `client`. find: returns the definition of a task type."""
         self._client = client
         self._find = find
         self._known: dict[str, TaskInfo] = {}

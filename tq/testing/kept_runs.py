@@ -19,7 +19,7 @@ from tq.model.task import Cause
 from tq.worker.results import AttemptResult
 
 BLOCKING_RUNS_MAX = 3
-"""Each kept `def` run takes a part of the stack, or one of the few threads of the loop's executor."""
+"""The most kept `def` runs. Each takes a part of the stack, or one of the executor's few threads."""
 
 type Block = Callable[[Future[bool]], bool]
 """Waits for a future in a sync handler, while the drain goes on."""
@@ -104,7 +104,10 @@ class KeptRuns:
     """The runs that wait during one drain. Those of `def` tasks can continue only last in, first out."""
 
     def __init__(self, block: Block, owners: dict[bytes, KeptRuns]) -> None:
-        """owners: by task id, the drain that ran it last. A task that waits for a result drains too."""
+        """Start without runs.
+
+        owners: by task id, the drain that ran it last. A task that waits for a result drains too.
+        """
         self._block = block
         self._owners = owners
         self._waiting: dict[bytes, KeptRun] = {}

@@ -30,7 +30,7 @@ class ReplayChecks:
         self._deployed: set[bytes] = set()
 
     def note_run(self, delivery: Delivery, deploys: int) -> None:
-        """deploys: how often the test has changed the code."""
+        """Record that a task has run. deploys: how often the test has changed the code."""
         if self._first_code.setdefault(delivery.task_id, deploys) != deploys:
             self._deployed.add(delivery.task_id)
 

@@ -76,7 +76,7 @@ class Stubs:
 def _with_function(
     definition: Definition, function: Callable[..., Any], failures: list[BaseException]
 ) -> Definition:
-    """The stub gets the task's signature and annotations, by which its arguments are decoded."""
+    """Return a definition that calls a stub, with the task's signature, to decode its arguments."""
     is_coroutine = inspect.iscoroutinefunction(function)
 
     async def finish(running: Awaitable[object]) -> object:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from weakref import ref
 
 _LOCKS: set[ref[_thread.RLock]] = set()
-"""Not a WeakSet, which cannot be copied while another thread adds to it."""
+"""Weak references to the shared locks. A WeakSet cannot be copied while another thread adds to it."""
 
 
 def new_shared_lock() -> _thread.RLock:

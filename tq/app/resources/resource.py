@@ -194,7 +194,10 @@ class Resource[T]:
             await asyncio.sleep(next(delays))
 
     def _check_can_block(self) -> None:
-        """Blocking an event loop would keep the holders of a reset value on that loop from ever finishing."""
+        """Refuse a wait that would block an event loop.
+
+        Blocking an event loop would keep the holders of a reset value on that loop from ever finishing.
+        """
         if (user := current_user()) is None or not _is_on_event_loop():
             return
         if (value := TABLE.held_up_by_thread(self._spec, user)) is not None:
@@ -251,7 +254,10 @@ class Resource[T]:
 
 
 def _postpone(resource: ResourceSpec, user: ResourceUser) -> RuntimeError | Snooze:
-    """A task that has reset something must use a retry, or it could run again without end."""
+    """Return the exception that puts off a task whose resource is being reset.
+
+    A task that has reset something must use a retry, or it could run again without end.
+    """
     text = f"resource {resource.name} is being reset, and `get` cannot wait for that in an async task"
     if user.has_reset:
         return RuntimeError(f"{text}; use `await resource.aget()`")
@@ -369,7 +375,7 @@ def _close_sync(values: list[Value]) -> None:
 
 
 def _disown_after_fork() -> None:
-    """What is open belongs to the parent."""
+    """Forget the open resources in a forked child, because they belong to the parent."""
     LOCK.release()
     leave_attempt()
     if TABLE.opened:

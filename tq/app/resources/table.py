@@ -37,7 +37,7 @@ class Holder:
 
     @property
     def is_halted(self) -> bool:
-        """Whether it may never end, for a reason outside the table."""
+        """Whether the holder may never end, for a reason outside the table."""
         return False
 
 
@@ -101,7 +101,10 @@ class ResourceTable:
         self._values: dict[ResourceSpec, list[Value]] = {}
 
     def values(self, resource: ResourceSpec) -> list[Value]:
-        """Return those that have not closed. Apart from reset ones, there is one, or one for each loop."""
+        """Return a resource's values that have not closed.
+
+        Apart from reset ones, there is one, or one for each loop.
+        """
         return list(self._values.get(resource, ()))
 
     def current(self, resource: ResourceSpec, loop: object) -> Value | None:
@@ -130,7 +133,7 @@ class ResourceTable:
         self.opened.append(value)
 
     def mark_closing(self, value: Value) -> bool:
-        """Return False instead if it is not open, as when another thread is closing it."""
+        """Mark a value as closing. Return False if it is not open, as when another thread is closing it."""
         if is_open := value.state is State.OPEN and value in self.opened:
             value.state = State.CLOSING
         return is_open
@@ -146,7 +149,7 @@ class ResourceTable:
             self._values.pop(value.resource, None)
 
     def unused(self, value: Value) -> Iterator[Value]:
-        """Yield those of a value and its dependents that are due to close. Close each before the next."""
+        """Yield a value and its dependents, as far as they are due to close. Close each before the next."""
         for each in value.dependents:
             yield from self.unused(each)
         if value.is_reset and value.state is not State.OPENING and not value.holders:
@@ -226,7 +229,9 @@ class ResourceTable:
         holder.held = {}
 
     def _release_given_up(self, attempt: Attempt, resource: ResourceSpec) -> None:
-        """If it has given up its value of this resource, release all that keeps the replacement waiting."""
+        """If an attempt has given up its value of this resource, release all that keeps the replacement
+        waiting.
+        """
         related = {
             each for value in attempt.given_up for each in (value, *value.holders, *value.held.values())
         }
@@ -260,7 +265,7 @@ class ResourceTable:
         return None
 
     def _is_stuck(self, holder: Holder) -> bool:
-        """Whether it waits for the holders of a reset value, who may in turn be waiting for it."""
+        """Whether a holder waits for the holders of a reset value, who may in turn be waiting for it."""
         if isinstance(holder, Value) and (holders := list(holder.holders)):
             return all(map(self._is_stuck, holders))
         if holder.is_halted or (isinstance(holder, Attempt) and holder.inner > 0):

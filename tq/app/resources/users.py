@@ -21,7 +21,7 @@ HAS_RESOURCES = threading.Event()
 
 
 class ResourceUser(Attempt):
-    """An attempt with its task. missed: the resources that `get` could not wait for."""
+    """An attempt that uses resources, with its task. missed: those that `get` could not wait for."""
 
     def __init__(self, task: RunningTask, outer: ResourceUser | None) -> None:
         super().__init__(threading.get_ident(), outer)

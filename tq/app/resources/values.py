@@ -27,12 +27,15 @@ from tq.telemetry.logs import get_logger
 log = get_logger("worker")
 
 SLOW_OPENING_S = 30.0
-"""An opening that takes longer is logged."""
+"""How long a resource may take to open before that is logged."""
 STUCK_S_MAX = 5.0
 """How long a replacement waits while no holder of the old value is able to finish."""
 
 TABLE = ResourceTable(resource_blocking)
-"""One for all Apps, since a resource may use another App's. It has only LiveValues. Change it under LOCK."""
+"""The table of open values, shared by all Apps, since a resource may use another App's.
+
+It has only LiveValues. Change it under LOCK.
+"""
 OPENING: ContextVar[Value | None] = ContextVar("tq_opening_resource", default=None)
 """The value whose generator led to this call. Background tasks inherit it, so it may be open by now."""
 
@@ -152,7 +155,7 @@ class SyncValue(LiveValue):
             return live(current or self)
 
     def open(self) -> None:
-        """Open it in this thread. The caller then calls `discard_if_failed`, whatever has happened."""
+        """Open the value in this thread. The caller then calls `discard_if_failed`, whatever has happened."""
         self._opener = threading.current_thread()
         with self._opening():
             for delay_s in self._waits_for_replaced():
@@ -166,7 +169,7 @@ class SyncValue(LiveValue):
                 self._mark_open()
 
     def open_in_thread(self) -> Future[None]:
-        """Start to open it. The future is done once it is open or has a `failure`.
+        """Start to open the value. The future is done once it is open or has a `failure`.
 
         Not in a loop's pool: other tasks need its few threads, and the process could not exit before it.
         """
@@ -190,7 +193,7 @@ class SyncValue(LiveValue):
         return ended
 
     def discard_if_failed(self) -> None:
-        """Leave it alone if another thread is opening it."""
+        """Discard the value if its opening has failed, unless another thread is opening it."""
         if self.state is State.OPENING and self._opener in (None, threading.current_thread()):
             self._mark_closed()
 
@@ -207,7 +210,10 @@ class SyncValue(LiveValue):
                 self._mark_closed()
 
     async def aclose(self) -> None:
-        """Some clients must be closed by the thread that opened them, and others outside any event loop."""
+        """Close the value from async code.
+
+        Some clients must be closed by the thread that opened them, and others outside any event loop.
+        """
         if self._opener is threading.current_thread():
             self.close()
         else:

@@ -96,7 +96,7 @@ class AppConnection:
     commit_hook: ClassVar[Callable[[Any, Any], None] | None] = None
     """Submits an App's prepared call if the database transaction commits. Set by a framework integration."""
     keeps_address: ClassVar[bool] = False
-    """Whether its own address applies even if the worker replaces that one."""
+    """Whether the App's own address applies even if the worker replaces that one."""
     _worker_settings: ClassVar[ConnectionSettings | None] = None
     """The connection of the worker that runs in this process, if any."""
     _replaced: ClassVar[_Replaced | None] = None
@@ -106,12 +106,12 @@ class AppConnection:
     _owner_with_tasks: AppLike | None = None
     """Keeps the App alive for its task functions. One without tasks is freed as soon as it is dropped."""
     _given_connection: _Arguments
-    """As the application gave them. A worker replaces them without changing this."""
+    """The connection arguments as the application gave them. A worker's settings do not change this."""
     _is_served = False
     _is_overridden = False
-    """Whether its worker was given an address, which overrides that of a later `configure`."""
+    """Whether the App's worker was given an address, which overrides that of a later `configure`."""
     _is_connected = False
-    """Whether it has handed out a client that is not closed."""
+    """Whether a client has been handed out and not closed."""
 
     def __init__(
         self,
@@ -379,7 +379,10 @@ class AppConnection:
         return None
 
     def _warn_if_left_behind(self) -> None:
-        """Other addresses may be another cluster, or the same one by other names."""
+        """Warn if this App still sends to the namespace that the worker has replaced.
+
+        Other addresses may be another cluster, or the same one by other names.
+        """
         worker, replaced = AppConnection._worker_settings, AppConnection._replaced
         if worker is None or replaced is None or self.keeps_address:
             return
@@ -430,7 +433,7 @@ def _is_same_address(given: str | Sequence[str], present: str | Sequence[str] | 
 
 
 def _location(addresses: str | Sequence[str]) -> Location:
-    """Invalid addresses give an empty location. They matter only to a client, which explains the error."""
+    """Parse addresses. Invalid ones give an empty location, and the client explains the error."""
     return _parse_location(addresses if isinstance(addresses, str) else ",".join(addresses))
 
 

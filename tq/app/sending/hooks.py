@@ -13,7 +13,7 @@ from tq.workflows.tree import Node, map_calls
 SendHook: TypeAlias = Callable[[str, dict[str, str]], object]
 
 RESERVED_PREFIX = "tq."
-"""A hook neither sees nor sets the entries whose names begin with this."""
+"""The prefix of the metadata entries that a hook neither sees nor sets."""
 
 
 class SendHooks(list[SendHook]):
@@ -45,7 +45,7 @@ class SendHooks(list[SendHook]):
         return [self.apply(task) for task in tasks] if self else tasks
 
     def apply_to_tree(self, root: Node) -> Node:
-        """Apply them to each task and error handler."""
+        """Apply the hooks to each task and error handler."""
         return map_calls(root, lambda call: call._replace(task=self.apply(call.task))) if self else root
 
 

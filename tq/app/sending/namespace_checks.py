@@ -77,7 +77,10 @@ def _check_namespace(sent: Destination, own: Destination, task_type: str, sent_w
 
 
 def _warn_about_keys(sent: Encryption | None, own: Encryption | None, task_type: str, sent_with: str) -> None:
-    """Using the sender's keys instead would make the task unreadable for its own App's workers."""
+    """Warn if two Apps have different encryption keys.
+
+    Using the sender's keys instead would make the task unreadable for its own App's workers.
+    """
     if sent is None and own is None:
         return
     if own is None:

@@ -19,7 +19,7 @@ from tq.model.parsing import Duration, duration_s
 from tq.protocol.validate import check_request
 
 WAIT_SECONDS_MIN, WAIT_SECONDS_MAX = 0.02, 1.0
-"""The wait for a closed task is cut into pieces, because the task may continue as new instead of ending."""
+"""The bounds of each wait for a closed task, which may continue as new instead of ending."""
 QUICK_STARTS_MAX = 3
 """After this many tasks have ended before the signal came, the sender pauses before it starts another."""
 

@@ -28,9 +28,9 @@ from tq.messages.workflows import CALL
 REQUEST_SECONDS = 5.0
 """Deadline of one try of a request. Between tries the attempt checks whether it must stop."""
 REQUEST_TRIES_MAX = 24
-"""Outlasts a restart of the broker, since giving up discards the result of a step."""
+"""Tries of a step's request. They outlast a broker's restart, since giving up discards a step's result."""
 POSTPONE_MS = 5_000
-"""A task whose request the broker cannot take frees its slot and resumes after this delay."""
+"""The delay after which a task resumes if the broker cannot take its request."""
 
 type ClientCall = Callable[[Any], Any]
 type Exchange[T] = Generator[ClientCall, Any, T]

@@ -14,7 +14,10 @@ from tq.app.steps.run.tracebacks import Tracebacks
 
 
 class SideChecks:
-    """Its methods raise Suspended if the run must not go on. enclosing: the steps that the caller is in."""
+    """Checks what a run does beside its steps, and raises Suspended if it must not go on.
+
+    enclosing: the steps that the caller is in.
+    """
 
     def __init__(
         self,
@@ -31,7 +34,7 @@ class SideChecks:
         self._enclosing = enclosing
 
     def before_plain_send(self, action: str, remedy: str) -> None:
-        """It blocks if the saved steps are not loaded yet, because async sends are built by blocking code."""
+        """Check a send that nothing deduplicates. Blocks if the saved steps are not loaded yet."""
         checker, replay = self._checker, self._shared.replay
         suspension = None if self._enclosing else self._ending.suspension
         with self._ending_run(PLAIN_SEND) as op:

@@ -10,7 +10,7 @@ class Subprocesses(Enum):
     UNDISTURBED = auto()
     """The step's outcome may be saved."""
     NOT_KNOWN_YET = auto()
-    """One has died of a signal that may be about to stop the worker too, so ask again."""
+    """A subprocess has died of a signal that may be about to stop the worker too, so ask again."""
 
 
 class Killed(NamedTuple):

@@ -18,7 +18,7 @@ from tq.model.limits import EMIT_VALUES_MAX, STREAM_VALUE_BYTES_MAX
 
 BUFFER_BYTES_MAX = STREAM_VALUE_BYTES_MAX
 BUFFER_VALUES_MAX = 10_000
-"""With this much unsent, `emit` waits for the broker."""
+"""How many unsent values make `emit` wait for the broker."""
 ROUND_BYTES_MAX = 8 * 1024 * 1024
 ROUND_STREAMS_MAX = 1_000
 ROUND_SECONDS = 0.015
@@ -26,7 +26,7 @@ ROUND_SECONDS = 0.015
 RETRY_SECONDS = 0.1
 REQUEST_SECONDS = 5.0
 IDLE_SECONDS = 2.0
-"""The thread ends after this long without work."""
+"""How long the sending thread stays without work."""
 
 
 class EmitBuffer:
@@ -119,14 +119,17 @@ class EmitBuffer:
             self._values, self._bytes = [], 0
 
     def stays_queued(self) -> bool:
-        """Called by the sender after each round."""
+        """Whether the buffer needs another round. The sender calls this after each."""
         with self._lock:
             self._is_queued = bool(self._values) and not self.is_rejected
             return self._is_queued
 
 
 class _Sender:
-    """One thread per App. Each round pipelines one request for each attempt that has values."""
+    """Sends the emitted values of one App, in a thread.
+
+    Each round pipelines one request for each attempt that has values.
+    """
 
     _lock = new_shared_lock()
     _running: dict[AppConnection, _Sender] = {}  # noqa: RUF012  shared by design

@@ -24,7 +24,7 @@ from tq.app.streams.references import Reference
 
 GRACE_S_MAX = 3.0
 UNKNOWN_PAUSE_MS = 1_000
-"""Assumed for values that no saved step refers to: the last of a run, and those of old steps."""
+"""The pause assumed for values that no saved step refers to: the last of a run, and those of old steps."""
 PAUSE_FACTOR, PAUSE_SLACK_MS = 1.5, 50
 """How much longer than before a pause may take."""
 STALL_S = 0.02
@@ -40,11 +40,11 @@ class Grace(Enum):
     """The state of the grace period, which decides what branches may repeat a missing value."""
 
     NOT_BEGUN = auto()
-    """Any, unless the first run emitted the same value at this position."""
+    """Before the grace period, any missing value counts, unless it was emitted at this position."""
     RUNNING = auto()
-    """Any, which shows that it is late."""
+    """During the grace period, any missing value counts, which shows that it is late."""
     OVER = auto()
-    """Only one that is late, and only the next."""
+    """After the grace period, only the next late value counts."""
 
 
 class LateValues:

@@ -58,11 +58,11 @@ class StreamReplay:
         self._passed_outer_steps: list[Key] = []
         # Counts of the pass's values from outside steps
         self._referenced = 0
-        """Those of the references that the run has passed."""
+        """The values of the references that the run has passed."""
         self._unreferenced = 0
-        """Those that belong neither to these references nor to one that this run has saved."""
+        """The values that belong to no reference that this run has passed or saved."""
         self._repeatable = 0
-        """The restored ones that the code may still emit."""
+        """The restored values that the code may still emit."""
 
     # What earlier runs saved
 

@@ -16,7 +16,7 @@ EXAMPLE = """
 
 
 class BatchPolicy(NamedTuple):
-    """A batch starts when it has `size` items, or `wait_ms` after its first.
+    """When a batch starts: at `size` items, or `wait_ms` after its first.
 
     split: which items of a failed call run again in smaller calls: all, none, or those that allow a retry.
     """
@@ -92,7 +92,7 @@ def _may_hold_results(cls: type) -> bool:
 
 
 def _parameter_name(function: Callable[..., object]) -> str:
-    """A decorator may supply the parameters before the last."""
+    """Return the name of the parameter for the items. A decorator may supply those before the last."""
     return next(reversed(signature_of(function).parameters), "item")
 
 

@@ -87,9 +87,9 @@ class Definition:
     _results: ResultReader | None = None
     parks: bool = False
     _parks_on_deploys: bool = True
-    """Neither it nor its App was given `on_exhausted`."""
+    """Whether neither the task nor its App was given `on_exhausted`."""
     _warm_ms: int | None = None
-    """Its `keep_warm`."""
+    """The task's `keep_warm`, in milliseconds."""
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -98,7 +98,7 @@ class Definition:
 
     @property
     def parameters(self) -> Parameters:
-        """The names under which its arguments are shown."""
+        """The names under which the task's arguments are shown."""
         if self.is_raw:
             return UNKNOWN
         return parameters_of(self.function) if self.batch is None else item_parameters(self.sent_function)
@@ -109,7 +109,7 @@ class Definition:
 
     @cached_property
     def result_hint(self) -> object:
-        """The type to which its result is converted. A Python task's result keeps its own."""
+        """The type to which the task's result is converted. A Python task's result keeps its own."""
         return function_hints(self.function).get("return", Any) if self.is_external else Any
 
     @property
@@ -126,7 +126,7 @@ class Definition:
         return None if self.is_raw else tuple_restorer(self.returned_hint)
 
     def unpack_result(self, data: bytes, types: ValueTypes) -> object:
-        """Decode its result. Raises BadRequest."""
+        """Decode the task's result. Raises BadRequest."""
         value = unpack_result(data, types)
         return value if (restore := self.restore_result) is None else restore(value)
 
@@ -230,7 +230,10 @@ class Definition:
         return args, kwargs
 
     def is_retryable(self, error: BaseException) -> bool:
-        """An exception group is retried if any of its members would be."""
+        """Whether an exception allows a retry.
+
+        An exception group is retried if any of its members would be.
+        """
         if isinstance(error, self.no_retry_on):
             return False
         if isinstance(error, BaseExceptionGroup) and type(error) not in self.retry_on:

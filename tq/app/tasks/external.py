@@ -58,7 +58,10 @@ class ExternalSender[**P, R](Sender[P, R]):
     def _signature(
         self, args: Sequence[object], kwargs: dict[str, object], *, takes_input: bool
     ) -> Signature[R]:
-        """A previous result is the handler's `ctx.previous`, and also a first argument that is left out."""
+        """Serialize a call for a workflow.
+
+        A previous result is the handler's `ctx.previous`, and also a first argument that is left out.
+        """
         if not takes_input:
             return super()._signature(args, kwargs, takes_input=False)
         definition, target = self._definition, self._own_target()

@@ -165,7 +165,7 @@ class Sender[**P, R]:
         return self._signature(args, kwargs, takes_input=True)
 
     def si(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
-        """Like `s`, but the call ignores the previous result."""
+        """Serialize a call like `s`, but one that ignores the previous result of a chain."""
         return self._signature(args, kwargs, takes_input=False)
 
     @overload

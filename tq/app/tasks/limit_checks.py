@@ -18,7 +18,7 @@ class LimitChecks:
 
     def __init__(self) -> None:
         self._first: dict[tuple[type, str, str], tuple[str, Concurrency | Rate]] = {}
-        """(task type, limit) by the limit's class, name and key without its parameters."""
+        """The first task type and limit, by the limit's class, name and key without its parameters."""
 
     def check(self, definition: Definition) -> None:
         task, options = definition.name, definition.options
@@ -30,7 +30,10 @@ class LimitChecks:
                 warn_once(f"task {task!r}: {text}")
 
     def _size_problems(self, task: str, limit: Concurrency | Rate | Breaker) -> Iterator[str]:
-        """A breaker has no size: each task applies its own numbers."""
+        """Compare a limit's size with that of other tasks.
+
+        A breaker has no size: each task applies its own numbers.
+        """
         if isinstance(limit, Breaker):
             return
         name = limit.name or task

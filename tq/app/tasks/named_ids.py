@@ -27,7 +27,7 @@ def named_id(task_type: str, key: object) -> NamedId:
 
 
 def _text_of(key: object) -> str:
-    """A subclass, such as an enum, counts as its plain value."""
+    """Return a key as text. A subclass, such as an enum, counts as its plain value."""
     if isinstance(key, str):
         return str.__str__(key)
     if isinstance(key, int) and not isinstance(key, bool):

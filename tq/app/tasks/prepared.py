@@ -111,7 +111,7 @@ def check_calls[R](sender: AppConnection, calls: Sequence[Prepared[R]], sent_wit
 
 
 def _keeps_key(task: TaskSpec) -> bool:
-    """Whether its unique key outlasts it."""
+    """Whether a task's unique key outlasts the task."""
     return bool(task.unique_key and task.unique_ttl_ms)
 
 

@@ -106,7 +106,7 @@ def resolve_class(cls: type) -> Resolved:
 def _resolve(
     annotations: Mapping[str, Any], names: dict[str, Any], parameters: Iterable[Any] = ()
 ) -> Resolved:
-    """Resolve one by one, so that a name imported only under TYPE_CHECKING does not hide the others."""
+    """Resolve annotations one by one, so that a name imported only under TYPE_CHECKING hides no others."""
     variables = {each.__name__: each for each in parameters}  # the `T` of `class Box[T]`
     resolved = Resolved({}, {}, {})
     for name, annotation in annotations.items():
@@ -124,7 +124,7 @@ def _resolve(
 
 
 def _evaluate_lazy_parts(hint: Any) -> None:
-    """Evaluate its aliases, and the bounds of the type parameters that have no argument."""
+    """Evaluate a hint's aliases, and the bounds of the type parameters that have no argument."""
     given: set[int] = set()
 
     def parts(each: Any) -> tuple[Any, ...]:
@@ -167,6 +167,6 @@ def parts_of(hint: Any) -> tuple[Any, ...]:
 
 
 def is_application_class(cls: type) -> bool:
-    """False for bases such as object, Enum and BaseModel, whose subclasses belong to every library."""
+    """Whether a class is the application's, unlike object, Enum and BaseModel, which libraries extend."""
     package = cls.__module__.partition(".")[0]
     return package != "pydantic" and package not in sys.stdlib_module_names

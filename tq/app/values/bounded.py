@@ -37,7 +37,7 @@ class BoundedPacker:
         check_text: Callable[[str | bytes | None], object],
         save_exception: Callable[[BaseException, int], object],
     ) -> None:
-        """Prepare to serialize. What the callbacks raise ends it.
+        """Prepare to serialize. An exception of a callback ends the serialization.
 
         check_text: sees each text in the value, and None for a value whose class declares it a secret.
         save_exception: turns an exception into plain data of at most the given size.

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 
 SUMMARY_CHARS_MAX = 200
-"""The broker's copies are this long."""
+"""The length of the broker's summary of an error."""
 ERROR_BYTES_MAX = 11_000
-"""Encrypted, this leaves room in an error for the first line and for a paragraph of the broker's."""
+"""The longest error to encrypt. It leaves room for the first line and for a paragraph of the broker's."""
 
 _CLASS = re.compile(r"[A-Za-z_][\w.<>]{0,99}(?:: |(?=\n|$))")
 _FIRST_LINE = re.compile(r"[^\n]*\n*")

@@ -38,13 +38,16 @@ KEY_BYTES = 32
 KEY_ID_CHARS_MAX = 64
 
 _SHOWN_ID_CHARS_MAX = 8
-"""A longer id may be a key that was passed in its place."""
+"""The longest key id that an error shows. A longer one may be a key that was passed in its place."""
 _CHECK_BYTES, _NONCE_BYTES, _DIGEST_BYTES = 4, 16, 16
 _HEADER_BYTES = _CHECK_BYTES + _NONCE_BYTES
 _TEXT_NONCE_BYTES, _TAG_BYTES = 8, 16
 TEXT_OVERHEAD_BYTES = _TEXT_NONCE_BYTES + _TAG_BYTES
 _TEXT = re.compile(r"(?:\[encrypted:[\w-]+\]\n\n)?\[encrypted:([\w-]+)\]|encrypted-key:([\w-]+)", re.ASCII)
-"""Of two in a row, the second includes the first. See `tq.app.values.encrypted_text`."""
+"""Matches an encrypted text.
+
+Of two in a row, the second includes the first. See `tq.app.values.encrypted_text`.
+"""
 _VALUE, _CALL = b"v", b"c"
 """The first byte of a plaintext."""
 
@@ -134,7 +137,7 @@ def decrypt(data: bytes, encryption: Encryption | None) -> bytes:
 
 
 def encrypt_text(text: str, encryption: Encryption, *, is_deterministic: bool = False) -> str:
-    """Return URL-safe Base64. It has no key id, because the broker's summaries are short."""
+    """Encrypt a text to URL-safe Base64. It has no key id, because the broker's summaries are short."""
     key, nonce = encryption._current, os.urandom(_TEXT_NONCE_BYTES)
     if is_deterministic:
         key, nonce = encryption._hashing, bytes(_TEXT_NONCE_BYTES)
@@ -231,7 +234,10 @@ def _check_hash_key(key: object) -> None:
 
 
 def _check_keys(keys: object) -> None:
-    """The errors quote nothing that could be a key, even if it was passed in the place of an id."""
+    """Validate the keys.
+
+    The errors quote nothing that could be a key, even if it was passed in the place of an id.
+    """
     if not isinstance(keys, Mapping) or not keys:
         raise BadRequest('Encryption needs at least one key, as in Encryption(keys={"k1": key})')
     for position, (key_id, secret) in enumerate(keys.items(), 1):

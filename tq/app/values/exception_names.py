@@ -33,7 +33,7 @@ _SAVED_MODULES = {
     "tq.app.values.offload": "tq.app.offload",
     "tq.app.values.without_pydantic": "tq.app.plain_values",
 }
-"""tq's own exceptions keep their first module in the saved form, so that every release restores them."""
+"""The first module of each moved exception, which its saved form keeps so that every release restores it."""
 
 
 def types_of(cls: type[BaseException], types: ValueTypes) -> ValueTypes:

@@ -29,9 +29,9 @@ from tq.model.masked_urls import mask_urls
 from tq.model.payloads import holds_secret
 
 DEPTH_MAX = 8
-"""Causes and exceptions inside other exceptions are followed this far."""
+"""How deep causes and exceptions inside other exceptions are followed."""
 TEXT_CHARS_MAX = 1_000
-"""An argument that cannot be saved is replaced by text of at most this length."""
+"""The longest text that replaces an argument that cannot be saved."""
 SMALL_BYTES_MAX = 256
 """Values up to this size are saved first, then those of four times the size, and so on."""
 WORK_FACTOR = 8
@@ -45,7 +45,7 @@ ATTACHED = "is the data that Python attached, which is never saved"
 _ITEM_BYTES = 16
 """What an item takes beside its contents."""
 _ENTRY_BYTES = 72
-"""Is set aside for each argument and attribute, so that its name and the cause of its loss always fit."""
+"""The room for each argument and attribute, so that its name and the cause of its loss always fit."""
 _RECORD_BYTES = 64
 _DETAIL_BYTES_MIN = 32
 
@@ -119,7 +119,10 @@ class ExceptionWriter:
         return " ".join(map(self._argument_text, ARGS.__get__(error)[:2]))[:TEXT_CHARS_MAX]
 
     def _record(self, error: BaseException, bytes_max: int, *, may_shrink: bool) -> Record:
-        """may_shrink: leave out attributes that are too large, instead of raising TooLarge."""
+        """Return an error's record.
+
+        may_shrink: leave out attributes that are too large, instead of raising.
+        """
         error = untyped(error)  # the reader makes its class again
         record: Record = {"type": saved_name(type(error)), "args": [], "attributes": {}, "lost": {}}
         if not isinstance(error, Exception):
@@ -286,7 +289,10 @@ class ExceptionWriter:
     def _add_members(
         self, record: Record, group: BaseExceptionGroup[Any], bytes_max: int, *, may_shrink: bool
     ) -> None:
-        """Each member gets an equal share of what the earlier ones have left."""
+        """Save the members of an exception group.
+
+        Each member gets an equal share of what the earlier ones have left.
+        """
         left = bytes_max - size_of(record)
         record["members"] = []
         for position, member in enumerate(group.exceptions):

@@ -35,7 +35,7 @@ from tq.errors import BadRequest, PayloadTooLarge, TaskFailed
 from tq.model.limits import STEP_ERROR_CHARS_MAX, STEP_EXCEPTION_BYTES_MAX
 
 STEP_RECORD_BYTES_MAX = STEP_EXCEPTION_BYTES_MAX * 7 // 8
-"""The writer's sizes are estimates, and encryption adds some bytes."""
+"""The size that the writer aims for. Its sizes are estimates, and encryption adds some bytes."""
 
 
 def pack_exception(error: BaseException, types: ValueTypes) -> tuple[bytes, list[str]]:
@@ -93,7 +93,7 @@ class ExceptionReader:
         self._source = source
         self._is_replay = is_replay
         self._open: list[BaseException] = []
-        """As in the writer."""
+        """The exceptions whose attributes are being restored, outermost first."""
 
     def read(self, record: Record, types: ValueTypes) -> BaseException:
         """Return the exception of a saved form. Raises BadRequest if its class is not loaded."""

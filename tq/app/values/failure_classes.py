@@ -10,12 +10,15 @@ from typing import Any
 from tq.errors import TaskFailed
 
 CLASSES_MAX = 1_024
-"""A class that is defined in a function is new in each call, and must not be kept for ever."""
+"""The most classes that are cached.
+
+A class that is defined in a function is new in each call, and must not be kept for ever.
+"""
 PLAIN_ATTRIBUTE = "_tq_failure"
 LOST_ATTRIBUTE = "_tq_lost"
 """Maps each attribute that a restored exception lacks to the cause."""
 UNKNOWN_NAMES = "*"
-"""Stands among those for attributes whose names are lost too."""
+"""Stands, among the lost attributes, for those whose names are lost too."""
 SHARED_NAMES = ("status", "cause", "error", "text", "code", "outcome", "leader", "retry_after_ms")
 """The attributes of TaskFailed that give way to the exception's."""
 STAND_IN = "_tq_is_stand_in"
@@ -64,7 +67,7 @@ class TypedFailure(Incomplete, Exception):
         return self._plain.task_id
 
     def __bool__(self) -> bool:
-        """A `concurrent.futures.Future` returns None in place of raising a false exception."""
+        """Return True, because a `concurrent.futures.Future` does not raise a false exception."""
         return True
 
     def __str__(self) -> str:

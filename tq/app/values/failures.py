@@ -33,9 +33,9 @@ from tq.errors import TaskFailed, TqError
 from tq.model.limits import EXCEPTION_BYTES_MAX
 
 RECORD_BYTES_MAX = (EXCEPTION_BYTES_MAX * 7 // 8, EXCEPTION_BYTES_MAX * 3 // 8, EXCEPTION_BYTES_MAX // 8, 0)
-"""The next is tried if the whole, with its secrets, is too large."""
+"""The sizes to try for a saved exception. The next is tried if the whole, with its secrets, is too large."""
 _OWN_MEANING = (TimeoutError, TqError, Snooze, RetryLater, StopIteration, StopAsyncIteration, ExceptionGroup)
-"""Around a call or a wait, these mean something else."""
+"""The exception classes that mean something else around a call or a wait."""
 
 
 def pack_failure(error: BaseException, types: ValueTypes, encryption: Encryption | None) -> bytes:
@@ -122,7 +122,10 @@ def typed(failure: TaskFailed, types: ValueTypes, encryption: Encryption | None 
 
 
 def _with_exception(failure: TaskFailed, original: BaseException, defined: list[str]) -> TaskFailed:
-    """defined: the shared names that the exception's class has, which may not be loaded here."""
+    """Return the failure as an instance of the exception's class.
+
+    defined: the shared names that the exception's class has, which may not be loaded here.
+    """
     cls = type(original)
     lost = dict(vars(original).get(LOST_ATTRIBUTE, {}))
     for name in SHARED_NAMES:

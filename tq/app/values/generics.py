@@ -30,7 +30,10 @@ from tq.app.values.annotations import (
 
 ALIASES_MAX = 20
 _NESTING_MAX = 8
-"""A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown."""
+"""The deepest type arguments that are followed.
+
+A `Nest[T]` that holds a `Nest[list[T]]` would have ever deeper arguments. Beyond this they are unknown.
+"""
 
 
 def function_hints(function: Callable[..., object]) -> dict[str, Any]:
@@ -147,7 +150,10 @@ def _copied_hints(cls: type) -> dict[str, Any]:
 
 
 def _arguments(hint: Any, parameters: tuple[Any, ...]) -> dict[Any, Any]:
-    """Variadic parameters do not pair up with arguments, so they get none."""
+    """Map a generic's parameters to its arguments.
+
+    Variadic parameters do not pair up with arguments, so they get none.
+    """
     if _nesting(hint) > _NESTING_MAX or not all(isinstance(each, TypeVar) for each in parameters):
         return {}
     return dict(zip(parameters, get_args(hint), strict=False))

@@ -26,7 +26,10 @@ class ResultReader:
         self._client = client
 
     def restore(self, data: bytes, deadline: Deadline) -> bytes:
-        """Blocks if there is a reference. Raises OffloadFailed, with which a worker parks the task."""
+        """Replace a reference by its result, which blocks.
+
+        Raises OffloadFailed, with which a worker parks the task.
+        """
         if (found := find_reference(data)) is None:
             return data
         reference, start = found

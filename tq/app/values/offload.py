@@ -81,7 +81,7 @@ class Uploads:
         return CALL_WITHOUT_INPUT + reference if is_call else reference
 
     def write(self) -> None:
-        """Blocks, unless there is no object. Raises OffloadFailed."""
+        """Upload the objects, if there are any, and block meanwhile. Raises OffloadFailed."""
         for (offloader, deadline), objects in self._objects.items():
             offloader.write(objects, deadline)
 

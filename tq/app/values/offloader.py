@@ -21,7 +21,7 @@ PAUSE_SECONDS, PAUSE_SECONDS_MAX = 0.1, 2.0
 KEEP_SECONDS_MAX = 60.0
 """How long a worker keeps a finished value, and its slot, for a store that is unavailable."""
 KEEP_UNREPEATABLE_SECONDS = 3600.0
-"""The same for a task with `max_retries=0`, whose handler must not be called again."""
+"""How long a worker keeps the value of a task with `max_retries=0`, which must not run again."""
 UNWRITTEN_TASKS_MAX = 10_000
 _PROBE = b"\xc0"
 

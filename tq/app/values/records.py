@@ -24,7 +24,7 @@ def is_record(hint: Any) -> bool:
 
 
 def is_typed_dict(hint: Any) -> bool:
-    """Unlike `typing.is_typeddict`, this also knows generic ones, and those of typing_extensions."""
+    """Whether a hint is a TypedDict, including a generic one or one of typing_extensions."""
     return hasattr(get_origin(hint) or hint, "__optional_keys__")
 
 
@@ -79,7 +79,7 @@ def is_root_model(hint: Any) -> bool:
 
 
 def _annotation_of(field: Any) -> Any:
-    """A pydantic field keeps the metadata of its `Annotated` apart."""
+    """Return a pydantic field's annotation, with the metadata of its `Annotated`."""
     return Annotated[field.annotation, *field.metadata] if field.metadata else field.annotation
 
 

@@ -8,11 +8,11 @@ from itertools import islice
 from typing import Any, NoReturn
 
 HEADERS_CHARS_MAX = 8 * 1024
-"""The names and values of one response's headers. The longest are left out first."""
+"""The total length of the saved headers of one response. The longest are left out first."""
 HEADERS_MAX = 1_000
-"""A larger mapping is not taken for headers."""
+"""The largest mapping that is taken for headers."""
 HEADERS_FIELDS = ("headers", "hdrs")
-"""aiohttp and urllib keep the headers on the exception itself."""
+"""The attributes in which aiohttp and urllib keep the headers on the exception itself."""
 
 _STATUS_FIELDS = ("status_code", "status")
 _CREDENTIAL = re.compile(
@@ -57,7 +57,7 @@ class SavedResponse:
     """Stands in for the HTTP response of a restored exception."""
 
     def __init__(self, saved: dict[str, Any], source: str) -> None:
-        """source: the step or task that raised the exception."""
+        """Wrap a saved response. source: the step or task that raised the exception."""
         self._source = source
         self._is_true: bool = saved.get("_is_true", True)  # with requests, an error response is false
         if headers := saved.get("_headers"):

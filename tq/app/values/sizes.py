@@ -5,7 +5,7 @@ from tq.model.limits import OFFLOADED_BYTES_MAX
 
 
 def too_large(problem: str, size: int, bytes_max: int, *, can_offload: bool = True) -> PayloadTooLarge:
-    """Return the error with its remedy.
+    """Return the error for a value that is too large, with its remedy.
 
     problem: such as "the result takes 12 bytes". can_offload: an App with a store offloads such values.
     """

@@ -29,10 +29,16 @@ if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
 KEY = "tq.offload.stores"
-"""In the key-value store. Each field is a store's id, and its value is the store's name."""
+"""The key under which the broker records the object stores.
+
+Each field is a store's id, and its value is the store's name.
+"""
 CALL_SECONDS = 2.0
 RECORD_AGAIN_SECONDS = 60.0
-"""After a failure. A write does not depend on the record, since an outbox must work without the broker."""
+"""How soon a store is recorded again after a failure.
+
+A write does not depend on the record, since an outbox must work without the broker.
+"""
 _FORGET = f"`tq-admin kv delete {KEY}`"
 
 

@@ -16,7 +16,7 @@ from tq.model.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tq.model.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX, REFERENCE_PREFIX
 
 _ANY_PREFIX = ENCRYPTED_PREFIX.removesuffix(b"Encrypted")
-"""The offloaded and the referenced values begin alike, so one search rules out all three."""
+"""The prefix of both offloaded and referenced values, so that one search rules them out."""
 
 
 class ValueOwner(Protocol):

@@ -13,15 +13,15 @@ Deadline = RunningTask | float | None
 Progress = Callable[[], None]
 
 STALL_SECONDS = 30.0
-"""A transfer ends when it has made no progress for this long."""
+"""How long a transfer may make no progress."""
 WRITE_BYTES_PER_SECOND = 1024 * 1024
-"""A write shows no progress, so it also gets the time that this process's writes need at this rate."""
+"""The slowest expected rate of writes. A write shows no progress, so it gets the time that this needs."""
 WRITE_SECONDS_MAX = STALL_SECONDS + OFFLOADED_BYTES_MAX / WRITE_BYTES_PER_SECOND
 LATE_SECONDS = 5.0
-"""An attempt that is cancelled still waits this long for a transfer, to save finished work."""
+"""How long a cancelled attempt still waits for a transfer, to save finished work."""
 TICK_SECONDS = 0.1
 EXTEND_SECONDS = 1.0
-"""An attempt gets back the time that it has waited, in pieces of at most this."""
+"""The largest piece in which an attempt gets back the time that it has waited."""
 AT_ONCE_MIN, AT_ONCE_MAX, AT_ONCE_BYTES = 2, 16, 20 * 1024 * 1024
 
 _write_sizes: dict[object, int] = {}

@@ -51,7 +51,7 @@ def call_restorer(function: Callable[..., object]) -> Callable[[Call], Call] | N
 
 
 def _parts(hint: Any) -> Iterator[Any]:
-    """The other records keep their tuples by themselves."""
+    """Return the parts of a hint that may hold tuples. Other records keep their tuples by themselves."""
     with suppress(*EVALUATION_ERRORS):
         yield from parts_of(hint)
         if is_class(hint) and is_typed_dict(hint):
@@ -103,7 +103,10 @@ def _restore_fields(fields: dict[str, Restore], value: Any) -> Any:
 
 
 def _restore_union(members: list[tuple[Any, Restore]], value: Any) -> Any:
-    """A value stays as it is if the members that accept it would not all give the same."""
+    """Restore the tuples of a union's value.
+
+    A value stays as it is if the members that accept it would not all give the same.
+    """
     readings = [restore(value) for hint, restore in members if _accepts(hint, value)]
     return readings[0] if readings and all(each == readings[0] for each in readings[1:]) else value
 

@@ -27,7 +27,7 @@ def unpacker_for(hint: object) -> Unpack:
 
 
 def check_hint(hint: object) -> object:
-    """Return it, or raise BadRequest if it is no type."""
+    """Return the hint, or raise BadRequest if it is no type."""
     if hint is not None and not isinstance(hint, type) and type(hint).__module__ not in _TYPING_MODULES:
         raise BadRequest(f"type is {hint!r:.80}; it must be a class or an annotation such as list[int]")
     return hint

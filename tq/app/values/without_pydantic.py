@@ -59,7 +59,10 @@ def _convert_tuple(name: str, args: tuple[Any, ...], value: Any) -> tuple[Any, .
 
 
 def _convert_union(name: str, hint: Any, value: Any) -> Any:
-    """An exact match comes first, so that `float | int` leaves an integer as it is."""
+    """Convert a value to a member of a union.
+
+    An exact match comes first, so that `float | int` leaves an integer as it is.
+    """
     missing: NeedsPydantic | None = None
     for member in sorted(get_args(hint), key=lambda member: member is not type(value)):
         with suppress(BadRequest):

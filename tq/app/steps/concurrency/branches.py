@@ -64,7 +64,7 @@ class Branches:
         return family
 
     def warn_of_cut_off(self, waiting: Collection[asyncio.Task[Any]]) -> None:
-        """Name those of the last look that await a timer, a thread or I/O. waiting: those in a wait."""
+        """Warn of the branches that awaited a timer, a thread or I/O at the last look, except `waiting`."""
         for task, awaiting in self._family.items():
             if task not in waiting and not awaiting.needs_other_task:
                 self._warn(

@@ -3,7 +3,7 @@
 FIRST_VALUE_SECONDS = 0.25
 """How long a wait gives a busy branch to emit its first value."""
 NEXT_VALUE_SECONDS = 1.0
-"""The same for each further value."""
+"""How long a wait gives a busy branch to emit each further value."""
 LINGER_SECONDS_MAX = 10.0
 """How long branches may emit after the last step. One may never stop."""
 

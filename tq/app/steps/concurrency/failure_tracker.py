@@ -62,7 +62,10 @@ class Raised(NamedTuple):
     lists_branches: bool
 
     def has_ended_its_branch(self) -> bool:
-        """Whether it ended an asyncio task. Of several such exceptions, `gather` passes on only the first."""
+        """Whether the exception ended an asyncio task.
+
+        Of several such exceptions, `gather` passes on only the first.
+        """
         task = self.branch and self.branch.runner
         if not isinstance(task, asyncio.Task) or not task.done() or task.cancelled():
             return False
@@ -166,7 +169,7 @@ class FailureTracker:
         return [key for key, branch, _ in begun if key in found or (is_kept and branch.runner is handler)]
 
     def _branch(self) -> _Branch | None:
-        """A pool's thread may still have the branch of another run."""
+        """Return the current branch of this run. A pool's thread may still have the branch of another run."""
         branch = _BRANCH.get()
         return branch if branch is not None and branch.run is self._run else None
 

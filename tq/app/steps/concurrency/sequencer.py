@@ -27,15 +27,18 @@ PLACED: an outcome that has a position, which follows. ARRIVED: that of a wait, 
 STARTING: calling the function of a step. BLOCKED: ending the run. All turns of these two come together.
 """
 REACTION_ITERATIONS = 10
-"""Enough for an outcome to pass through three levels of `gather`, `wait` or TaskGroup."""
+"""Loop iterations in which an outcome can pass through three levels of `gather`, `wait` or TaskGroup."""
 QUIET_ITERATIONS = 20
-"""The same before a run ends, which also waits for the branches that are still running."""
+"""Loop iterations without an operation before a run ends. It also waits for branches that still run."""
 LOOK_ITERATIONS = 5
-"""Between two looks at the branches. An outcome passes from one task to the next within this many."""
+"""Loop iterations between two looks at the branches.
+
+An outcome passes from one task to the next within this many.
+"""
 STALL_CHECK_SECONDS = 0.002
-"""The operations that stand by share one look at the branches for this long."""
+"""How long the operations that stand by share one look at the branches."""
 LINGER_CHECK_SECONDS = 0.01
-"""Between two looks at the branches that may still emit."""
+"""The time between two looks at the branches that may still emit."""
 BUSY_SECONDS_MAX = 10.0
 """How long a `keep_running` block delays the end of a run without a step. It may be waiting for that wait."""
 
@@ -165,7 +168,10 @@ class Sequencer:
         self._loop.call_soon(self._cancel_again, task)
 
     def take_owed_cancel(self, task: asyncio.Task[Any]) -> bool:
-        """The cancel lapses if the task has left the TaskGroup or timeout that it came from."""
+        """Return whether an asyncio task is owed a cancellation, and clear that.
+
+        The cancel lapses if the task has left the TaskGroup or timeout that it came from.
+        """
         is_owed = task in self.owed_cancels
         self.owed_cancels.discard(task)
         return is_owed and task.cancelling() > 0

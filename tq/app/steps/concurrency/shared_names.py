@@ -32,7 +32,9 @@ class ThreadOrder:
 
 
 class LoopOrder:
-    """Asyncio tasks start in a fixed order, so they may share the name of their first step, but no later one.
+    """Checks the step names of asyncio tasks.
+
+    Asyncio tasks start in a fixed order, so they may share the name of their first step, but no later one.
 
     Time is counted in turns of the event loop. A replayed step does not yield, so the branches of a `gather`
     may run one after another, but they do so within one turn.

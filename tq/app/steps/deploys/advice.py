@@ -40,7 +40,7 @@ _WARNINGS = {
         "serve that queue until such tasks have ended, and call ctx.extend for more time",
     ),
 }
-"""One for each difference that the table can warn of."""
+"""The warning for each kind of difference that can get one."""
 WARNING_EVENTS = frozenset(each.event for each in _WARNINGS.values())
 _PATCH = "declare the change with `if ctx.patched(NAME):` or ctx.renamed(OLD, to=NEW), or roll back"
 _SKIPS_ON_PURPOSE = 'if the code is unchanged and skips finished work on purpose, use replay="lenient"'
@@ -105,7 +105,7 @@ _WITH_OWN_REMEDY = (
     *(Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER),
     *(Kind.OTHER_PROMPT, Kind.REPEATED_SEND, Kind.SEND_AT_WAIT, Kind.OTHER_COMPENSATION),
 )
-"""Their remedies also hold if nothing was deployed."""
+"""The differences whose remedies also hold if nothing was deployed."""
 _ARGUMENTS = (Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME)
 _ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
 _VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"

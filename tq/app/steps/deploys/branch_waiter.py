@@ -9,11 +9,14 @@ from tq.app.steps.run.operations import Operation
 CATCH_UP_SECONDS_MAX = 5.0
 """How long a run waits for branches that await a timer, a thread or I/O."""
 STALLS_MIN = 2
-"""An outcome may be on its way from one branch to another, so one look at them is not enough."""
+"""Looks at the branches that must find a stall. One is too few, since an outcome may be on its way."""
 
 
 class BranchWaiter:
-    """The waits of one run. `ctx.patched` gives up first, because its answer lets its own branch catch up."""
+    """Lets a run's operations wait for its other branches to catch up.
+
+    `ctx.patched` gives up first, because its answer lets its own branch catch up.
+    """
 
     def __init__(self, context: RunningTask, in_progress: StepsInProgress) -> None:
         self._context = context
@@ -24,7 +27,10 @@ class BranchWaiter:
         """When the patches give up, and when the other operations do."""
 
     async def wait(self, op: Operation, is_decided: Callable[[], bool], *, is_patch: bool = False) -> None:
-        """Stops the branch if the task's function ends first, since no other branch can catch up then."""
+        """Wait for the other branches until `is_decided` holds.
+
+        Stops the branch if the task's function ends first, since no other branch can catch up then.
+        """
         stalls, answers = 0, self._answers
 
         def is_over() -> bool:

@@ -94,7 +94,7 @@ class Fingerprinter:
         ]
 
     def _note_retry(self, stored: Key, fingerprint: StepFingerprint) -> None:
-        """The operation replaces a withdrawn or cancelled one, whose facts about the task must stay."""
+        """Keep the facts about the task that a withdrawn or cancelled operation has saved."""
         replay = self._replay
         earlier = replay.fingerprint(stored)
         rows_before = rows_saved_by(replay.history, replay.saved[stored].ended_ms)

@@ -4,10 +4,16 @@ from tq.messages.workflows import Step
 
 
 def is_unmarked_branch_step(step: Step) -> bool:
-    """Only the outcomes of branches have positions. Any such step may have been in a handler."""
+    """Whether a step of an earlier release ran in a branch.
+
+    Only the outcomes of branches have positions. Any such step may have been in a handler.
+    """
     return not step.signature and step.position > 0
 
 
 def retried_until_ms(step: Step) -> int:
-    """A step was retried if a row after it was saved earlier than it was."""
+    """Return the time until which an old step was retried.
+
+    A step was retried if a row after it was saved earlier than it was.
+    """
     return step.ended_ms - 1

@@ -20,11 +20,11 @@ from tq.app.steps.saved.digests import differ, of_bindings
 from tq.app.steps.saved.fingerprints import StepFingerprint
 
 FOLLOWED_MAX = 1_000
-"""The latest values that differ from the saved ones, and that new work must not get."""
+"""How many values that differ from the saved ones are remembered, so that new work does not get them."""
 COMMON_NUMBER_MAX, COMMON_CHARS_MAX = 999, 3
 """A smaller number or a shorter text is only recognized under the same name, since others may equal it."""
 QUOTED_CHARS_MIN = 8
-"""A value this long is also recognized inside a text."""
+"""The shortest value that is also recognized inside a text."""
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 
 
@@ -133,7 +133,7 @@ class InputComparer:
         return not differ(digest.plain, self._replay.digester.of_value("", defaults[digest.name], True)[1])
 
     def _differs_in_full(self, pair: _Pair) -> bool:
-        """The state of a lasting object does not count, but its name does."""
+        """Whether an input differs from the saved one. Of a lasting object, only the name counts."""
         saved, present, value = pair
         if not differ(saved.full, present.full):
             return False
@@ -158,7 +158,7 @@ class InputComparer:
         ]
 
     def _has_token(self, value: object) -> bool:
-        """Every run has another fencing token."""
+        """Whether a value contains the fencing token, which differs in every run."""
         token = self._context.delivery.token
         return self._context.has_read_token and any(
             type(each) is int and each == token for _, each, _ in self._replay.digester.flatten(value).scalars

@@ -64,7 +64,7 @@ class Unreached:
 
 
 class Required(NamedTuple):
-    """Three views of the required steps.
+    """The saved steps that a replay must reach, in three views.
 
     everywhere: all of them, oldest first.
     in_function: those of the task's own function, as opposed to its branches.

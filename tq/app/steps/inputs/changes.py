@@ -26,10 +26,13 @@ from tq.errors import TqError
 ITEMS_MAX = 5_000
 """A longer collection is not copied. Its length and ends are watched, and at times its checksum."""
 CONTAINERS_MAX = 500
-"""Containers in one input. Beyond that, a collection has a checksum, and any change saves all of it."""
+"""The most containers that are watched in one input.
+
+Beyond that, a collection has a checksum, and any change saves all of it.
+"""
 END_ITEMS = 2
 FEW_ITEMS = 10
-"""So many containers in one collection are always watched."""
+"""How many containers in one collection are always watched."""
 DEPTH_MAX = 32
 PROBLEM_CHARS_MAX = 160
 DEPS = "ctx.deps"
@@ -131,7 +134,7 @@ class ChangeTracker:
         self._lasting = lasting
         self._lock = threading.Lock()
         self._copies: dict[object, dict[int, _Copy]] = {}
-        """By enclosing step, and then by the container's id."""
+        """The copies of watched containers, by enclosing step and then by the container's id."""
         self._running: dict[object, int] = {}
         self._changed: dict[int, object] = {}
         """The containers that any step has changed."""

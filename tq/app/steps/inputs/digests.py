@@ -26,7 +26,7 @@ MARKS_MAX, MARK_BYTES, LABEL_BYTES = 12, 2, 3
 SAMPLE_ROWS = 3
 """Items that count at each end of a long list, if they are no scalars."""
 DEPTH_MAX = 4
-"""Sets inside the members of sets."""
+"""How deep sets inside the members of sets are followed."""
 OTHERS = "further arguments"
 _SHORT = frozenset({type(None), bool, float})
 _TEXT = frozenset({str})

@@ -168,7 +168,7 @@ class _Collector:
                 name = f"_{name}"
 
     def add_function(self, function: Any, passed: Any = ()) -> None:
-        """passed: the parameters whose defaults are not used."""
+        """Add what a function has captured. passed: the parameters whose defaults are not used."""
         if id(function) in self._functions or len(self._functions) == FUNCTIONS_MAX:
             return
         self._functions.add(id(function))

@@ -17,9 +17,9 @@ from tq.app.steps.inputs.shapes import CELL, DICT, FUNCTION, LIST, OPAQUE, RECOR
 from tq.app.tasks.definition import Definition
 
 NEARBY_OBJECTS_MAX = 2_000
-"""Searched once for each task function."""
+"""The most objects that are searched once for each task function."""
 OBJECTS_MAX = 100_000
-"""Searched before a difference parks a task."""
+"""The most objects that are searched before a difference parks a task."""
 ITEMS_MAX = 50
 """Items of a collection among which functions are sought."""
 DEFINITIONS_MAX = 256
@@ -101,13 +101,13 @@ def _functions_in(collection: Any) -> Iterator[object]:
 
 
 def _is_runtime(cls: type) -> bool:
-    """Such an object may lead to the running tasks."""
+    """Whether an object belongs to the runtime, and so may lead to the running tasks."""
     package = str(cls.__module__).partition(".")[0]
     return package in sys.stdlib_module_names and package != "types" or shapes.is_internal(package)
 
 
 def _instance_dict(value: object) -> dict[str, Any]:
-    """Unlike `vars`, this does not wake a lazy proxy."""
+    """Return an object's attributes. Unlike `vars`, this does not wake a lazy proxy."""
     try:
         variables = object.__getattribute__(value, "__dict__")
     except Exception:  # noqa: BLE001  a proxy's property may raise anything

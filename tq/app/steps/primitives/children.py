@@ -107,7 +107,10 @@ class Children:
         undo: Workflow[Any] | None,
         is_streamed: bool,
     ) -> Step:
-        """A call that was cancelled and undone is made again inside itself, so its child has a new id."""
+        """Return the outcome of a call's latest child.
+
+        A call that was cancelled and undone is made again inside itself, so its child has a new id.
+        """
         replay, first, undo_id = self._replay, op.key, None
         for number in count(1):
             saved = await self._waits.reach(op)
@@ -355,7 +358,10 @@ def _repeat_key(call: Key, number: int) -> Key:
 
 
 def _failure(step: Step, task_id: str, exception: bytes, types: ValueTypes) -> Exchange[TaskFailed]:
-    """The step holds only a summary. The task has the status and traceback, if the API key may read it."""
+    """Return the error of a failed call.
+
+    The step holds only a summary. The task has the status and traceback, if the API key may read it.
+    """
     task = yield BestEffort(methodcaller("get_task", task_id, call_timeout=REQUEST_SECONDS))
     failure: TaskFailed
     if task is not None and task.has_ended and not task.succeeded:

@@ -34,7 +34,10 @@ async def continue_as_new(
     args: Sequence[object],
     kwargs: Mapping[str, object],
 ) -> NoReturn:
-    """The run ends as at a wait. The switch happens when the broker settles it, so a crash repeats this."""
+    """End the run, so that the task continues with new arguments.
+
+    The run ends as at a wait. The switch happens when the broker settles it, so a crash repeats this.
+    """
     key, op.is_settled = op.key, True
     if op.enclosing:
         raise mark_final(BadRequest(f"{op.enclosing[-1]} calls ctx.continue_as_new; call it outside steps"))

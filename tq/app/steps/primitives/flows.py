@@ -40,7 +40,7 @@ class Flows:
         return self._with_ids(CHILD, op.key, await self._node(op, workflow, INHERITED_BYTES_MAX))
 
     async def of_send(self, op: Operation, workflow: Workflow[Any]) -> Node:
-        """Its tasks are no children, so they inherit no metadata."""
+        """Build the workflow of `ctx.send`. Its tasks are no children, so they inherit no metadata."""
         return self._hooked(op.key, await self._built(op, workflow, has_input=False))
 
     async def of_compensation(
@@ -84,7 +84,10 @@ class Flows:
         )
 
     def fingerprint_of(self, workflow: Workflow[Any], use: Use) -> StepFingerprint:
-        """A chain or group has no parameters, so after a deploy its calls are compared as a whole."""
+        """Return the fingerprint of a call.
+
+        A chain or group has no parameters, so after a deploy its calls are compared as a whole.
+        """
         is_single = not use.inputs.captured
         whole = b"" if is_single else digests.of_workflow(workflow, self._replay.values.encryption)
         return StepFingerprint(arguments=whole, inputs=use.digests)

@@ -94,7 +94,10 @@ class Mailbox:
         return Message(ids.to_text(signal_id), received.name, received.value, _Answerer(self, received))
 
     def _check_not_in_step(self, call: str) -> None:
-        """A replay skips a step's function, and so would miss a message or an answer in it."""
+        """Refuse a call inside a step.
+
+        A replay skips a step's function, and so would miss a message or an answer in it.
+        """
         if enclosing := self._steps.enclosing():
             raise mark_final(BadRequest(f"{enclosing[-1]} calls {call}; call it outside steps"))
 

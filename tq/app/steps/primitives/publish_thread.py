@@ -29,7 +29,7 @@ class PublishingRun(Protocol):
 
 _lock = new_shared_lock()
 _runs: dict[AppConnection, dict[PublishingRun, None]] = {}
-"""The runs that have work, for each App that has a thread."""
+"""The runs that have values to publish, for each connection that has a thread."""
 _threads: dict[AppConnection, threading.Thread] = {}
 
 

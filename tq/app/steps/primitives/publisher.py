@@ -42,7 +42,7 @@ class Publisher:
         self.is_used = False
         """The run has published. Until then, only `note_new_work` needs to be called."""
         self.operations: set[Operation] = set()
-        """Those in progress. The runner adds and removes them."""
+        """The operations in progress. The runner adds and removes them."""
         self._context = shared.context
         self._replay = shared.replay
         self._connection = connection
@@ -141,7 +141,10 @@ class Publisher:
             await op.run(self.store([op.key, *failed]), is_save=True)
 
     async def _let_code_react(self, op: Operation) -> None:
-        """The replay's last outcome may still be on its way to the branch that publishes it."""
+        """Give the code time to publish.
+
+        The replay's last outcome may still be on its way to the branch that publishes it.
+        """
         if self._replay.saved and not (self._has_reacted or op.is_alone) and self._may_show_all():
             await op.await_reactions()
             self._has_reacted = True

@@ -22,7 +22,7 @@ class _Private(NamedTuple):
     plain: bytes
     stored: bytes
     steps: Sequence[Key]
-    """The steps in which it was published, outermost first and under their saved names."""
+    """The steps in which the value was published, outermost first and under their saved names."""
     needs_save: bool
     """The run had been stopped, so callers see it only if one of those steps is saved."""
 
@@ -33,7 +33,7 @@ class RunValues:
     def __init__(self, context: RunningTask, encryption: Encryption | None) -> None:
         delivery = context.delivery
         self.has_index = not (delivery.saved_steps or delivery.restarts or delivery.attempt > 1)
-        """Whether it knows what earlier runs have stored. `release` and `pass_step` need that."""
+        """Whether the values of earlier runs are known. `release` and `pass_step` need that."""
         self._context = context
         self._encryption = encryption
         self._lock = threading.Lock()

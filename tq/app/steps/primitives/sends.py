@@ -192,7 +192,10 @@ def _check_signal_name(signal: object) -> None:
 
 
 async def _submit(op: Operation, flow: Workflow[Any], root: Node, running: Delivery | None) -> str:
-    """A single task is no workflow, so it may be unique or debounced, and the id may be another task's."""
+    """Submit a send and return its id.
+
+    A single task is no workflow, so it may be unique or debounced, and the id may be another task's.
+    """
     if not isinstance(root, Call):
         root_id: str = await _request(op, "submit_workflow", root)
         return root_id

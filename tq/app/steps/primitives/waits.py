@@ -52,7 +52,7 @@ from tq.model.limits import SELECT_SIGNALS_MAX
 from tq.model.task import NAME_CHARS_MAX
 
 DECODE_DELAYS_MS = (1_000, 2_000, 4_000, 8_000, *(15_000,) * 19)
-"""A signal that does not fit this worker's classes is tried again after each, in case of a deploy."""
+"""The delay before each new try of a signal that does not fit this worker's classes, in case of a deploy."""
 DECODE_RETRIES_MIN = 4
 """The retries that are made even if other signals are waiting or the deadline has passed."""
 _NIL = b"\xc0"
@@ -171,12 +171,17 @@ class Waits:
         return step
 
     async def _stay_warm_for_any(self, op: Operation) -> bool:
-        """A run that has saved nothing may have to store values or compensations, which only its end does."""
+        """Try to keep the run open until any of its waits ends.
+
+        A run that has saved nothing may have to store values or compensations, which only its end does.
+        """
         is_live = self._replay.added and not (self.checker.has_unreplayed_steps or self.checker.mismatch)
         return bool(is_live) and not self._in_progress.has_handler_ended and await self.warm.wait_for_any(op)
 
     async def let_branches_begin(self, op: Operation) -> None:
-        """Call before `receive`. A replayed step does not yield, so the function may only seem to be alone.
+        """Let other branches begin, before `receive`.
+
+        A replayed step does not yield, so the function may only seem to be alone.
 
         Only the branches that began before this outcome count, so that every run decides alike.
         """
@@ -256,7 +261,7 @@ class Waits:
             op.key, op.is_settled = self._replay.number(SIGNAL, key.name), False
 
     def _decode(self, key: Key, step: Step, unpack: Unpack, accepted: Accepted) -> Any:
-        """An empty value is None, which only `receive` compares with its type."""
+        """Decode a signal's value. An empty value is None, which only `receive` compares with its type."""
         value = step.value or (_NIL if accepted.is_receive and unpack is not unpack_result else b"")
         return self._replay.values.decode(key, value, self._connection.value_types, unpack)
 
@@ -282,14 +287,20 @@ class Waits:
         alternatives = [step.name, *(name for name, _ in aliases)]
 
         def is_alternative(name: str) -> bool:
-            """A wait's name is the signal's, after those of the steps around it."""
+            """Whether this is another name of the signal.
+
+            A wait's name is the signal's, after those of the steps around it.
+            """
             return any(f"/{each}".endswith(f"/{name}") for each in alternatives)
 
         others = filter(is_alternative, present) if is_alternative(received) else ()
         return next((present[each] for each in others), received)
 
     def _updating(self, key: Key, opening: AwaitStep) -> AwaitStep:
-        """A wait that is renamed while it is open saves its new name, so that a rollback knows the signal."""
+        """Return the request that opens a wait.
+
+        A wait that is renamed while it is open saves its new name, so that a rollback knows the signal.
+        """
         replay, ref = self._replay, opening.step
         if (stored := replay.stored(key)) != key:
             earlier = replay.fingerprint(stored)
@@ -307,7 +318,10 @@ class Waits:
         closes: bool = False,
         rejection: str = "",
     ) -> Step:
-        """A wait that has a deadline keeps it. flags: those of a new wait's fingerprint."""
+        """Ask the broker for a wait's outcome.
+
+        A wait that has a deadline keeps it. flags: those of a new wait's fingerprint.
+        """
         key, saved = op.key, await self.reach(op)
         if saved is not None and saved.is_cancelled:
             await op.await_cancel(saved)

@@ -16,10 +16,10 @@ from tq.app.steps.run.replay import Replay
 from tq.messages.workflows import SLEEP, WAITING, HoldWait, Step
 
 SLOW_REPLAY_MS = 50
-"""A shorter replay is not worth a warning."""
+"""The shortest replay that is worth a warning."""
 WARNED_TYPES_MAX = 1_000
 SHORT_SLEEP_MS = 20
-"""If the worker is lost during such a sleep, the broker notices that only after the sleep's end."""
+"""The longest sleep that counts as short. The broker notices a lost worker only after such a sleep."""
 UNHELD_MS = 100
 """For this long after a warm wait, short sleeps need no hold. The next one lets the run give way again."""
 

@@ -52,7 +52,7 @@ class Cancellations:
         )
 
     def save(self, *, only_urgent: bool = False) -> Exchange[None]:
-        """only_urgent: save only those that matter outside a replay, to a signal or a child."""
+        """Save the cancellations. only_urgent: only those that matter to a signal or a child."""
         for key in [key for key in list(self.unsaved) if key.kind in (SIGNAL, CALL) or not only_urgent]:
             if (message := self.unsaved.get(key)) is None:  # another branch has saved it meanwhile
                 continue

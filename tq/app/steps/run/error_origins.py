@@ -7,7 +7,7 @@ from tq.app.steps.run.operations import Operation
 class ErrorOrigins:
     def __init__(self) -> None:
         self._raised: dict[int, tuple[BaseException, Operation]] = {}
-        """By the id of the exception, which is kept so that the id stays its own."""
+        """The origin of each exception, by its id. The exception is kept, so that the id stays its own."""
 
     def note(self, op: Operation, error: BaseException) -> None:
         """Note that an operation has raised this. Of several nested ones, the innermost counts."""

@@ -72,7 +72,7 @@ class Failures:
         """The earliest and the latest failure of each exception object, by its id."""
         self._unsaved_results: dict[Key, TqError] = {}
         self._repeated_results: dict[Key, TqError] = {}
-        """Those whose steps a retry would call again."""
+        """The errors for unsaved results whose steps a retry would call again."""
         self._replay = replay
         self._tracker = tracker
 
@@ -122,13 +122,13 @@ class Failures:
         vars(error)[_UNSAVED_RESULT] = True  # it is saved with the error
 
     def find_unsaved_result(self, error: BaseException) -> BaseException | None:
-        """Return such an error if `error`, which has left the task, would make a retry repeat its step."""
+        """Return the error for an unsaved result, if `error` would make a retry repeat its step."""
         causes = [each for handled in contexts(error) for each in origins(handled)]
         marked = [each for each in causes if vars(each).keys() & {_UNSAVED_RESULT, UNSERIALIZABLE_ATTRIBUTE}]
         return next(filter(is_final, [*self._repeated_results.values(), *marked]), None)
 
     def check_not_fallback(self) -> None:
-        """Raise such an error again, if a step or call is about to begin in an `except` block for it."""
+        """Raise the error for an unsaved result again, if a step is about to begin in its `except` block."""
         for handled in contexts(sys.exception()):
             for error in origins(handled):
                 if _UNSAVED_RESULT in vars(error):

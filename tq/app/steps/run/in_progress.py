@@ -46,7 +46,10 @@ class StepsInProgress:
         self._lock = threading.Lock()
 
     def enter(self, key: Key, runner: BranchRunner) -> None:
-        """Call before `check_not_ended`, so that the handler's thread either sees the step or stops it."""
+        """Record that a step begins.
+
+        Call before `check_not_ended`, so that the handler's thread either sees the step or stops it.
+        """
         self.runners[key] = runner
 
     def check_not_ended(self, key: Key, enclosing: Sequence[Key]) -> None:
@@ -144,7 +147,7 @@ class StepsInProgress:
             yield POLL_SECONDS if runners and spins > SPINS_MAX else quiet_pause
 
     def _active_runners(self) -> list[BranchRunner]:
-        """Return those that can still finish. A sync handler may leave tasks on a stopped loop."""
+        """Return the runners that can still finish. A sync handler may leave tasks on a stopped loop."""
         return [
             each
             for each in list(self.runners.values())

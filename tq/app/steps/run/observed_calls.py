@@ -22,7 +22,7 @@ UNCOMMITTED_WRITES = (
 async def observed_call(
     op: Operation, function: Callable[..., Any], args: Sequence[object], kwargs: Any, *, is_transaction: bool
 ) -> Any:
-    """is_transaction: it is that of `once.step`, which checks its own writes."""
+    """Call a step's function with tracing, and watch its SQLAlchemy writes unless `is_transaction`."""
     writers: list[Any] = []
     mark_failed = None
     observers = ExitStack()  # it is not told of an exception, because contextlib would assign to a frozen one

@@ -42,7 +42,7 @@ WATCH_SECONDS, WATCH_SECONDS_MIN = 1.0, 0.005
 """While steps keep a run going, its waits ask for their outcomes this often, and at their deadlines."""
 HOLD_POLL_SECONDS, STAND_BY_POLL_SECONDS_MAX = 0.005, 0.1
 WATCHERS_MAX = 5
-"""Up to this many waits also ask whenever a step returns. More than that ask less often."""
+"""The most waits that also ask for their outcomes whenever a step returns. More ask less often."""
 
 
 class Shared:
@@ -66,7 +66,10 @@ class Shared:
         self._sequencers: dict[asyncio.AbstractEventLoop, Sequencer] = {}
 
     def sequencer(self, runner: BranchRunner | None = None) -> Sequencer:
-        """Return that of the running loop. runner: the current one, which saves a system call if known."""
+        """Return the sequencer of the running loop.
+
+        runner: the current one, which saves a system call if known.
+        """
         loop = runner.get_loop() if isinstance(runner, asyncio.Task) else asyncio.get_running_loop()
         return self._sequencers.get(loop) or self._sequencers.setdefault(
             loop,
@@ -195,17 +198,19 @@ class Operation:
 
     @property
     def is_in_function(self) -> bool:
-        """Whether it is in the task's own function, and not in a branch."""
+        """Whether the operation is in the task's own function, and not in a branch."""
         return id(self.runner) == self._shared.context.handler_id
 
     @property
     def is_message(self) -> bool:
-        """Whether it receives or answers a message outside steps."""
+        """Whether the operation receives or answers a message outside steps."""
         return (self.answer is not None or self.key.kind == SIGNAL) and not self.enclosing
 
     @property
     def is_watched(self) -> bool:
-        """Whether its exception ends a branch that `asyncio.wait` waits for, and so is not passed on."""
+        """Whether the operation's error ends a branch that `asyncio.wait` waits for, and so is not passed
+        on.
+        """
         return False
 
     # Turns; see `Sequencer`
@@ -249,7 +254,7 @@ class Operation:
         return False
 
     async def may_stay_warm(self) -> bool:
-        """Whether it is in the task's own function, and nothing there is known to interrupt it."""
+        """Whether the wait is in the task's own function, and nothing there is known to interrupt it."""
         is_off_loop = isinstance(self.runner, threading.Thread)  # or it would block other tasks
         return is_off_loop and self.is_in_function and not self.enclosing
 

@@ -15,7 +15,10 @@ PATIENCE_SECONDS = 3.0
 
 
 class StuckFunctionWatch:
-    """Watches one run. It only warns, because the function may just be in a slow `finally` block."""
+    """Watches for a task's function that hangs after a branch has failed.
+
+    It only warns, because the function may just be in a slow `finally` block.
+    """
 
     def __init__(self, in_progress: StepsInProgress, warn: Callable[[str, str], None]) -> None:
         self._in_progress = in_progress
@@ -44,7 +47,10 @@ class StuckFunctionWatch:
             self._cancels.pop()()
 
     def _is_ignored(self, failed: asyncio.Task[Any]) -> bool:
-        """A function that is in a step may be about to await the branch."""
+        """Whether a failed branch is being ignored.
+
+        A function that is in a step may be about to await the branch.
+        """
         return has_unread_exception(failed) and not self._in_progress.runners
 
     def _later(self, branch: asyncio.Task[Any], callback: Callable[[], None]) -> None:

@@ -18,15 +18,15 @@ from tq.model.payloads import SCALARS, TAGS
 
 DIGEST_BYTES, KEY_CHECK_BYTES = 6, 2
 VALUES_MAX = 100
-"""Values of one call that count. Of a longer list or dict, only a sample does."""
+"""The most values of one call that count in its digest. Of a longer list or dict, only a sample does."""
 SAMPLES_MAX = SAMPLE_ITEMS = 10
-"""So many long values count, each with its length and, for a list, so many items at each end."""
+"""How many long values count in a digest, and how many items at each end of a long list."""
 TEXT_CHARS_MAX = 1_000
-"""Of a longer string, only this much and the length count."""
+"""How much of a long string counts in a digest, beside its length."""
 CALLS_MAX = 100
-"""Of a workflow with more tasks, only this many at each end and their number count."""
+"""How many tasks at each end of a large workflow count in its digest, beside their number."""
 PAYLOAD_BYTES_MAX = 64 * 1024
-"""The arguments of a larger call are not plain."""
+"""The largest call whose arguments are compared."""
 
 _SHORT = frozenset({type(None), bool, int, float})
 _SIZED = frozenset({list, tuple, dict, range})

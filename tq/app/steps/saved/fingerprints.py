@@ -11,21 +11,21 @@ from tq.app.values.serialization import pack_small
 from tq.model.limits import STEP_SIGNATURE_BYTES_MAX
 
 IN_BRANCH = 1
-"""It began in another asyncio task or thread than the task's own function."""
+"""The step began in another asyncio task or thread than the task's own function."""
 IN_HANDLER = 2
-"""It began while the code was handling an exception."""
+"""The step began while the code was handling an exception."""
 OPTIONAL = 4
-"""A later run need not reach it."""
+"""A later run need not reach the step."""
 DECLARED = 8
-"""`ctx.renamed` named it, so it may have another kind, function or arguments in other code."""
+"""`ctx.renamed` named the step, so it may have another kind, function or arguments in other code."""
 PATCH_ANSWER = 16
-"""It holds an answer of `ctx.patched`."""
+"""The step holds an answer of `ctx.patched`."""
 DESCRIBED = 32
-"""Its result was searched for facts, so a fact that is missing did not hold."""
+"""The step's result was searched for facts, so a fact that is missing did not hold."""
 RECEIVES = 64
-"""It is a wait of `ctx.receive`, so the code that opened it can answer."""
+"""The step is a wait of `ctx.receive`, so the code that opened it can answer."""
 AFTER_DEPLOY = 128
-"""Changed code saved it while the task had a backlog, so earlier signals were sent to other code."""
+"""Changed code saved the step while the task had a backlog, so earlier signals were sent to other code."""
 HAS_CHANGES = 256
 """The saved value also holds what the step has changed in its inputs; see `inputs.edits`."""
 
@@ -84,11 +84,11 @@ class StepFingerprint:
 
     @classmethod
     def unpack(cls, packed: bytes) -> StepFingerprint:
-        """A step of another SDK or of an earlier release has an empty one."""
+        """Decode a fingerprint. A step of another SDK or of an earlier release has an empty one."""
         return cls(*msgpack.unpackb(packed, use_list=False)[: len(_FIELDS)]) if packed else cls()
 
 
 _FIELDS = [each.name for each in fields(StepFingerprint)]
 _values_of = attrgetter(*_FIELDS)
 NO_FINGERPRINT = StepFingerprint()
-"""Stands for a missing one. Never change it."""
+"""Stands for a missing fingerprint. Never change it."""

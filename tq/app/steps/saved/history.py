@@ -149,5 +149,5 @@ class SavedHistory:
 
 
 def is_withdrawn(step: Step) -> bool:
-    """Whether it is a step without an outcome, which the next run calls again."""
+    """Whether a saved step lacks an outcome, so that the next run calls it again."""
     return step.kind == STEP and step.state == WAITING

@@ -16,7 +16,7 @@ from tq.model.task import NAME_CHARS_MAX
 from tq.protocol.validate import check_request
 
 SHORTENED_CHARS = 120
-"""A name that is too long is cut to this, which leaves room for those of the steps inside it."""
+"""The length to which a long name is cut, which leaves room for those of the steps inside it."""
 _HASH_BYTES = 8
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 """What the broker refuses in a name. It accepts other unprintable characters, and saved steps have them."""
@@ -32,7 +32,7 @@ class Names:
     """
 
     def __init__(self, saved: Mapping[Key, Step], reached: Mapping[Key, None]) -> None:
-        """Both mappings are filled later."""
+        """Keep references to the two mappings, which are filled later."""
         self.moved_from: set[str] = set()
         self._saved = saved
         self._reached = reached
@@ -118,7 +118,10 @@ class Names:
         self._taken.update(keys)
 
     def _add_alternative_keys(self, key: Key, name: str, outer: Key | None) -> None:
-        """A renamed step counts as a use of its earlier name, which other steps may still have."""
+        """Record the keys that a step had under earlier names.
+
+        A renamed step counts as a use of its earlier name, which other steps may still have.
+        """
         scopes = [""] if outer is None else [each.scope for each in self.alternative_keys(outer)]
         path = "" if outer is None else f"{outer.name}/{name}"
         alternatives = [key, *(key._replace(name=scope + name) for scope in scopes[1:])]
@@ -152,7 +155,7 @@ class Names:
         return key in self._declared
 
     def is_redeclared(self, key: Key) -> bool:
-        """Whether `ctx.renamed` gives it the name that it has, which declares another change."""
+        """Whether `ctx.renamed` gives a step the name that it has, which declares another change."""
         own = key.name.rpartition("/")[2]
         return key in self._declared and (key.name in self.earlier(key.name) or own in self.earlier(own))
 
@@ -183,7 +186,7 @@ class Names:
         return next((each for each in others if each not in self._reached), None)
 
     def _is_convertible(self, saved: Key) -> bool:
-        """Whether it is a call, or a step with an outcome."""
+        """Whether a saved operation is a call, or a step with an outcome."""
         return saved.kind == CALL or (saved.kind == STEP and self._saved[saved].state != WAITING)
 
     def moved_into(self, outer: Key) -> list[Key]:

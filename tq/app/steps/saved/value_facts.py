@@ -16,9 +16,9 @@ from tq.app.values.classes import builtin_converter
 from tq.app.values.encryption import Encryption, decrypt_text, encrypt_text
 
 OBJECTS_MAX = 100
-"""Containers and records that are searched in one value."""
+"""The most containers and records that are searched in one value."""
 ITEMS_MAX = 20
-"""Items that are searched in one container."""
+"""The most items that are searched in one container."""
 FACTS_MAX = 8
 CLASSES_MAX = 1_024
 
@@ -34,7 +34,7 @@ _ACCEPTED: dict[object, tuple[type, ...]] = {
 
 
 def facts_of(value: object, keys: Encryption | None) -> list[str]:
-    """Return them as they are to be saved."""
+    """Return the facts about a value, in the form in which they are saved."""
     facts = islice(_find(value), FACTS_MAX)
     return [fact if keys is None else f"[encrypted:{encrypt_text(fact, keys)}]" for fact in facts]
 
