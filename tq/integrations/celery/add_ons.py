@@ -8,7 +8,7 @@ log = logging.getLogger("tq.celery")
 
 
 def warn_about_add_ons(app: Any) -> None:
-    """They fail in other processes, with an error that names neither them nor the setting."""
+    """Warn of add-ons that would fail in other processes, with an error that names no cause."""
     conf = app.conf
     has_redbeat = "redbeat" in sys.modules or "redbeat" in str(conf.beat_scheduler)
     if has_redbeat and not (conf.get("redbeat_redis_url") or conf.get("REDBEAT_REDIS_URL")):

@@ -32,7 +32,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
     supports_result_compression = True
     supports_failure_expires = True
     counts_members_once = True
-    """`on_chord_part_return` may be repeated."""
+    """Says that a chord counts each member once, so `on_chord_part_return` may be repeated."""
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
@@ -123,7 +123,10 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         request: Any = None,
         **_: Any,
     ) -> Any:
-        """Sealing a success replaces the read that Celery makes before every write to protect it."""
+        """Store a task's state.
+
+        Sealing a success replaces the read that Celery makes before every write to protect it.
+        """
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         ttl = self._failure_expires if state == states.FAILURE else self.expires
@@ -165,12 +168,18 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         return super().remove_pending_result(result)
 
     def _collect_into(self, result: Any, bucket: deque[Any]) -> None:
-        """Celery keeps one bucket for each task id, and fills it only with results that it has waited for."""
+        """Add a result to a bucket when it is ready.
+
+        Celery keeps one bucket for each task id, and fills it only with results that it has waited for.
+        """
         if not result.on_ready.ready:
             result.on_ready.then(bucket.append)
 
     def iter_native(self, result: Any, no_ack: bool = True, **kwargs: Any) -> Iterator[tuple[str, Any]]:
-        """Another thread may end the wait before it has put the last member into the bucket."""
+        """Yield the results of a group as they arrive.
+
+        Another thread may end the wait before it has put the last member into the bucket.
+        """
         missing = {member.id: member for member in result.results if isinstance(member, AsyncResult)}
         for task_id, meta in super().iter_native(result, no_ack, **kwargs):
             missing.pop(task_id, None)

@@ -26,7 +26,10 @@ class Endpoint(NamedTuple):
 
 
 class _UrlConnection(AppConnection):
-    """Celery keeps the connections that it made before a worker started, so later ones must match them."""
+    """The connection of a Celery URL, which ignores a worker's address.
+
+    Celery keeps the connections that it made before a worker started, so later ones must match them.
+    """
 
     keeps_address = True
 
@@ -59,14 +62,14 @@ def _parse(url: str) -> BrokerUrl:
 
 
 def _location(url: str) -> Location:
-    """Database 0 names no namespace, like a URL without a path."""
+    """Parse a URL's addresses and namespace. Database 0 names no namespace, like a URL without a path."""
     location = parse_location(_parse(url).addresses)
     return Location(location.addresses) if location.namespace == "0" else location
 
 
 @lru_cache(ENDPOINTS_MAX)
 def _resolve(url: str, location: Location | None = None) -> Endpoint:
-    """`location` replaces the URL's."""
+    """Return the endpoint of a URL. `location` replaces the URL's addresses and namespace."""
     parsed = _parse(url)
     order = parsed.options.get("priority", "")
     if order and order not in _PRIORITY_ORDERS:

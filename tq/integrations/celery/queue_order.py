@@ -31,7 +31,10 @@ def strategy_of(transport_options: Mapping[str, object] | None) -> QueueStrategy
 
 
 def warn_of_unknown_strategy(transport_options: Mapping[str, object]) -> None:
-    """kombu also takes a class of the application's, which the broker cannot run."""
+    """Warn of a queue order that tq does not know.
+
+    kombu also takes a class of the application's, which the broker cannot run.
+    """
     if (given := transport_options.get(STRATEGY_OPTION)) and str(given) not in _STRATEGIES:
         logging.getLogger("tq.celery").warning(
             "tq does not know the %s %r, so the queues take turns; it knows %s",

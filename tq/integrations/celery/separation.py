@@ -13,13 +13,16 @@ from tq import BadRequest, Client, Outcome, RateLimited, TqError
 from tq.integrations.celery.settings import PREFIX_OPTIONS
 
 KEY = "celery:application"
-"""The record has a sealed field `first-user QUEUE`. Old ones add `second-user QUEUE` and `SETTING QUEUE`."""
+"""The key of the record of which application uses each queue.
+
+The record has a sealed field `first-user QUEUE`. Old ones add `second-user QUEUE` and `SETTING QUEUE`.
+"""
 SETTINGS = (*PREFIX_OPTIONS, "broker_vhost")
 USERS = ("first-user", "second-user")
 """With a queue, these name the fields that hold all the settings of an application that uses it."""
 CALL_SECONDS = 2.0
 CLAIM_SECONDS = 10.0
-"""A send waits for its claim, so this outlasts an election."""
+"""The timeout of a queue's claim. A send waits for it, so it outlasts an election."""
 CHECKS_REMEMBERED_MAX = 1_024
 _REMEDY = (
     "use separate queues, or run `tq-admin namespaces create NAME` and end broker_url with /NAME. If the"
@@ -68,7 +71,10 @@ class SharedQueueCheck:
 
 @lru_cache(CHECKS_REMEMBERED_MAX)
 def _claim(client: Client, settings: Settings, queue: str) -> None:
-    """A process asks the broker once for each queue, and again after a refusal."""
+    """Claim a queue for this application.
+
+    A process asks the broker once for each queue, and again after a refusal.
+    """
     own = _describe(settings).encode()
     first = None
     with _unless_refused():

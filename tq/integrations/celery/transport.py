@@ -41,7 +41,7 @@ class Transport(base.Transport):  # type: ignore[misc]
     recoverable_connection_errors = (*connection_errors, QueueFull)
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
-        """`client` is the kombu Connection. Raises BadRequest for an invalid URL."""
+        """Create the transport of the kombu Connection `client`. Raises BadRequest for an invalid URL."""
         super().__init__(client, **kwargs)
         if len(client.alt) > 1:
             raise BadRequest(

@@ -82,7 +82,10 @@ def discard_connections() -> None:
 
 
 def _close_stale() -> None:
-    """Never raises a database error, which would make a task that has succeeded run again."""
+    """Close stale database connections.
+
+    Never raises a database error, which would make a task that has succeeded run again.
+    """
     if not any(each.in_atomic_block for each in connections.all(initialized_only=True)):
         with suppress(Error):
             close_old_connections()

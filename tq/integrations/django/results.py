@@ -39,7 +39,7 @@ _STATUS_OF_STATE = {
     State.CANCELLED: "FAILED",
     State.EXPIRED: "FAILED",
 }
-"""Every other state is READY."""
+"""Django's status for each of tq's states. Every other state is READY."""
 
 
 def encode_call(result: TaskResult) -> bytes:
@@ -47,7 +47,7 @@ def encode_call(result: TaskResult) -> bytes:
 
 
 def decode_call(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
-    """Raises BadRequest."""
+    """Return the arguments in a payload. Raises BadRequest."""
     with suppress(ValueError, RecursionError):
         call = json.loads(payload or b"{}")
         if isinstance(call, dict) and call.keys() <= {"args", "kwargs"}:
@@ -193,7 +193,10 @@ def _error_of(attempt: Attempt) -> base.TaskError:
 
 
 def _without_headline(error: str) -> str:
-    """tq repeats the exception before its traceback. The message may have blank lines of its own."""
+    """Return a stored error's traceback.
+
+    tq repeats the exception before its traceback. The message may have blank lines of its own.
+    """
     start = 0
     while (end := error.find("\n\n", start)) >= 0 and error[:end] in error[end:]:
         start = end + 2

@@ -16,11 +16,11 @@ from tq.worker.framework import AttemptResult, Delivery, truncate_error
 
 WAIT_S = 3600.0
 REMEMBERED_S = 86_400.0
-"""A task that has not come back by then has gone to another worker."""
+"""How long an unknown task is remembered. One that has not come back by then has gone to another worker."""
 REMEMBERED_MAX = 50_000
-"""The wait of a further task begins once there is room."""
+"""The most unknown tasks that are remembered. The wait of a further one begins once there is room."""
 UNPARKED_DELAY_MS = 300_000
-"""A cluster that cannot park snoozes the task for this long."""
+"""How long an unknown task is snoozed on a cluster that cannot park."""
 PARK_REASON = "a Django worker lacks this task; finish the deploy, or give other Apps their own queues"
 
 
@@ -38,7 +38,10 @@ class UnknownTasks:
         self._now_s = now_s
         self._lock = threading.Lock()
         self._first_seen_s: OrderedDict[tuple[bytes, int], float] = OrderedDict()
-        """By task id and attempt, oldest first. A task that has run or been retried since waits anew."""
+        """When each unknown task was first seen, by task id and attempt, oldest first.
+
+        A task that has run or been retried since waits anew.
+        """
 
     def decline(self, delivery: Delivery) -> AttemptResult | None:
         """Return how the attempt ends if this worker lacks the task, and otherwise None."""

@@ -6,9 +6,9 @@ from typing import Any
 from tq import BadRequest
 
 CONCURRENCY_MAX = 10_000
-"""As for `--concurrency`."""
+"""The highest TQ_CONCURRENCY, as for `--concurrency`."""
 SQLITE_TIMEOUT_S_MIN = 5
-"""The default of `sqlite3.connect`."""
+"""The shortest lock timeout for SQLite, which is the default of `sqlite3.connect`."""
 
 
 def default_concurrency(setting: object) -> int | None:

@@ -9,19 +9,22 @@ from tq import BadRequest
 
 READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 HAS_STATEMENT_LOG = "SELECT @@log_bin AND @@binlog_format = 'STATEMENT'"
-"""On MariaDB and MySQL, such a binary log refuses writes at READ COMMITTED."""
+"""SQL that finds a statement-based binary log, with which MySQL and MariaDB refuse READ COMMITTED writes."""
 IS_NOT_SERIALIZABLE = "current_setting('transaction_isolation') <> 'serializable'"
-"""At that level, PostgreSQL would fail overlapping transactions that read the outbox to renumber rows."""
+"""The SQL condition that the transaction is not serializable.
+
+At that level, PostgreSQL would fail overlapping transactions that read the outbox to renumber rows.
+"""
 NOT_RENUMBERED = "tasks with an ordered or debounce key keep the order of their sends, not of the commits: %s"
 SCHEMAS_OF_TABLE = (
     "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relkind = 'r'"
 )
-"""For PostgreSQL. Add a condition on `pg_class`."""
+"""PostgreSQL's query for the schemas that have a table. Add a condition on `pg_class`."""
 
 _STATEMENT_BYTES_MAX = 16 * 1024
 """The size of an insert without its `spec`."""
 _SMALL_SPEC_BYTES = 256 * 1024
-"""Fits a packet of 1 MiB, the smallest default of any server."""
+"""The size of a task that fits a packet of 1 MiB, the smallest default of any server."""
 _LOCK_SUFFIX = "-tq-lock"
 _in_memory_lock = Lock()
 

@@ -23,7 +23,7 @@ from tq.model.parsing import namespace_in
 
 ASK_TIMEOUT_S = 0.9
 ASK_AGAIN_S = 30.0
-"""A writer that could not reach the broker does not delay another transaction for this long."""
+"""How long a writer that could not reach the broker waits before it delays another transaction to ask."""
 _KEY_PREFIX = "key:"
 _DIGEST_CHARS = 8
 
@@ -41,7 +41,7 @@ class Selection(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        """Empty if only the broker can tell."""
+        """The selected namespace, or an empty string if only the broker can tell."""
         return self.named or ("" if self.api_key else DEFAULT_NAMESPACE)
 
     @property

@@ -35,11 +35,11 @@ def keys_of(spec: TaskSpec) -> Keys:
 
 class Status(Enum):
     READY = auto()
-    """In this relay's batch, and free to be submitted."""
+    """The row is in this relay's batch, and free to be submitted."""
     BUSY = auto()
-    """Another relay probably has it, so it is about to go."""
+    """Another relay probably has the row, so it is about to go."""
     STALLED = auto()
-    """It was rejected, its queue is full, or the relay that has it hangs."""
+    """The row was rejected, its queue is full, or the relay that has it hangs."""
 
 
 class Entry(NamedTuple):

@@ -32,11 +32,11 @@ from tq.model.parsing import Duration, duration_s
 
 BATCH_ROWS_MAX = 500
 BATCH_BYTES_MAX = 4 * 1024 * 1024
-"""A larger row is a batch of its own."""
+"""The largest batch. A larger row is a batch of its own."""
 FIRST_TIMEOUT_S = 0.9
-"""Shorter than the second that a full queue asks a client to wait, so that the relay learns of it at once."""
+"""The timeout of a first submit, short enough that the relay learns of a full queue at once."""
 SECOND_TIMEOUT_S = 10.0
-"""Covers an election or a slow network."""
+"""The timeout of a repeated submit, which covers an election or a slow network."""
 PAUSE_S = 1.0
 """How long rows are left alone after their queue was full or their broker unavailable."""
 FOREIGN_PAUSE_S = 60.0
@@ -44,7 +44,7 @@ FOREIGN_PAUSE_S = 60.0
 RETRY_FIRST_S, RETRY_MAX_S = 1, 600
 """A rejected row is retried with this exponential backoff: its permission or dependency may appear."""
 HUNG_S = 30.0
-"""A due row that stays for longer than this, which exceeds the timeouts of a submit, counts as stalled."""
+"""How long a due row stays before it counts as stalled. It exceeds the timeouts of a submit."""
 ERROR_CHARS_MAX = 1_000
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.01, 3600.0
 

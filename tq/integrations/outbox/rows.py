@@ -56,7 +56,7 @@ def encode(spec: TaskSpec) -> bytes:
 
 
 def decode(data: bytes | memoryview) -> TaskSpec:
-    """Raises BadRequest if the data is damaged or uses a field from a later version."""
+    """Decode a row's task. Raises BadRequest if the data is damaged or uses a field from a later version."""
     try:
         fields = msgpack.unpackb(data, use_list=False)
         return TaskSpec(**{name: _restore(_FIELD_TYPES[name], value) for name, value in fields.items()})

@@ -4,7 +4,10 @@ from contextvars import ContextVar
 from typing import Any
 
 SENT: ContextVar[list[tuple[object, Any]] | None] = ContextVar("tq_once_sent", default=None)
-"""Each inserted row after its connection. It is None outside the function of a `once.step` in a task."""
+"""The outbox rows that a `once.step` has inserted, each after its connection.
+
+It is None outside the function of a `once.step` in a task.
+"""
 
 
 def note_sent(connection: object, row: object) -> None:

@@ -26,7 +26,7 @@ from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.saved_runs import SavedRun
 
 RETRY_AFTER_SECONDS_MAX = 3_600
-"""A provider's longer delay is cut to this."""
+"""The longest retry delay that is taken from a provider."""
 
 
 class RejectedAnswerError(Exception):

@@ -38,7 +38,7 @@ class GivenAnswer:
         self._expected = len(requests)
         self._end_markers = 0
         self._last_index = -1
-        """That of its last request or end marker in `saved`."""
+        """The index in `saved` of the run's last request or end marker."""
         self._is_judged = bool(requests) and runs.step_name(f"{agent}__{REPEATED_RUN}") not in saved
         self.is_whole_run = False
         """Whether it is known that the saved requests are those of one run. Old steps do not say."""
@@ -46,7 +46,10 @@ class GivenAnswer:
             self._read_history(set(requests))
 
     def on_repeated_run_id(self) -> None:
-        """Runs that share a `run_id` share their requests, so the saved number is not that of one run."""
+        """Note that another run has this `run_id`.
+
+        Runs that share a `run_id` share their requests, so the saved number is not that of one run.
+        """
         self._is_judged = False
 
     async def before_request(self) -> None:
@@ -95,7 +98,7 @@ class GivenAnswer:
             await steps.aperform(STEP, name, steps.checker.check_agent_output, later, text)
 
     def _later_names(self) -> list[str]:
-        """Return the steps after its last request, without its own, such as the tools of its last turn."""
+        """Return the steps after the run's last request, except its own, such as its last turn's tools."""
         later = self._saved[self._last_index + 1 :]
         own, start = f"{self._agent}__", f"{self._agent}__model.request"
         next_run = next((index for index, name in enumerate(later) if name.startswith(start)), len(later))

@@ -13,9 +13,9 @@ from contextlib import contextmanager, suppress
 import tq
 
 START_ITERATIONS = 20
-"""Of the event loop. A tool that fails at once gives the others this long to come to their steps."""
+"""Loop iterations that a tool which fails at once gives the others to come to their steps."""
 HOLD_SHARE_MAX = 0.5
-"""Of the attempt's remaining time, since another tool may be in a long wait, or depend on the failed one."""
+"""The share of the attempt's remaining time for which a tool's failure waits for the other tools."""
 
 
 class ParallelTools:

@@ -62,7 +62,7 @@ def numbered_suffix(number: int) -> str:
 
 @contextmanager
 def agent_run(agent: str, run_id: str) -> Iterator[None]:
-    """Raises BadRequest if a run that a replay could take for this one is in progress.
+    """Enter an agent's run. Raises BadRequest if a run that a replay could take for this one is in progress.
 
     tq's own check for shared names would miss it, since pydantic-ai begins steps in new asyncio tasks.
     """
@@ -99,7 +99,10 @@ def current_suffix() -> str:
 
 
 def name_chars_max() -> int:
-    """A third of the room is left for the steps inside one, such as those of a tool."""
+    """Return the longest name of an agent's step.
+
+    A third of the room is left for the steps inside one, such as those of a tool.
+    """
     return (NAME_CHARS_MAX - len(tq.current().step_prefix)) * 2 // 3
 
 

@@ -49,7 +49,7 @@ class SavedRun:
 
     @property
     def is_at_own_level(self) -> bool:
-        """False if one of its tools, or a hook of one, is running here."""
+        """Whether the code is in the run itself, and not in one of its tools or their hooks."""
         return (runs.current_suffix(), runs.name_chars_max()) == (self._suffix, self._chars_max)
 
     @property
@@ -58,7 +58,7 @@ class SavedRun:
         return bool(self._unreached("request"))
 
     async def on_repeated_run_id(self) -> None:
-        """Save that its requests are those of several runs, unless the task has already gone past here."""
+        """Save that the requests are those of several runs, unless the task has already gone past here."""
         self.answer.on_repeated_run_id()
         step = runs.step_name(f"{self.agent}__{REPEATED_RUN}")
         if step in self.names or not self.is_in_past_turn:
@@ -158,7 +158,7 @@ def _withdrawn_after(requests: Set[str]) -> list[str]:
 
 
 SAVED_RUN: ContextVar[SavedRun | None] = ContextVar("tq_saved_agent_run", default=None)
-"""That of the innermost agent run."""
+"""The saved state of the innermost agent run."""
 _RUNS: WeakKeyDictionary[object, dict[tuple[str, str, str], SavedRun]] = WeakKeyDictionary()
 _NAMES: WeakKeyDictionary[object, dict[str, tuple[list[str], set[str]]]] = WeakKeyDictionary()
 

@@ -67,11 +67,11 @@ class ToolCall:
         }
 
     async def reject(self, error: Exception) -> bool:
-        """Save that its arguments are invalid. False means that an earlier run accepted them."""
+        """Save that the call's arguments are invalid. False means that an earlier run accepted them."""
         return self._was_unknown or await self._hold("invalid", f"{error!s:.{REASON_CHARS_MAX}}")
 
     async def hold_for_approval(self) -> bool:
-        """Save that it needs approval. False means that an earlier run decided it without asking."""
+        """Save that the call needs approval. False means that an earlier run decided it without asking."""
         if self._was_unknown:
             return False
         return self._has_begun or await self._hold("approval")  # then the step itself has asked

@@ -37,7 +37,7 @@ class CallUsage:
 
 
 CALL_USAGE: ContextVar[CallUsage | None] = ContextVar("tq_tool_usage", default=None)
-"""That of the innermost tool call."""
+"""The usage of the innermost tool call."""
 
 
 class UsageToolset(WrapperToolset[Any]):

@@ -48,7 +48,7 @@ class AsyncQueue:
         tls: ssl.SSLContext | None = None,
         timeout: Duration = CALL_SECONDS,
     ) -> None:
-        """Raises BadRequest for an invalid argument.
+        """Create a queue without connecting. Raises BadRequest for an invalid argument.
 
         Args:
             redis_url, amqp_url: redis:// and amqp:// URLs, or a single tq://host:port. Other schemes are

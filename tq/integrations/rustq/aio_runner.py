@@ -8,13 +8,13 @@ from tq.errors import BadRequest
 
 class Runner:
     def __init__(self, open_engine: Callable[[], object]) -> None:
-        """Calls `open_engine` immediately."""
+        """Create the engine at once, by calling `open_engine`."""
         open_engine()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
 
     async def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
-        """Raises BadRequest after `close`."""
+        """Run work with the engine. Raises BadRequest after `close`."""
         if self._is_closed:
             raise BadRequest("this queue is closed; create a new one")
         self._loop = asyncio.get_running_loop()

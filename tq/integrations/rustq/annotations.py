@@ -25,7 +25,7 @@ from tq.errors import BadRequest
 from tq.integrations.rustq.serde_input import from_serde
 
 _NEED_A_RECORD = (UUID, Enum, Decimal, PurePath, date, time, timedelta)
-"""Outside a record, released handlers get these as JSON, and may convert them themselves."""
+"""The types that are converted only inside a record. Elsewhere handlers get them as JSON."""
 
 
 class AnnotationDecoder:
@@ -35,12 +35,12 @@ class AnnotationDecoder:
         self._function = function
 
     def __call__(self, data: Any) -> Any:
-        """Raises BadRequest, naming the field that does not fit."""
+        """Convert a job's data. Raises BadRequest, naming the field that does not fit."""
         return data if self._convert is None else self._convert(data)
 
     @cached_property
     def _convert(self) -> Callable[[Any], Any] | None:
-        """Built for the first job, when forward references resolve."""
+        """The converter, which is built for the first job, when forward references resolve."""
         function = self._function
         parameter = _job_parameter(function)
         if parameter is None or parameter.annotation is parameter.empty:
@@ -60,7 +60,10 @@ class AnnotationDecoder:
 
 
 def _convert_serde(convert: Callable[[Any], Any], hint: Any, data: Any) -> Any:
-    """The JSON value comes first, so that a union or a validator that accepts a list still gets it."""
+    """Convert data that serde has written.
+
+    The JSON value comes first, so that a union or a validator that accepts a list still gets it.
+    """
     try:
         return convert(data)
     except BadRequest:
@@ -77,7 +80,10 @@ def _mentions(hint: Any, classes: tuple[type, ...]) -> bool:
 
 
 def _convert_or_warn(convert: Callable[[Any], Any], label: str, data: Any) -> Any:
-    """A JSON object is a TypedDict at run time, so its handler may well cope with one that does not fit."""
+    """Convert data, or warn that it does not fit.
+
+    A JSON object is a TypedDict at run time, so its handler may well cope with one that does not fit.
+    """
     try:
         return convert(data)
     except BadRequest as error:

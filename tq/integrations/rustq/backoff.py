@@ -14,7 +14,7 @@ DELAY_MS_CAP = 2**32 - 1
 NANOS_PER_SECOND = 1_000_000_000
 NANOS_PER_MS = 1_000_000
 SECONDS_MAX = 2**64 - 1
-"""The range of a Rust Duration."""
+"""The most seconds that a Rust Duration holds."""
 
 
 class Kind(StrEnum):

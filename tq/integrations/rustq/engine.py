@@ -59,7 +59,7 @@ class WorkerMetrics:
 
 
 class WorkerEngine(Protocol):
-    """One worker."""
+    """Runs one worker's jobs."""
 
     async def run(self) -> None:
         """Process jobs until `stop`, then drain. Cancellation requeues running jobs immediately.
@@ -82,7 +82,7 @@ class Engine(Protocol):
 
     @property
     def storage(self) -> JobStorage:
-        """Raises Unsupported if the engine has no separate job store."""
+        """The job store. Raises Unsupported if the engine has no separate one."""
         ...
 
     async def add(self, jobs: Sequence[NewJob]) -> None:

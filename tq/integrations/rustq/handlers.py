@@ -26,9 +26,9 @@ class OutcomeKind(Enum):
 
     DONE = "done"
     FAILED = "failed"
-    """Retryable."""
+    """The attempt has failed, and may be retried."""
     FATAL = "unfit"
-    """Not retryable."""
+    """The attempt has failed, and must not be retried."""
     STOPPED = "stopped"
     """Interrupted by worker shutdown."""
 
@@ -69,7 +69,7 @@ class Handlers:
     def add(
         self, job_type: str, function: Callable[[Any], object], *, is_async: bool, decode: Decode | None
     ) -> None:
-        """Raises BadRequest for an invalid or duplicate job type."""
+        """Register a handler. Raises BadRequest for an invalid or duplicate job type."""
         if not isinstance(job_type, str) or not 1 <= len(job_type) <= NAME_CHARS_MAX:
             raise BadRequest(
                 f"the job type is {job_type!r:.80}; it must be a string of 1 to {NAME_CHARS_MAX} characters"

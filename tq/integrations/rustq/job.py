@@ -15,7 +15,7 @@ from tq.integrations.rustq.serde import dumps, encode
 from tq.model.task import NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 
 DOCUMENT_BYTES_MAX = 5 * PAYLOAD_BYTES_MAX
-"""The payload is an array of numbers, which takes up to four characters per byte."""
+"""The largest job document. Its payload is an array of numbers, of up to four characters per byte."""
 ERROR_CHARS_MAX = 4_000
 COUNT_MAX = 2**32 - 1
 SECONDS_MAX = 2**63 - 1

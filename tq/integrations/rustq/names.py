@@ -16,7 +16,7 @@ from tq.errors import BadRequest
 from tq.integrations.rustq.backoff import DELAY_MS_CAP
 
 QUEUE_BYTES_MAX = 220
-"""AMQP's limit of 255, less tq's longest suffix."""
+"""The longest queue name: AMQP's limit of 255, less tq's longest suffix."""
 IDLE_MS = 3_600_000
 """How long a delay queue outlives its TTL. Expiry deletes its messages, so publishers redeclare it sooner."""
 HIGH_FROM, LOW_BELOW = 200, 100
@@ -58,7 +58,7 @@ class QueueNames(NamedTuple):
 
     @property
     def by_priority(self) -> tuple[str, str, str]:
-        """Highest priority first."""
+        """The queue names, highest priority first."""
         return self.high, self.main, self.low
 
     def for_priority(self, priority: int) -> str:
@@ -68,7 +68,7 @@ class QueueNames(NamedTuple):
 
 
 def names_of(queue: str) -> QueueNames:
-    """Raises BadRequest for an invalid queue name."""
+    """Return the AMQP queues of a rustq queue. Raises BadRequest for an invalid name."""
     if not isinstance(queue, str) or not 1 <= len(queue.encode("utf-8", "replace")) <= QUEUE_BYTES_MAX:
         raise BadRequest(
             f"the queue name is {queue!r:.80}; it must be a string of 1 to {QUEUE_BYTES_MAX} bytes"
@@ -93,9 +93,12 @@ def delay_queue(target: str, delay_ms: int) -> Declaration:
 
 
 OVERDUE_MS = 5_000
-"""A delayed job that has not started this long after its due time may be lost."""
+"""How long after its due time a delayed job that has not started may be lost."""
 DELAY_MS_LONGEST = DELAY_MS_CAP - 2 * IDLE_MS
-"""A delay queue must outlive its messages, and RabbitMQ has the same limit for both TTLs."""
+"""The longest delay.
+
+A delay queue must outlive its messages, and RabbitMQ has the same limit for both TTLs.
+"""
 
 
 def watch_ms(delay_ms: int) -> int:

@@ -11,7 +11,7 @@ from tq.model.task import RETRIES_MAX, TIMEOUT_MS_MAX, Priority
 
 DEFAULT_RETRIES = 3
 CONCURRENCY_MAX = 10_000
-"""Memory runs short well before RabbitMQ's prefetch limit of 65,535."""
+"""The highest concurrency. Memory runs short well before RabbitMQ's prefetch limit of 65,535."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,7 +21,7 @@ from tq.model.urls import check_url, parse_redis_url
 
 CONNECTIONS_MAX = 16
 SOCKET_SECONDS = 10.0
-"""Redis is considered unavailable after this long without a reply."""
+"""How long Redis may take to reply before it counts as unavailable."""
 CRASH_MS = 7 * 24 * 3600 * 1000
 """TTL of a job's crash count."""
 KEEP_MS = 24 * 3600 * 1000
@@ -30,7 +30,7 @@ RESULT_MS = 7 * 24 * 3600 * 1000
 """TTL of a job's result; a tq broker's default retention is the same."""
 SCAN_COUNT = 1_000
 ARGUMENTS_MAX = 6_000
-"""Per script call. Lua puts them in one table, and Redis blocks while the script runs."""
+"""The most arguments per script call. Lua puts them in one table, and Redis blocks while the script runs."""
 
 _TRACE = re.compile(rb"(\d{1,10}) (\d{1,15}) ([01]) (.*)")
 
@@ -44,7 +44,10 @@ _UNAVAILABLE = (
     OSError,
     RuntimeError,
 )
-"""uvloop raises RuntimeError on a write to a connection that has just closed."""
+"""The errors that mean that Redis is unavailable.
+
+uvloop raises RuntimeError on a write to a connection that has just closed.
+"""
 
 
 class _NotConnectedError(exceptions.ConnectionError):
@@ -77,7 +80,7 @@ class RedisStorage:
     """The `JobStorage` for redis://, rediss:// and unix:// addresses. Connects at the first call."""
 
     def __init__(self, url: str) -> None:
-        """Raises BadRequest for an address that redis-py does not understand."""
+        """Prepare to connect. Raises BadRequest for an address that redis-py does not understand."""
         check_url(url, "redis_url")
         try:
             pool = BlockingConnectionPool.from_url(
@@ -297,7 +300,7 @@ def _status(value: bytes | str | None) -> JobStatus | None:
 
 
 def _bytes(value: bytes | str) -> bytes:
-    """Replies are strings only if the URL sets `decode_responses`."""
+    """Return a reply as bytes. Replies are strings only if the URL sets `decode_responses`."""
     return value.encode() if isinstance(value, str) else value
 
 

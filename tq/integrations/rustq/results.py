@@ -11,7 +11,10 @@ _NOT_KEPT = b"!"
 
 
 def encode_result(job_type: str, value: object) -> bytes:
-    """Empty for None. Never raises: the job has succeeded, and failing it would repeat its effects."""
+    """Serialize a job's result, as empty bytes for None.
+
+    Never raises: the job has succeeded, and failing it would repeat its effects.
+    """
     if value is None:
         return b""
     try:
@@ -28,7 +31,10 @@ def encode_result(job_type: str, value: object) -> bytes:
 
 
 def decode_result(result: bytes | None) -> object:
-    """Raises BadJob if the value was not kept, or if another program stored something other than JSON."""
+    """Decode a job's result.
+
+    Raises BadJob if the value was not kept, or if another program stored something other than JSON.
+    """
     if not result:
         return None
     if result.startswith(_NOT_KEPT):

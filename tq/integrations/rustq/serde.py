@@ -11,12 +11,15 @@ from typing import Any
 from uuid import UUID
 
 DECIMAL_EXPONENT_MAX = 1_000
-"""Decimals are written without an exponent, so this bounds the zeros."""
+"""The largest exponent of a Decimal. Decimals are written without one, so this bounds the zeros."""
 _SCALARS = (str, int, float, bool, type(None))
 
 
 def dumps(value: object) -> bytes:
-    """Raises TypeError or ValueError, naming the field, or RecursionError."""
+    """Serialize a value to JSON as serde would.
+
+    Raises TypeError or ValueError, naming the field, or RecursionError.
+    """
     try:
         return encode(value).encode()
     except TypeError, ValueError:
@@ -55,7 +58,7 @@ def _text(value: object) -> str:
 
 
 encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=_simpler).encode
-"""Shared, because creating an encoder costs more than using it."""
+"""The shared JSON encoder. Creating one costs more than using it."""
 
 
 def _plain(value: object, path: str) -> object:

@@ -19,7 +19,7 @@ RENEW_SECONDS = 5.0
 HOLD_MS = 15_000
 """How long a job counts as prefetched after its worker last reported it."""
 CRASHES_MAX = 3
-"""A job is dead-lettered after this many workers die while running it."""
+"""How many workers may die while running a job before it is dead-lettered."""
 
 
 class Entry(NamedTuple):

@@ -21,7 +21,7 @@ class Runner:
     """
 
     def __init__(self, open_engine: Callable[[], object]) -> None:
-        """Calls `open_engine` immediately, and again in a forked child, which needs its own connections."""
+        """Create the engine at once, and again in a forked child, which needs its own connections."""
         self._open_engine = open_engine
         self._is_closed = False
         self._reset()
@@ -105,7 +105,7 @@ class Runner:
 
 _runners: WeakSet[Runner] = WeakSet()
 _inherited: list[object] = []
-"""Kept alive after a fork, because their finalizers would close the parent's connections."""
+"""What a forked child has inherited, kept because its finalizers would close the parent's connections."""
 
 
 def _after_fork() -> None:

@@ -35,7 +35,7 @@ STATUSES = {
     State.EXPIRED: JobStatus.FAILED,
     State.CANCELLED: JobStatus.CANCELLED,
 }
-"""As in rustq, a job waiting for a retry is Pending."""
+"""rustq's status for each state. As in rustq, a job waiting for a retry is Pending."""
 ERROR_KINDS = tuple(
     f"{kind}: "
     for kind in (
@@ -56,7 +56,7 @@ class BrokerEngine:
     """The `Engine` that runs rustq jobs as the tasks of a tq broker."""
 
     def __init__(self, options: EngineOptions) -> None:
-        """Does not connect. Raises BadRequest for an invalid URL or queue name."""
+        """Validate the options, without connecting. Raises BadRequest for an invalid URL or queue name."""
         if options.storage is not None:
             raise BadRequest("a tq broker stores its own jobs; omit `storage`")
         if options.amqp_url not in ("", options.redis_url) and options.redis_url:

@@ -31,7 +31,10 @@ class DetachedObjects:
         self._attempt = _attempt()
         self._objects: WeakValueDictionary[int, object] = WeakValueDictionary()
         self._kept: dict[int, object] = {}
-        """As a session keeps a changed object. Outside a task, nothing would release them."""
+        """The changed objects, kept as a session would keep them.
+
+        Outside a task, nothing would release them.
+        """
         self.is_in_step = False
 
     @classmethod
@@ -49,7 +52,7 @@ class DetachedObjects:
                 self._kept[id(each)] = each
 
     def save(self, session: Session) -> list[Change]:
-        """Move their changes into the session, and return those."""
+        """Move the changes of the detached objects into the session, and return those changes."""
         self._yield_to_copies(session)
         saved = []
         for each, changes in self._changed():

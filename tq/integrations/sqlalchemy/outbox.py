@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 COMMIT_PAUSE_S = 5.0
-"""After a commit has failed to submit, the following ones leave their rows to the relay for this long."""
+"""How long commits leave their rows to the relay after one has failed to submit."""
 
 _APP_OF_TABLE: WeakKeyDictionary[Table, ref[App]] = WeakKeyDictionary()
 _send_numbers = count()

@@ -26,9 +26,9 @@ from tq.integrations.sqlalchemy.table import MYSQL_DIALECTS, now
 from tq.model.task import TaskSpec
 
 DELETE_ROWS_MAX = 400
-"""Each binds two values, and SQLite before 3.32 allows 999."""
+"""The most rows that one statement deletes. Each binds two values, and SQLite before 3.32 allows 999."""
 EARLIER_ROWS_MAX = 500
-"""A commit leaves its rows with keys to the relay if it would have to examine more earlier rows."""
+"""The most earlier rows that a commit examines. Beyond that, it leaves its rows with keys to the relay."""
 CONTENTION_WAIT_S, CONTENTION_POLL_S = 1.0, 0.01
 """How long a commit waits for another process to submit an earlier row with one of its keys."""
 _LEFT_TO_RELAY = "committed tasks stay in the outbox until outbox.relay(engine) runs: %s"
@@ -146,17 +146,26 @@ class Relay(BaseRelay):
         self._commit_unless_locking()
 
     def _matching(self, row_ids: Sequence[int]) -> list[ColumnElement[bool]]:
-        """For a list of ids InnoDB may scan the table, and then waits for every uncommitted row in it."""
+        """Return the conditions that select these rows.
+
+        For a list of ids InnoDB may scan the table, and then waits for every uncommitted row in it.
+        """
         row_id = self._table.c.id
         return [row_id == each for each in row_ids] if self._is_mysql else [row_id.in_(row_ids)]
 
     def _commit_unless_locking(self) -> None:
-        """Without row locks a transaction gains nothing, and on SQLite it would block every writer."""
+        """Commit, unless the transaction holds row locks.
+
+        Without row locks a transaction gains nothing, and on SQLite it would block every writer.
+        """
         if not self._can_lock:
             self._connection.commit()
 
     def _use_read_committed(self) -> None:
-        """At stricter levels InnoDB's gap locks block producers, and PostgreSQL fails concurrent relays."""
+        """Set the isolation level READ COMMITTED.
+
+        At stricter levels InnoDB's gap locks block producers, and PostgreSQL fails concurrent relays.
+        """
         connection = self._connection
         if not connection.dispatch.begin:
             if not (self._is_mysql and connection.exec_driver_sql(HAS_STATEMENT_LOG).scalar()):
@@ -183,7 +192,7 @@ class CommitRelay(Relay):
     """
 
     def run(self, row_ids: list[int]) -> None:
-        """Raises only database errors."""
+        """Submit the rows of a commit. Raises only database errors."""
         self._left = sorted(row_ids)
         self._earlier: list[int] = []
         own, waited_s = set(row_ids), 0.0
@@ -204,7 +213,10 @@ class CommitRelay(Relay):
             retried |= own & again
 
     def _give_up(self, row_ids: set[int]) -> None:
-        """The other process is probably waiting for the broker, so the next commits do not wait either."""
+        """Leave these rows to the relay.
+
+        The other process is probably waiting for the broker, so the next commits do not wait either.
+        """
         self._left, self._earlier = [each for each in self._left if each not in row_ids], []
         for row in self._rows:
             if row.id in row_ids:
@@ -264,7 +276,10 @@ class CommitRelay(Relay):
         submit_rows(self._submit_tasks, rows, retry_on=(OutcomeUnknown,))  # a broker that is slow, not down
 
     def _skip(self, destination: Destination) -> None:
-        """Each row is claimed only once, and a pause would hold back the following commits."""
+        """Skip a destination without a pause.
+
+        Each row is claimed only once, and a pause would hold back the following commits.
+        """
 
     def _pause(self, destination: Destination, error: TqError) -> None:
         self._pauses.add(destination, error.retry_after_ms / 1000)

@@ -72,7 +72,10 @@ class SessionRows:
         self._unflushed: dict[Any, SessionTransaction | None] = {}
         self._late: list[Any] = []
         self._inserted: dict[Connection, list[StoredRow]] = {}
-        """Some may have been rolled back with a savepoint, so only the database can tell which exist."""
+        """The rows that were inserted.
+
+        Some may have been rolled back with a savepoint, so only the database can tell which exist.
+        """
 
     @classmethod
     def of(cls, session: Session, outbox: object, insert: Insert, submit: Submit) -> SessionRows:
@@ -80,7 +83,7 @@ class SessionRows:
         return by_outbox.get(outbox) or by_outbox.setdefault(outbox, cls(insert, submit))
 
     def add(self, session: Session, row: Any) -> None:
-        """Raises BadRequest if the row would be lost."""
+        """Add an outbox row to the session. Raises BadRequest if the row would be lost."""
         transaction = _innermost(session) or _ending(session)
         state = transaction._state.name if transaction else ""
         if transaction and transaction is _recorded(session, _COMMITTED):

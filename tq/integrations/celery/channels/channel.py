@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from tq.integrations.celery.transport import Transport
 
 POLLERS_MAX = 16
-"""Each has a socket. Beyond this many in a kombu connection, those that hold no message are closed."""
+"""The most pollers in a kombu connection. Each has a socket, so further idle ones are closed."""
 _NONCE = "tq_nonce"
-"""Kept in the caller's properties, which kombu passes again when it retries a publish."""
+"""The property that identifies a publish. kombu passes the properties again when it retries."""
 
 
 class Channel(base.StdChannel):  # type: ignore[misc]
@@ -261,7 +261,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             lease.reject(requeue=True)
 
     def _unacknowledged(self) -> list[Lease]:
-        """In the order of delivery."""
+        """Return the unacknowledged messages, in the order of delivery."""
         leases = [] if self._consumer is None else list(self._consumer.leases.values())
         leases += [lease for each in list(self._pollers.values()) for lease in each.leases_of(self)]
         return sorted((each for each in leases if each.acknowledgement is None), key=lambda each: each.number)

@@ -37,7 +37,7 @@ UNLIMITED_PREFETCH = 1_000
 REQUEUE_DELAY_MS = 1_000
 """Delay for a task that could not be checked because the broker was unavailable."""
 EARLY_MS = 5_000
-"""A task that arrives this long before its ETA was released by an operator, so the ETA is dropped."""
+"""How long before its ETA a task must arrive to count as released by an operator, which drops the ETA."""
 
 log = logging.getLogger("tq.celery")
 
@@ -46,7 +46,10 @@ class Handler(NamedTuple):
     callback: Callable[[Message], object]
     no_ack: bool
     pool_size: int
-    """Of the Celery worker whose task consumer this is. Otherwise 0: the callback handles the message."""
+    """The pool size of the Celery worker whose task consumer this is.
+
+    Otherwise 0: the callback handles the message.
+    """
 
 
 class QueueConsumer:
@@ -244,7 +247,10 @@ class QueueConsumer:
                 self._free_slot(lease)
 
     def _free_slot(self, lease: Lease) -> None:
-        """The callback has returned without acknowledging, so it can take another message."""
+        """Free a message's slot.
+
+        The callback has returned without acknowledging, so it can take another message.
+        """
         self._handed_out.add(lease.key)
         if len(self._handed_out) > self._handed_out_max:
             self._handed_out_max = len(self._handed_out)
@@ -256,7 +262,10 @@ class QueueConsumer:
             stock_worker.terminate(lease.request)
 
     def _forget(self, key: LeaseKey) -> None:
-        """A running task continues, as in Celery after a lost connection. A waiting one is dropped."""
+        """Forget a lost lease.
+
+        A running task continues, as in Celery after a lost connection. A waiting one is dropped.
+        """
         if (lease := self.leases.get(key)) is not None:
             log.warning("the lease of task %s was lost; another worker may run it", ids.to_text(key[0]))
             lease.is_stale = True

@@ -6,7 +6,7 @@ from tq import BadRequest, Client, PermissionDenied, QueueFull, Unsupported
 from tq.integrations.celery.channels.exchanges import CALL_SECONDS, Exchanges
 
 KEY = "celery:queues"
-"""It has a field for each queue."""
+"""The key of the declared queues in the key-value store. It has a field for each queue."""
 DECLARED, DELETED = b"declared", b"deleted"
 DELETED_SECONDS = 30 * 86_400
 """How long a deletion hides the finished tasks and the bindings that its queue leaves behind."""
@@ -26,7 +26,7 @@ class Declarations:
         self._record(queue, DELETED, DELETED_SECONDS)
 
     def exists(self, queue: str) -> bool:
-        """For a queue that has neither a ready message nor a consumer."""
+        """Whether a queue exists that has neither a ready message nor a consumer."""
         try:
             if (record := self._client.kv.get(KEY, field=queue, call_timeout=CALL_SECONDS)) is not None:
                 return record == DECLARED
@@ -38,7 +38,7 @@ class Declarations:
             return True
 
     def _record(self, queue: str, value: bytes, ttl_s: int | None) -> None:
-        """A queue works without its record, so a refusal is no error."""
+        """Store a queue's record. A queue works without its record, so a refusal is no error."""
         with suppress(BadRequest, PermissionDenied, QueueFull):
             if self._client.kv.get(KEY, field=queue, call_timeout=CALL_SECONDS) != value:
                 self._client.kv.put(KEY, value, field=queue, ttl=ttl_s, call_timeout=CALL_SECONDS)

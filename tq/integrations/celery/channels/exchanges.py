@@ -37,7 +37,10 @@ def is_mailbox(exchange: str) -> bool:
 
 
 def topic_of(exchange: str, routing_key: str) -> str:
-    """Subscribers filter by routing key, except that each client has its own topic for replies."""
+    """Return the topic of a message.
+
+    Subscribers filter by routing key, except that each client has its own topic for replies.
+    """
     is_reply = is_mailbox(exchange) and exchange.startswith("reply.")
     return f"celery:{exchange}:{routing_key}" if is_reply else f"celery:{exchange}"
 

@@ -27,11 +27,11 @@ from tq.model.limits import CAPACITY_MAX
 from tq.worker.session import LeaseKey, Session
 
 CLAIM_SECONDS = 30.0
-"""Outlasts an election or a restart."""
+"""The timeout of a claim, which outlasts an election or a restart."""
 HELD_MAX = CAPACITY_MAX
-"""A session can list no more leases when it reconnects."""
+"""The most messages that a poller holds. A session can list no more leases when it reconnects."""
 EMPTY_CLAIMS_MAX = 3
-"""A change of leader can end a claim early. After this many, the queue is paused or at a limit."""
+"""Empty claims after which the queue counts as paused or at a limit. An election can end one early."""
 
 log = logging.getLogger("tq.celery")
 
@@ -47,7 +47,7 @@ class QueuePoller:
         self._pid = os.getpid()
         self.channels: set[object] = set()
         self._leases: dict[LeaseKey, tuple[Lease, object]] = {}
-        """Each with the channel that took it."""
+        """The held leases, each with the channel that took it."""
         self._turn = threading.Lock()
         self._endpoint = endpoint
         self._queue = queue
@@ -64,7 +64,7 @@ class QueuePoller:
 
     @property
     def is_usable(self) -> bool:
-        """False after a fork or a refusal, and once a drain has finished."""
+        """Whether the poller can claim. False after a fork or a refusal, and once a drain has finished."""
         return self._pid == os.getpid() and self._refusal is None and not (self._is_drained and self.is_idle)
 
     @property
@@ -112,7 +112,7 @@ class QueuePoller:
     # Called by leases, on any thread
 
     def on_early_start(self, lease: Lease) -> None:
-        """A polled message has no Celery request to start."""
+        """Do nothing, because a polled message has no Celery request to start."""
 
     def settle(self, lease: Lease, outcome: Outcome) -> None:
         if self._leases.pop(lease.key, None) is not None:
@@ -126,7 +126,7 @@ class QueuePoller:
         self._requeue(delivery)
 
     def on_cancelled(self, key: LeaseKey) -> None:
-        """The caller has the message, and settles it."""
+        """Do nothing, because the caller has the message, and settles it."""
 
     def on_lease_lost(self, key: LeaseKey) -> None:
         log.warning("the lease of message %s was lost; it will be delivered again", ids.to_text(key[0]))

@@ -10,13 +10,16 @@ from typing import Any
 from tq import Client
 
 KEY = "celery:high-first"
-"""It has a field for each such queue."""
+"""The key of the priority orders in the key-value store. It has a field for each queue with one."""
 CACHE_SECONDS = 1.0
 CALL_SECONDS = 10.0
 
 
 class PriorityOrders:
-    """One per connection. `url_order` is the URL's option, which overrides every queue's order."""
+    """The priority orders of one connection's queues.
+
+    `url_order` is the URL's option, which overrides every queue's order.
+    """
 
     def __init__(self, client: Client, url_order: str) -> None:
         self._client = client
@@ -26,7 +29,10 @@ class PriorityOrders:
         self._cached_until_s = 0.0
 
     def declare(self, queue: str, arguments: dict[str, Any], *, is_stored: bool) -> None:
-        """A declaration without the arguments changes nothing: Celery makes one for any unknown queue."""
+        """Record a queue's priority order.
+
+        A declaration without the arguments changes nothing: Celery makes one for any unknown queue.
+        """
         if arguments.get("x-max-priority") or arguments.get("x-queue-type") == "quorum":
             if is_stored:
                 self._client.kv.put(KEY, b"", field=queue, call_timeout=CALL_SECONDS)

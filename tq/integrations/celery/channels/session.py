@@ -38,7 +38,10 @@ class SessionThread:
 
 
 def _start_native_thread(target: Callable[[], None]) -> None:
-    """In a green thread the event loop would be visible to tasks, and Django would refuse queries."""
+    """Start a thread of the system.
+
+    In a green thread the event loop would be visible to tasks, and Django would refuse queries.
+    """
     start = _thread.start_new_thread
     if monkey := sys.modules.get("gevent.monkey"):
         start = monkey.get_original("_thread", "start_new_thread")

@@ -22,7 +22,10 @@ log = logging.getLogger("tq.celery")
 
 
 class TopicQueue:
-    """Subscribes when it is bound, because Celery sends a command before it consumes the replies."""
+    """A kombu queue on top of a topic.
+
+    Subscribes when it is bound, because Celery sends a command before it consumes the replies.
+    """
 
     def __init__(self, name: str, client: Client, inbox: Inbox) -> None:
         self._name = name

@@ -14,7 +14,7 @@ class LeaseOwner(Protocol):
     def on_early_start(self, lease: Lease) -> None: ...
 
     def settle(self, lease: Lease, outcome: Outcome) -> None:
-        """May be called again, from any thread; only the first call counts."""
+        """Report a lease's outcome. May be called again, from any thread; only the first call counts."""
 
 
 class Lease:
@@ -32,7 +32,7 @@ class Lease:
         self.delivery = delivery
         self.key = (delivery.task_id, delivery.token)
         self.number = next(_numbers)
-        """Increases in the order of delivery."""
+        """A number that increases in the order of delivery."""
         self.celery_id = ""
         self.request: Any = None
         """The Celery request, until it has ended."""

@@ -42,6 +42,9 @@ class Message(kombu.message.Message):  # type: ignore[misc]
             raise
 
     def _record(self, error: BaseException) -> None:
-        """Celery acknowledges a message that it cannot decode. It must become a dead letter instead."""
+        """Record a decoding error.
+
+        Celery acknowledges a message that it cannot decode. It must become a dead letter instead.
+        """
         if self.delivery_tag is not None:
             self.delivery_tag.record(failure(error))

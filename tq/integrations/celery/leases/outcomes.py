@@ -27,7 +27,10 @@ class Outcome(NamedTuple):
 
     @property
     def is_unintended(self) -> bool:
-        """Celery retries only the exceptions that a task names, so a final failure is rarely by choice."""
+        """Whether the task has failed without meaning to.
+
+        Celery retries only the exceptions that a task names, so a final failure is rarely by choice.
+        """
         return self.cause == Cause.FATAL and self != REJECTED and not self.is_expected
 
 

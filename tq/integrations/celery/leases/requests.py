@@ -28,7 +28,7 @@ DELIVERING: ContextVar[Lease | None] = ContextVar("tq_celery_delivering", defaul
 log = logging.getLogger("tq.celery")
 _WRAPPED = ("execute_using_pool", "on_accepted", "on_success", "on_failure", "on_timeout", "revoked")
 _trackers: weakref.WeakValueDictionary[int, RequestTracker] = weakref.WeakValueDictionary()
-"""By the identity of the message's properties, the one object that `task_revoked` shares with the request."""
+"""The trackers, by the identity of the message's properties, which `task_revoked` shares with a request."""
 
 
 def track_requests() -> None:
@@ -56,7 +56,10 @@ class RequestTracker:
         return self._base.execute_using_pool(self._request, *args, **kwargs)
 
     def revoked(self) -> bool:
-        """Celery asks this just before it starts the task, and skips the task if it is true."""
+        """Whether the task is revoked.
+
+        Celery asks this just before it starts the task, and skips the task if it is true.
+        """
         self._lease.is_ending = True
         try:
             return self._skip()
@@ -87,7 +90,10 @@ class RequestTracker:
         self.finish(REQUEUED)
 
     def _end_earlier_run(self) -> None:
-        """A run without an end record was lost, unless it had stored its result."""
+        """Deal with an earlier run of this task.
+
+        A run without an end record was lost, unless it had stored its result.
+        """
         request, task = self._request, self._request.task
         try:
             meta = final_meta(task.backend, request.id)

@@ -10,7 +10,10 @@ from tq.client.allowance import FIND_SENDER
 from tq.messages import Delivery, Sender
 
 LEASE_PROPERTY = "tq_lease"
-"""Unlike a header or the delivery's details, a property is not copied to the message of a retry."""
+"""The message property that holds the lease.
+
+Unlike a header or the delivery's details, a property is not copied to the message of a retry.
+"""
 
 
 def note_lease(request: Any, delivery: Delivery) -> None:

@@ -14,9 +14,9 @@ from tq.messages import Delivery
 from tq.model import ids
 
 STARTED_SECONDS = 60 * 86_400
-"""Twice the longest lease."""
+"""How long the record of a start is kept: twice the longest lease."""
 ENDED_SECONDS = 86_400
-"""The record outlives the task, because the settle may still be lost."""
+"""How long the record of an end is kept. It outlives the task, because the settle may still be lost."""
 TEXT_CHARS_MAX = 200
 
 LOST_TEXT = "the worker was lost while the task ran, and acks_late is not set"

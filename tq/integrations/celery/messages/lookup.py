@@ -50,7 +50,7 @@ def consumer_counts(client: Client) -> Counter[str]:
 
 
 def digest(celery_id: str) -> str:
-    """A Celery id may be any text, but a key may not."""
+    """Return a digest of a Celery id, which may be any text, although a key may not."""
     return sha256(celery_id.encode("utf-8", "replace")).hexdigest()[:32]
 
 

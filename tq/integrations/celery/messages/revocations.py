@@ -16,10 +16,13 @@ from tq.messages import Delivery
 
 RECENT_KEY, ARCHIVE_KEY = "celery:revoked", "celery:revoked:archive"
 RECENT_SECONDS = 3 * 3600
-"""Workers keep the revocations of this period in memory, as Celery does."""
+"""How long workers keep revocations in memory, as Celery does."""
 ARCHIVE_SECONDS = 366 * 86_400
 LOOKUP_AGE_MS = 3_600_000
-"""An older task is looked up in the archive. The gap to RECENT_SECONDS allows for clock skew."""
+"""The age from which a task's revocation is looked up in the archive.
+
+The gap to RECENT_SECONDS allows for clock skew.
+"""
 CALL_SECONDS = 10.0
 
 log = logging.getLogger("tq.celery")

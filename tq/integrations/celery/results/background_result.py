@@ -13,7 +13,7 @@ from typing import Any
 from tq.integrations.celery.leases.outcomes import Outcome, failure
 
 VALUE_BYTES_MAX = 16 * 1024
-"""A larger result is stored at once, which bounds the memory that unsent results take."""
+"""The largest result that is stored in the background, which bounds the memory of unsent results."""
 
 log = logging.getLogger("tq.celery")
 
@@ -24,7 +24,10 @@ class BackgroundResult:
     def __init__(self, request: Any) -> None:
         self.task_id: str = request.id
         self.has_returned = False
-        """Until then, a success comes from the task's own `update_state`, which must wait."""
+        """Whether the task has returned.
+
+        Until then, a success comes from the task's own `update_state`, which must wait.
+        """
         self.write: Future[Any] | None = None
         self._task = request.task
 
@@ -49,4 +52,4 @@ class BackgroundResult:
 
 
 BACKGROUND_RESULT: ContextVar[BackgroundResult | None] = ContextVar("tq_celery_result", default=None)
-"""Set while a task runs whose result may be stored in the background."""
+"""The result that may be stored in the background, while its task runs."""

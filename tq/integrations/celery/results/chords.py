@@ -54,7 +54,7 @@ class Chords:
         self._put(key, "run", (once_name() or ids.new_id().hex()).encode())
 
     def set_size(self, group_id: str, size: int) -> None:
-        """Celery calls this before it sends the last member."""
+        """Record a chord's size. Celery calls this before it sends the last member."""
         self._put(self._run_key(group_id), "size", b"%d" % size)
 
     def add_member(self, group_id: str, task_id: str) -> None:

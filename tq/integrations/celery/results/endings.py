@@ -54,7 +54,10 @@ class Endings:
         self._result_s, self._failure_s = result_s, failure_s
 
     def find(self, celery_id: str) -> Ending | None:
-        """None also if the broker cannot tell now; the caller's next poll asks again."""
+        """Return how the broker has ended a task, or None.
+
+        None also if the broker cannot tell now; the caller's next poll asks again.
+        """
         try:
             return None if self._broker is None else self._find(self._broker, celery_id)
         except PermissionDenied as error:

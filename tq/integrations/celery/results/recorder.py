@@ -29,7 +29,7 @@ CALL_SECONDS = 1.0
 LISTED_MIN, LISTED_MAX = 100, 1_000
 """How many of the most recently sent tasks of a status are examined when their number has changed."""
 AGE_SECONDS_MAX = 86_400
-"""A task that ended before that is left alone. Celery's default lifetime of a result."""
+"""How long after its end a task is still recorded. Celery's default lifetime of a result."""
 _STATUSES = ("dead_letter", "cancelled")
 _CANCELLED_BY_BROKER = "cancelled while it "
 """How the reason begins, unless a worker discarded the task and so has stored its result."""
@@ -38,7 +38,10 @@ log = logging.getLogger("tq.celery")
 
 
 class EndingRecorder:
-    """Call `poll` every POLL_SECONDS, or use `start_thread`. `queues` returns the worker's queues."""
+    """Stores results for the tasks that the broker has ended.
+
+    Call `poll` every POLL_SECONDS, or use `start_thread`. `queues` returns the worker's queues.
+    """
 
     def __init__(self, app: Any, queues: Callable[[], Collection[str]]) -> None:
         self._app = app
@@ -62,7 +65,7 @@ class EndingRecorder:
         self._stopping.set()
 
     def poll(self) -> None:
-        """Never raises."""
+        """Record the tasks that the broker has ended since the last poll. Never raises."""
         deadline_s = time.monotonic() + CALL_SECONDS
         try:
             if self._is_permitted and not self._due:
@@ -97,7 +100,10 @@ class EndingRecorder:
         self._totals[status], self._listed[status] = total, set(ended)
 
     def _record(self, listed: TaskInfo) -> None:
-        """One worker claims the task first, so that error callbacks run at most once."""
+        """Store the result of an ended task.
+
+        One worker claims the task first, so that error callbacks run at most once.
+        """
         claim = f"celery:recorded:{listed.task_id}:{listed.view.ended_ms}"
         if self._client.kv.count(claim, call_timeout=CALL_SECONDS):
             return

@@ -37,7 +37,7 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._watches: dict[int, Watch] = {}
-        """By process id, so that a forked process opens its own."""
+        """The watch of each process, by its id, so that a forked process opens its own."""
         # Celery makes a consumer for each thread and never stops it, and the shared client keeps its watch.
         weakref.finalize(self, _close_own, self._watches).atexit = False
         self._waiters = Waiters()
@@ -65,7 +65,10 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
             self._watch_more(self._open_watch())
 
     def cancel_for(self, task_id: str) -> None:
-        """`AsyncResult.__del__` calls this at any moment, so it must not block or raise."""
+        """Stop watching a task.
+
+        `AsyncResult.__del__` calls this at any moment, so it must not block or raise.
+        """
         if task_id and not self._waiters.of(key := self.backend.get_key_for_task(task_id)):
             self._unwatch(key)
             self._keep_if_awaited(key)
@@ -82,7 +85,10 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
             self._drain(watch, 0)
 
     def drain_events(self, timeout: float | None = None) -> None:
-        """An error would end Celery's greenlet for good, so an outage only delays the results."""
+        """Wait for results.
+
+        An error would end Celery's greenlet for good, so an outage only delays the results.
+        """
         try:
             watch = self._open_watch()
         except BrokerUnavailable:
@@ -95,7 +101,10 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
             self._check_at_s = time.monotonic() + CHECK_SECONDS
 
     def _report_ended(self, watch: Watch) -> None:
-        """The broker writes no result when it ends a task, so the watch cannot report it."""
+        """Report the tasks that the broker has ended.
+
+        The broker writes no result when it ends a task, so the watch cannot report it.
+        """
         self._unchecked = unchecked = self._unchecked & watch.names or set(watch.names)
         deadline_s = time.monotonic() + CHECK_SECONDS
         for _ in range(min(CHECKED_MAX, len(unchecked))):
@@ -184,7 +193,9 @@ def _leaves(result: Any) -> Iterator[Any]:
 
 
 def _complete_groups(result: Any) -> None:
-    """A group never becomes ready if its last member did so while Celery was still constructing the group.
+    """Mark the finished groups as ready.
+
+    A group never becomes ready if its last member did so while Celery was still constructing the group.
 
     That is common under gevent, where each member's current value arrives as soon as it is registered.
     """

@@ -15,7 +15,7 @@ class Waiters:
     def __init__(self) -> None:
         self._by_key: dict[str, tuple[ref[Any], ...]] = {}
         self._locks: dict[int, threading.RLock] = {}
-        """By process id, because a fork may copy a lock that is held."""
+        """A lock for each process, by its id, because a fork may copy a lock that is held."""
 
     def of(self, key: str) -> list[Any]:
         """Return the objects that still lack the result."""

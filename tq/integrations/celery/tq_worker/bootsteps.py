@@ -39,7 +39,7 @@ class Bootsteps:
     def __init__(self, node: Node, options: dict[str, Any]) -> None:
         self._node = node
         self._created: list[Any] = []
-        """Celery holds their signal receivers only by weak references."""
+        """The steps that were created, kept because Celery holds their signal receivers only weakly."""
         self._of_worker = self._create(node.app.steps["worker"], options)
         self._of_consumer = self._create(node.app.steps["consumer"], options)
         self._started: Future[None] = Future()
@@ -48,7 +48,7 @@ class Bootsteps:
         self._thread = threading.Thread(target=self._run, name="tq-celery-bootsteps", daemon=True)
 
     async def start(self) -> None:
-        """Raises ImproperlyConfigured if a step fails to start."""
+        """Start the application's bootsteps. Raises ImproperlyConfigured if one fails to start."""
         self._started.set_running_or_notify_cancel()  # so that it can be set after this wait is cancelled
         self._thread.start()
         await asyncio.wrap_future(self._started)
@@ -147,7 +147,7 @@ def _unsupported(step: Any, reason: str) -> ImproperlyConfigured:
 
 
 def _name_of(step: Any) -> str:
-    """A step may add any object to `parent.steps`."""
+    """Return a step's name. A step may add any object to `parent.steps`."""
     return str(getattr(step, "name", step))
 
 

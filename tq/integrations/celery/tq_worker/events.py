@@ -10,7 +10,7 @@ from typing import Any
 EVENTS_MAX = 10_000
 """Events that wait to be published. Further ones are dropped."""
 FLUSH_SECONDS = 2.0
-"""How long a stopping worker waits for them."""
+"""How long a stopping worker waits for its events to be published."""
 WARNING_SECONDS = 60.0
 
 _Event = tuple[str, dict[str, Any]]
@@ -47,7 +47,7 @@ class EventPublisher:
         self._thread.start()
 
     def add(self, kind: str, fields: dict[str, Any]) -> None:
-        """Never blocks."""
+        """Queue an event. Never blocks."""
         if self._waiting.qsize() < EVENTS_MAX:
             self._waiting.put((kind, fields))
         else:

@@ -30,7 +30,10 @@ class HeldRequests:
 
     @contextmanager
     def listed(self) -> Iterator[None]:
-        """A task that runs in a thread has its request already. Every other one gets a copy for the block."""
+        """Let Celery list the held tasks during the block.
+
+        A task that runs in a thread has its request already. Every other one gets a copy for the block.
+        """
         own = self._runner.started_requests()
         requests, copies = [], []
         for task in self._node.worker.tasks():

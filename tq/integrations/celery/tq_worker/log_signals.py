@@ -17,7 +17,7 @@ from tq.worker.framework import redirect_output
 
 REDIRECTED = "celery.redirected"
 _VERBOSE_LOGGERS = ("celery.app.trace", "celery.worker.strategy")
-"""They log every task at the info level, which is tq's default but not Celery's."""
+"""The loggers that log every task at the info level, which is tq's default but not Celery's."""
 
 
 def set_up_logging(app: Any) -> bool:

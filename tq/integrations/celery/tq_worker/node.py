@@ -33,7 +33,7 @@ class Node:
     pool_cls = "tq"
     state = state
     worker: RunningWorker
-    """Only in the main process."""
+    """The running tq worker, which only the main process has."""
 
     def __init__(self, app: Any, flags: WorkerFlags) -> None:
         self.app = app
@@ -44,7 +44,10 @@ class Node:
         self.event_dispatcher = Events(self.hostname, has_task_events=app.conf.worker_send_task_events)
         self.steps: list[Any] = []
         self.timer = Timer()
-        """`Bootsteps` runs it in the main process. In a child it stands still, as in the prefork pool."""
+        """Celery's timer.
+
+        `Bootsteps` runs it in the main process. In a child it stands still, as in the prefork pool.
+        """
         self.pool = _Pool(app, flags.concurrency)
         self._started_s = time.monotonic()
 

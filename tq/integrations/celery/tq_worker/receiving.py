@@ -36,7 +36,10 @@ class Parsed(NamedTuple):
 
 
 def parse(node: Node, message: Any) -> Parsed:
-    """Raises InvalidTaskError if it is not a task, and anything if it cannot be decoded."""
+    """Decode a task's message.
+
+    Raises InvalidTaskError if it is not a task, and anything if it cannot be decoded.
+    """
     message.accept = node.accepted_content
     if message.errors:
         raise message.errors[0][1]
@@ -51,7 +54,7 @@ def parse(node: Node, message: Any) -> Parsed:
 
 
 def find_task(node: Node, message: Any, parsed: Parsed) -> Any:
-    """Raises NotRegistered, after reporting it as Celery does."""
+    """Return the Celery task of a message. Raises NotRegistered, after reporting it as Celery does."""
     name, celery_id = parsed.headers["task"], parsed.headers["id"]
     if name in node.app.tasks:
         return node.app.tasks[name]

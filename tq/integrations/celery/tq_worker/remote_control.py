@@ -59,7 +59,10 @@ class RemoteControl:
         self._heart = _Heart(node.event_dispatcher)
 
     def start(self) -> None:
-        """Sends `worker_ready` in the background, once the broker has been reached."""
+        """Begin to answer remote control commands.
+
+        Sends `worker_ready` in the background, once the broker has been reached.
+        """
         self._thread = threading.Thread(target=self._run, name="tq-celery-control", daemon=True)
         self._thread.start()
 

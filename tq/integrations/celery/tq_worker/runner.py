@@ -61,7 +61,7 @@ class _Run:
         self._start_records = start_records
 
     def on_early_start(self, lease: Lease) -> None:
-        """The start was recorded before, by `StartRecords.claim`."""
+        """Do nothing, because `StartRecords.claim` has recorded the start."""
 
     def settle(self, lease: Lease, outcome: Outcome) -> None:
         if self.outcome is None:
@@ -242,12 +242,18 @@ class Runner:
 
 
 def build_tracer(node: Node, task: Any) -> None:
-    """Add-ons replace functions of Celery's `trace` module, so these are always looked up when called."""
+    """Build Celery's tracer of a task.
+
+    Add-ons replace functions of Celery's `trace` module, so these are always looked up when called.
+    """
     task.__trace__ = trace.build_tracer(task.name, task, node.app.loader, node.hostname, app=node.app)
 
 
 def _unwrapped(ending: tuple[int, Any, float]) -> tuple[int, Any, float]:
-    """The prefork pool's pickling removes this wrapper. Events would otherwise name it, not the exception."""
+    """Return an exception without Celery's wrapper.
+
+    The prefork pool's pickling removes this wrapper. Events would otherwise name it, not the exception.
+    """
     has_failed, info, _ = ending
     if has_failed and isinstance(info.exception, ExceptionWithTraceback):
         info.exception = info.exception.exc

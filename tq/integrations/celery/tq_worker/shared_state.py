@@ -19,7 +19,7 @@ from tq.worker.framework import Delivery, HeldTask, WorkerLink
 
 IDS_PER_MESSAGE = 1_000
 ID_CHARS_MAX = 300
-"""A longer revoked id is not sent, so that a message always fits."""
+"""The longest revoked id that is sent, so that a message always fits."""
 _LIMITS = ("rate_limit", "soft_time_limit", "time_limit")
 
 log = logging.getLogger("tq.celery")

@@ -18,7 +18,7 @@ from tq.clock import sleep_interruptibly
 from tq.worker.framework import TaskContext
 
 BACKSTOP_SECONDS = 5.0
-"""tq stops a task this long after its hard limit, in case it holds the GIL and the timer cannot run."""
+"""How long after its hard limit tq stops a task, in case it holds the GIL and the timer cannot run."""
 POLL_SECONDS = 0.1
 """How often a task that waits for its rate limit checks whether it must stop."""
 SLOT_SLACK_SECONDS = 5.0

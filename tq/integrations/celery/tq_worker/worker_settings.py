@@ -45,7 +45,10 @@ def stated_concurrency(app: Any) -> int | None:
 
 
 def plan_worker(app: Any, flags: WorkerFlags) -> WorkerPlan:
-    """Raises ImproperlyConfigured if there is no queue to serve."""
+    """Derive the worker's settings from Celery's.
+
+    Raises ImproperlyConfigured if there is no queue to serve.
+    """
     selected = app.amqp.queues.consume_from.values()
     if not (queues := [queue.name for queue in selected if not isinstance(queue, Broadcast)]):
         raise ImproperlyConfigured("the application has no queue that tq-worker can serve; pass --queues")
@@ -94,7 +97,10 @@ def warn_about_ignored(app: Any, flags: WorkerFlags) -> None:
 
 
 def _limit(app: Any, name: str) -> int | None:
-    """A value that is not a positive number is ignored with a warning. Text may come from the environment."""
+    """Read a numeric limit from Celery's settings.
+
+    A value that is not a positive number is ignored with a warning. Text may come from the environment.
+    """
     if not (value := app.conf.get(name)):
         return None
     try:

@@ -92,7 +92,7 @@ class Relay(BaseRelay):
 
 
 def _app(alias: str) -> App:
-    """Raises BadRequest if the settings no longer have this backend."""
+    """Return the App of a backend's alias. Raises BadRequest if the settings no longer have this backend."""
     if not alias:
         return project_app()
     try:

@@ -31,13 +31,13 @@ logging.getLogger("aiormq").addHandler(logging.NullHandler())
 
 CONNECT_SECONDS = 10.0
 RPC_SECONDS = 10.0
-"""RabbitMQ is considered unavailable after this long without a reply."""
+"""How long RabbitMQ may take to reply before it counts as unavailable."""
 CLOSE_SECONDS = 5.0
 HEARTBEAT_SECONDS = 10
-"""The default if the URL sets none. aiormq disconnects after three missed heartbeats."""
+"""The heartbeat interval if the URL sets none."""
 
 _QUEUE_DOWN = re.compile("down or inaccessible|stopped by supervisor|has crashed|due to timeout")
-"""RabbitMQ also replies 404 for a queue that exists but is not running; only the text differs."""
+"""The text of RabbitMQ's 404 for a queue that exists but is not running."""
 
 _CHANNEL_INTERNALS = ("closing", "on_consumer_cancel_callbacks", "write_queue")
 """What tq uses of aiormq's channel beyond its AMQP methods. Checked, because no version is capped."""
@@ -84,7 +84,10 @@ class AmqpConnection:
     """A RabbitMQ connection, opened on demand."""
 
     def __init__(self, url: str, name: str, rng: Rng, context: ssl.SSLContext | None = None) -> None:
-        """`name` appears in RabbitMQ's connection list. Raises BadRequest for an invalid URL."""
+        """Prepare a connection.
+
+        `name` appears in RabbitMQ's connection list. Raises BadRequest for an invalid URL.
+        """
         _allow_all_queue_names()
         self._url = amqp_url(url)
         self._host = unquote(urlsplit(url).path.removeprefix("/")) or "/"
@@ -241,7 +244,10 @@ class AmqpConnection:
 
 
 def _allow_all_queue_names() -> None:
-    """RabbitMQ and rustq allow any UTF-8 name. pamqp's ASCII-only check can be changed only globally."""
+    """Let pamqp accept any queue name.
+
+    RabbitMQ and rustq allow any UTF-8 name. pamqp's ASCII-only check can be changed only globally.
+    """
     DOMAIN_REGEX["queue-name"] = re.compile(".*")
 
 

@@ -151,7 +151,7 @@ class Subscription:
         shares: Sequence[int],
         receive: Callable[[Delivery], None],
     ) -> None:
-        """`shares` lists the prefetch count of each consumer to start on every queue."""
+        """Prepare to consume. `shares` lists the prefetch count of each consumer to start on every queue."""
         self._link = link
         self._names = names
         self._consumer_id = consumer_id
@@ -196,7 +196,10 @@ class Subscription:
     async def _on_message(
         self, source: ConsumerChannel, level: int, queue: str, message: DeliveredMessage
     ) -> None:
-        """aiormq starts a task per message. They stay in order because this never awaits."""
+        """Receive a message. aiormq starts a task per message.
+
+        They stay in order because this never awaits.
+        """
         tag = message.delivery_tag
         assert tag is not None
         source.track(tag, queue)

@@ -39,7 +39,7 @@ class JobDispatcher:
         worker_id: str,
         metrics: WorkerMetrics,
     ) -> None:
-        """`running` holds the worker's unsettled attempts by job id."""
+        """Prepare to dispatch. `running` holds the worker's unsettled attempts by job id."""
         self._names = names
         self._storage = storage
         self._settler = settler
@@ -63,7 +63,7 @@ class JobDispatcher:
         return {id_of(each.body) for level in self._buffers for each in level if each.source.is_alive} - {""}
 
     def wake(self) -> None:
-        """A slot is free."""
+        """Look for a job to start, because a slot is free."""
         if not self._is_closed:
             self._wake.set()
 

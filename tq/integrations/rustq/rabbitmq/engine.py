@@ -54,7 +54,7 @@ class DeploymentEngine:
     """The `Engine` that keeps messages in RabbitMQ and documents in a job store."""
 
     def __init__(self, options: EngineOptions) -> None:
-        """Does not connect. Raises BadRequest for an invalid URL or queue name."""
+        """Validate the options, without connecting. Raises BadRequest for an invalid URL or queue name."""
         self._options = options
         self._names = names_of(options.name)
         self._clock = SystemClock()
@@ -266,7 +266,10 @@ class DeploymentEngine:
 
 
 def _as_unknown(error: BaseException) -> BaseException:
-    """An existing job may have been published earlier, so failing to republish it is an unknown outcome."""
+    """Convert an error to OutcomeUnknown.
+
+    An existing job may have been published earlier, so failing to republish it is an unknown outcome.
+    """
     if isinstance(error, TqError) and error.outcome is not Outcome.UNKNOWN:
         return OutcomeUnknown(f"the job already exists and could not be republished: {error.text}")
     return error

@@ -77,7 +77,10 @@ class LossDetector:
         self._is_canary_unchecked = True
 
     async def disconnected(self, cancelled_queue: str | None) -> None:
-        """The consumers' channel is lost. `cancelled_queue` is set if RabbitMQ cancelled one of them."""
+        """Note that the consumers' channel is lost.
+
+        `cancelled_queue` is set if RabbitMQ cancelled one of them.
+        """
         self._has_connected = True
         self._disconnected_ms = self._disconnected_ms or self._clock.now_ms()
         if cancelled_queue is None:
@@ -137,12 +140,18 @@ class LossDetector:
         self._reported = loss.joined(self._reported)
 
     async def _take_lease(self, job_types: Collection[str] | None) -> Collection[str] | None:
-        """Best effort: a read-only Redis must not stop a worker from starting."""
+        """Try to take the recovery lease.
+
+        Best effort: a read-only Redis must not stop a worker from starting.
+        """
         with suppress(BrokerUnavailable):
             return await self._storage.take_lost(self._names.main, RECOVERY_LEASE_MS, job_types)
         return None
 
     async def _put_canary(self) -> None:
-        """One attempt only: a retry might come after another restart, and hide it."""
+        """Publish the canary message.
+
+        One attempt only: a retry might come after another restart, and hide it.
+        """
         await self._publisher.publish(Message(self._names.canary, b"", mode=TRANSIENT), within_s=0)
         self._disconnected_ms = 0

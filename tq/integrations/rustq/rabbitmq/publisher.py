@@ -91,7 +91,7 @@ class ConfirmChannel:
 log = get_logger("rustq")
 
 CONFIRM_SECONDS = 20.0
-"""RabbitMQ confirms once a message is on disk. After this long it is considered unavailable."""
+"""How long RabbitMQ may take to confirm that a message is on disk before it counts as unavailable."""
 IN_FLIGHT_MAX = 500
 """Unconfirmed messages that were published individually."""
 BATCHES_MAX = 2
@@ -175,7 +175,10 @@ class Publisher:
             await self._retry(within_s, lambda: self._publish(message), lost)
 
     async def _retry(self, within_s: float, attempt: _Try, lost: ConnectionLost | None = None) -> None:
-        """`lost` is the error of an earlier attempt whose outcome is unknown."""
+        """Repeat an attempt until its time is up.
+
+        `lost` is the error of an earlier attempt whose outcome is unknown.
+        """
         deadline = self._clock.monotonic_ms() + within_s * 1000
         while True:
             try:

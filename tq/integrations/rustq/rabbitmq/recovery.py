@@ -37,19 +37,19 @@ PUBLISH_SECONDS = 30.0
 REQUEUE_BATCH_MAX = 500
 """Jobs read and republished per batch."""
 CONFIRM_MS = 3_000
-"""Long enough for a producer to publish a job that it has stored, and for a worker to record a prefetch."""
+"""The time in which a producer can publish a job that it has stored, and a worker record a prefetch."""
 RECHECK_MS = 10_000
 """Interval between reports of the same overdue job."""
 OVERDUE_MAX = 200
 """Overdue jobs taken per check."""
 OVERDUE_SUSPECTS_MAX = 10_000
 ABANDONED_MS = 7 * 24 * 3_600_000
-"""A job from Rust that has been due for this long was probably purged, or lost before."""
+"""How long a job from Rust must have been due to count as purged, or as lost before."""
 LEFT_NAMED_MAX = 10
 HELD_MS = 2_000_000
 """How long a Rust worker may hold a job: just over RabbitMQ's 30-minute acknowledgement timeout."""
 STALLED_MS = 30_000
-"""A disconnected Rust worker is considered dead when it has started no job for this long."""
+"""How long a disconnected Rust worker may start no job before it counts as dead."""
 
 COPY = {REDELIVERED: 1}
 """Marks a possible duplicate. Without it, a message for a Failed job would run, as a requeued dead letter
@@ -117,7 +117,10 @@ class Recovery:
         held: Callable[[], Collection[str]],
         clock: Clock,
     ) -> None:
-        """`held` returns the ids of the jobs that this worker has prefetched or is running."""
+        """Prepare to recover.
+
+        `held` returns the ids of the jobs that this worker has prefetched or is running.
+        """
         self._names = names
         self._storage = storage
         self._publisher = publisher
@@ -291,7 +294,9 @@ class Recovery:
         return [each for each in suspects if now_ms - each.since_ms > HELD_MS or not may_be_held(each.job)]
 
     async def _has_rust_consumers(self) -> bool:
-        """Rust workers consume only the main queue, so they show as extra consumers there.
+        """Whether Rust workers are connected.
+
+        Rust workers consume only the main queue, so they show as extra consumers there.
 
         The low queue is counted before and after it, since a tq worker may start or stop meanwhile.
         """
@@ -312,7 +317,7 @@ class Recovery:
         return missing
 
     async def _dismiss(self, ids: Collection[str]) -> None:
-        """These jobs have a message that is past its delay queue."""
+        """Stop watching jobs whose message is past its delay queue."""
         overdue = [job_id for job_id in ids if self._suspects.pop(job_id).is_overdue]
         if overdue:
             await self._storage.forget_overdue(self._names.main, overdue)

@@ -71,7 +71,7 @@ def _report_other_schemas() -> None:
 
 
 def _run_until_done(relay: Relay, interval_s: float) -> None:
-    """Raises CommandError if the database keeps failing."""
+    """Relay until the outbox is empty. Raises CommandError if the database keeps failing."""
     failures, waited_s = 0, 0.0
     while waited_s < BURST_WAIT_S:
         try:
