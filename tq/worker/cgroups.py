@@ -13,7 +13,7 @@ from typing import NamedTuple
 from tq import host
 
 UNLIMITED_BYTES = 2**60
-"""v1 reports no limit as a number close to 2**63."""
+"""The memory limit that counts as none. cgroups v1 reports no limit as a number close to 2**63."""
 _CACHE_KEYS = ("active_file", "inactive_file", "slab_reclaimable")
 
 
@@ -34,11 +34,11 @@ class CpuQuota(NamedTuple):
 
 class ControlGroup:
     def __init__(self, root: Path = Path("/")) -> None:
-        """root: the directory that holds `proc` and `sys`."""
+        """Find this process's group. root: the directory that holds `proc` and `sys`."""
         self._mount = root / "sys/fs/cgroup"
         self._vmstat = root / "proc/vmstat"
         self._paths: dict[str, str] = {}
-        """Controller, or "" for v2 -> the group's path"""
+        """The group's path for each controller, or for "" in cgroups v2."""
         with suppress(OSError, ValueError):
             for line in (root / "proc/self/cgroup").read_text().splitlines():
                 _, controllers, path = line.split(":", 2)
@@ -102,7 +102,9 @@ def usable_cores(group: ControlGroup | None = None) -> int:
 
 
 def _memory_of(limit: int, usage_file: Path, statistics: dict[str, int], prefix: str) -> Memory:
-    """Shared memory and tmpfs files are not on the two lists of file pages, so they count as used.
+    """Read a group's memory limit and use.
+
+    Shared memory and tmpfs files are not on the two lists of file pages, so they count as used.
 
     The slab holds the names of files, even of deleted ones. Only v2 says how much of it can be reclaimed.
     """

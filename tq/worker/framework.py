@@ -92,12 +92,12 @@ class RunningWorker(WorkerLink, Protocol):
 
     @property
     def queues(self) -> Sequence[str]:
-        """The queues that it serves."""
+        """The queues that the worker serves."""
         ...
 
     @property
     def prefetch_limit(self) -> int:
-        """How many tasks it may now hold beyond its slots."""
+        """How many tasks the worker may now hold beyond its slots."""
         ...
 
     @property
@@ -107,7 +107,7 @@ class RunningWorker(WorkerLink, Protocol):
 
     @property
     def is_stopping_now(self) -> bool:
-        """Whether it was told to stop without waiting for its tasks, as by a second signal."""
+        """Whether the worker was told to stop without waiting for its tasks, as by a second signal."""
         ...
 
     def tasks(self) -> Sequence[HeldTask]:
@@ -126,7 +126,7 @@ class FrameworkApp(App):
     """
 
     def configure(self, flags: WorkerFlags) -> WorkerPlan:  # type: ignore[override]  # the name is released
-        """Called first, in every process. Raise BadRequest to refuse to start.
+        """Plan the worker. tq calls this first, in every process. Raise BadRequest to refuse to start.
 
         You can set up logging here. tq's handler is `logging.lastResort` during this call, and is added to
         the root logger afterwards.

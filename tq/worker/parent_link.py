@@ -13,7 +13,7 @@ from tq import host
 LINK_VARIABLE = "_TQ_SUPERVISOR_FD"
 STOP_NOW = b"!"
 DRAIN = b"?"
-"""Takes the place of SIGTERM on Windows."""
+"""The parent's message that starts a drain, in place of SIGTERM on Windows."""
 CRASH_REPORT_WAIT_S = 10.0
 """How long a parent waits for the lease keeper, which needs time to notice and gives up 5 s later."""
 

@@ -38,9 +38,9 @@ DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (
 FAILURES = frozenset({ERROR, TIMEOUT, CRASH, LEASE_LOST, CANCELLED, FATAL})
 """The causes whose attempts keep their logs."""
 STORE_DELAY_MS = 10_000
-"""StackDuck's stores cannot park, so there a task whose object store fails snoozes for this long."""
+"""How long a task whose object store fails is snoozed on StackDuck's stores, which cannot park."""
 UNPARKED_DELAY_MS = 60_000
-"""StackDuck's stores cannot park, so there a task that must not fail snoozes for this long."""
+"""How long a task that must not fail is snoozed on StackDuck's stores, which cannot park."""
 _STEP_RUNTIME = tuple(
     os.path.join(tq.app.__path__[0], *parts) for parts in (("steps", ""), ("streams", ""), ("context.py",))
 )

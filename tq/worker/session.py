@@ -204,10 +204,10 @@ class Session:
             self._listener.on_lease_lost(key)
 
     def on_recall(self, keys: Sequence[LeaseKey]) -> None:
-        """The framework owns its deliveries, so they count as running."""
+        """Do nothing. The framework owns its deliveries, so they count as running."""
 
     def before_register(self) -> None:
-        """`SessionPrefetch` reports afterwards which tasks have not started."""
+        """Do nothing. `SessionPrefetch` reports afterwards which tasks have not started."""
 
     def on_session_open(self, session: WorkerSession) -> None:
         pass
@@ -311,7 +311,10 @@ class Session:
         self._session.connection.set_capacity(capacity)
 
     def _register(self, queues: tuple[str, ...], capacity: int, prefetch: int | None) -> None:
-        """Other queues need a new registration. The session id stays, and with it the leases."""
+        """Register the session with these queues.
+
+        Other queues need a new registration. The session id stays, and with it the leases.
+        """
         if self._closing.is_set():
             return
         if self._running is not None:

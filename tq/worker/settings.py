@@ -102,7 +102,7 @@ def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:
 
 
 def connect_options(settings: ConnectionSettings) -> ConnectOptions:
-    """Raises BadRequest for an invalid address."""
+    """Convert connection settings to the worker's options. Raises BadRequest for an invalid address."""
     tls = settings["tls"]
     context = client_context() if tls is True else tls or None
     addresses, namespace = parse_location(settings["addresses"])

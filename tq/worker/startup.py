@@ -49,7 +49,7 @@ class StartupSettings(NamedTuple):
 
     @contextmanager
     def loading_app(self) -> Iterator[App]:
-        """The same, but the block counts as part of the import, so it may still configure `logging`."""
+        """Load the App for a block that counts as part of the import, and so may configure `logging`."""
         declare_worker_process()
         if self.uses_fault_handler:
             install_fault_handler()
@@ -72,7 +72,10 @@ class StartupSettings(NamedTuple):
         return settings
 
     def _addresses(self, own: str | Sequence[str]) -> str | Sequence[str]:
-        """The worker's addresses replace the App's. If they name no namespace, the App's still applies."""
+        """Return the addresses to connect to.
+
+        The worker's addresses replace the App's. If they name no namespace, the App's still applies.
+        """
         if not self.broker_addrs:
             return own
         location = parse_location(self.broker_addrs)

@@ -17,7 +17,7 @@ from tq.worker.results import RELEASED, TIMEOUT, AttemptResult, as_stored
 from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
 
 _NOT_TIMED_OUT = AttemptResult(RELEASED, error="another item of its batch timed out", delay_ms=0)
-"""An item whose own timeout has not passed uses no retry."""
+"""The result of an item whose own timeout has not passed, which uses no retry."""
 
 
 class BatchAttempt(RunningAttempt):

@@ -13,7 +13,7 @@ from tq.worker.link.result_sender import LeaseKey
 from tq.workflows.results import find_reference
 
 ITEM_OVERHEAD_BYTES = 64
-"""Covers the numbers of a packed delivery."""
+"""What is added to an item's size, for the numbers of a packed delivery."""
 
 
 class Backlog:
@@ -22,7 +22,7 @@ class Backlog:
     def __init__(self, policy: BatchPolicy) -> None:
         self._policy = policy
         self._entries: deque[tuple[int, int, Delivery]] = deque()
-        """(arrived_ms, bytes, item)"""
+        """The waiting items, each as (arrived_ms, bytes, item)."""
         self._bytes = 0
         self._flushed_ms = -1
         self._expires_ms: int | None = None

@@ -19,9 +19,9 @@ from tq.worker.slots.scheduler import SLOT_WAIT_MS_MAX
 from tq.worker.worker_options import WorkerOptions
 
 COVERED_WAIT_MS = LEASE_SLACK_MS // 2 - SLOT_WAIT_MS_MAX
-"""With a longer `wait`, each lease is extended on arrival."""
+"""The longest `wait` that a lease covers. With a longer one, each lease is extended on arrival."""
 SHORT_RUN_MS = SLOT_WAIT_MS_MAX // 2
-"""While batches are shorter, one more is collected than there are slots, so that none waits for a commit."""
+"""The run time below which one more batch is collected than there are slots, so that none waits."""
 RENEW_MS = 30_000
 """How often the leases of a split batch are extended while they wait for their call."""
 
@@ -130,7 +130,7 @@ class BatchCollector:
         self._give_back(self._remove_waiting(set(keys)))
 
     def before_register(self) -> None:
-        """Waiting items hold ordinary leases, so all are kept."""
+        """Keep every item, since waiting items hold ordinary leases."""
 
     def load(self) -> Load:
         return Load(len(self._running), slots=self._slots)
@@ -179,7 +179,7 @@ class BatchCollector:
         self._scheduler.on_resumed()
 
     def _read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
-        """An item's stack is that of its batch."""
+        """Read an item's stack, which is that of its batch."""
         attempt = self._running.get(key)
         self._consumer.read_stack(key if attempt is None else attempt.key, on_stack)
 

@@ -30,7 +30,7 @@ class BatchSplitter:
     """The items of one batch that have no result yet. Calls of `take` and `record` alternate."""
 
     def __init__(self, items: list[Delivery], split: bool | None = None) -> None:
-        """split: the option of `App.batch`."""
+        """Take the items of a batch. split: the option of `App.batch`."""
         self._waiting = items
         self._split = split
         self._size = len(items)
@@ -38,7 +38,7 @@ class BatchSplitter:
         """By task id, the last failure in which a waiting item took part."""
         self._failed_alone = 0
         self._takes_last = False
-        """It changes ends after a bad item, so that adjacent ones do not look like an outage."""
+        """Whether parts come from the end. That changes after a bad item, so neighbours seem no outage."""
         self.part: list[Delivery] = []
         """The items of the call that is running."""
 

@@ -38,7 +38,7 @@ class BatchCall:
         context: RunningTask,
         decode: Callable[[Definition, RunningTask, Delivery], tuple[list[object], dict[str, object]]],
     ) -> None:
-        """Its delivery is a packed batch, or one item that reached the session of a fallback handler."""
+        """Unpack the delivery: a packed batch, or one item that reached a fallback handler's session."""
         self._definition = definition
         self._context = context
         delivery = context.delivery
@@ -96,7 +96,10 @@ class BatchCall:
         return self._combine(_DONE, results)
 
     def raised(self, error: BaseException) -> AttemptResult:
-        """Snooze and RetryLater apply to all items. Any other exception may be the fault of one."""
+        """Return the items' results after an exception.
+
+        Snooze and RetryLater apply to all items. Any other exception may be the fault of one.
+        """
         result = result_from_exception(error, self._definition)
         is_request = result.pause or not decide(error).is_unexpected
         return self._combine(result, [result if is_request else None] * self._count)
@@ -121,7 +124,10 @@ class BatchCall:
         )
 
     def _fail_all(self, problem: str) -> AttemptResult:
-        """Neither retried nor split, like a result that cannot be serialized: the work may have been done."""
+        """Fail every item for good.
+
+        Neither retried nor split, like a result that cannot be serialized: the work may have been done.
+        """
         result = result_from_exception(mark_final(Fatal(problem)))
         return self._combine(result, [result] * self._count)
 

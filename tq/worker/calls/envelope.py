@@ -9,7 +9,7 @@ from tq.messages import Delivery
 from tq.worker.results import FAILURES, AttemptResult
 
 _PREFIX = b"\xc1batch"
-"""Starts neither msgpack nor JSON."""
+"""Begins a packed batch. It starts neither msgpack nor JSON."""
 
 
 def pack_batch(items: Sequence[Delivery]) -> Delivery:
@@ -41,7 +41,9 @@ def unpack_batch(payload: bytes) -> list[Delivery] | None:
 
 
 def pack_results(overall: AttemptResult, results: Sequence[AttemptResult | None]) -> AttemptResult:
-    """`overall` says how the handler itself ended. It also gets a pause if any item asks for one.
+    """Pack the results of a batch's items.
+
+    `overall` says how the handler itself ended. It also gets a pause if any item asks for one.
 
     A result of None means that the call failed, and that any item may be the cause.
     """

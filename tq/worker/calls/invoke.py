@@ -245,7 +245,10 @@ def _freeing_steps(context: RunningTask, result: AttemptResult) -> AttemptResult
 
 
 def _suspended(context: RunningTask) -> AttemptResult | None:
-    """A suspension decides the result, whatever wrapped or swallowed its exception."""
+    """Return the run's suspension, if any.
+
+    A suspension decides the result, whatever wrapped or swallowed its exception.
+    """
     if context.steps is None or (suspension := context.steps.suspension) is None:
         return None
     if isinstance(suspension, EndedByTransfer):
@@ -269,7 +272,10 @@ def _has_not_begun(error: BaseException, result: AttemptResult) -> bool:
 
 
 def _steps_of(context: RunningTask, *, has_raised: bool = False) -> Steps | None:
-    """Code that reaches none of its task's saved steps must also be compared with them."""
+    """Return the run's steps, if it has or needs any.
+
+    Code that reaches none of its task's saved steps must also be compared with them.
+    """
     delivery = context.delivery
     if context.steps is None and (delivery.saved_steps or (has_raised and delivery.restarts)):
         context.durable()
@@ -310,7 +316,10 @@ def _is_final(result: AttemptResult, definition: Definition, context: RunningTas
 
 
 def _refusing_repeats[T](call: Callable[[], T], context: RunningTask) -> Callable[[], T]:
-    """A second call in one run numbers its steps after those of the first, so it does not replay them."""
+    """Wrap a handler so that middleware cannot call it twice.
+
+    A second call in one run numbers its steps after those of the first, so it does not replay them.
+    """
     reached_before: int | None = None
 
     def call_handler() -> T:
@@ -357,7 +366,7 @@ async def _asnooze_if_suspended(call: AsyncCall, context: RunningTask) -> object
 
 
 def _call_to_completion(call: Callable[[], object]) -> object:
-    """Also run the coroutine that a sync decorator around an async def returns."""
+    """Call a handler, and also run the coroutine that a sync decorator around an `async def` returns."""
     value = call()
     return asyncio.run(value) if type(value) is CoroutineType else value
 

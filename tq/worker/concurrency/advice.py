@@ -31,8 +31,10 @@ class ConcurrencyAdvisor:
         *,
         has_unused_cores: bool,
     ) -> None:
-        """slots: the fixed concurrency, or None to give no advice on it.
-        on_change: called when `needs_slots` has changed.
+        """Prepare to advise.
+
+        slots: the fixed concurrency, or None to give no advice on it. on_change: called when `needs_slots`
+        has changed.
         """
         self._may_advise_processes = has_unused_cores
         self.needs_slots = False

@@ -23,7 +23,10 @@ class ChildSlots:
     """
 
     def __init__(self, pool: ProcessExecutor, resources: Resources, *, cores: int, workers: int) -> None:
-        """cores: this worker's share. workers: how many share the machine's memory."""
+        """Prepare to size the pool.
+
+        cores: this worker's share. workers: how many share the machine's memory.
+        """
         self._pool = pool
         self._resources = resources
         self._floor = pool.size
@@ -42,7 +45,7 @@ class ChildSlots:
 
     @property
     def database_cap(self) -> int | None:
-        """The most children that their databases allow by default."""
+        """The most child processes that the tasks' databases allow by default."""
         caps: dict[int, int] = {DatabaseUse.CONNECTION: UNPOOLED_SLOTS_MAX, DatabaseUse.CONTENDED: 1}
         cap = caps.get(self._pool.footprint.database)
         return cap and max(cap, self._floor)

@@ -17,12 +17,15 @@ from tq.worker.worker_options import SLOTS_MIN
 
 UNPOOLED_SLOTS_MAX = 8
 SQLITE_SLOTS_MAX = SLOTS_MIN
-"""SQLite has one writer, so more slots would only wait for its lock."""
+"""The most slots for tasks that use SQLite. It has one writer, so more would only wait for its lock."""
 _WATCHES: WeakSet[ConnectionWatch] = WeakSet()
 
 
 class ConnectionWatch:
-    """caps: the most slots for each executor whose tasks have opened a connection. Any thread sets them."""
+    """Notices the database connections that tasks open.
+
+    caps: the most slots for each executor whose tasks have opened a connection. Any thread sets them.
+    """
 
     def __init__(self) -> None:
         self.caps: dict[str, int] = {}
@@ -54,7 +57,10 @@ def _on_django_connection(connection: Any, **_: object) -> None:
 
 
 def _cap_executor(slots: int) -> None:
-    """A coroutine's blocking calls run in other threads, which inherit its context."""
+    """Limit the slots of the current task's executor.
+
+    A coroutine's blocking calls run in other threads, which inherit its context.
+    """
     is_thread_task = isinstance(threading.current_thread(), HandlerThread)
     if is_thread_task or RUNNING.get(None) is not None:
         executor = "thread" if is_thread_task else "async"

@@ -12,10 +12,10 @@ from tq.worker.concurrency.type_limits import MemoryUse
 from tq.worker.lease_keeper import KEEPER_MODULE
 
 OWN_CORES_MAX = 0.7
-"""Handlers share the GIL, so a worker that uses this much of one core gains nothing from more slots."""
+"""The CPU use, in cores, from which more slots gain nothing, because handlers share the GIL."""
 SATURATED_SHARE = 0.9
 OWN_CORES_NEGLIGIBLE = 0.1
-"""Tasks that use less CPU than this may multiply even on a saturated machine."""
+"""The CPU use, in cores, below which tasks may multiply even on a saturated machine."""
 CPU_WINDOW_S_MIN, CPU_WINDOW_S_MAX = 0.04, 1.0
 MEMORY_INTERVAL_S = 0.1
 RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 1024**3
@@ -23,7 +23,10 @@ RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 1024**3
 PEAK_S = 300.0
 """How long growth leaves room for a peak of the tasks' memory."""
 BUSY_CHILDREN_S = 1.0
-"""How long that finding is reused. Listing children reads the state of every process."""
+"""How long the finding that child processes are busy is reused.
+
+Listing children reads the state of every process.
+"""
 
 
 class _CpuTimes(NamedTuple):
@@ -49,7 +52,7 @@ class Resources:
         self.idle_spare_bytes = _spare_bytes(self._memory)
         """The memory that all tasks together may use."""
         self._peak_bytes = 0
-        """The most that they have recently used."""
+        """The most memory that the tasks have recently used."""
         self._children_busy_until_s: dict[int, float] = {}
 
     def sample(self, *, is_idle: bool) -> None:

@@ -28,16 +28,16 @@ from tq.worker.worker_options import SLOTS_MIN, WorkerOptions
 log = get_logger("worker")
 
 CEILINGS = {"thread": 48, "async": 500, "process": 32}
-"""Nothing reveals a connection limit before it is hit, and each thread or child may hold a connection."""
+"""The most slots of each executor by default. Each thread or child may hold a database connection."""
 POLL_S, IDLE_POLL_S = 0.02, 0.1
 WAKE_S = 0.005
-"""Measuring begins this long after an idle worker gets a task, so that it does not delay a short one."""
+"""How long after an idle worker gets a task measuring begins, so that it does not delay a short one."""
 REVIEW_MS = 100
 """The interval at which memory and the running task types are looked at."""
 IN_USE_MS = 1_000
-"""An executor counts towards the capacity for this long after it last had a task."""
+"""How long after its last task an executor counts towards the capacity."""
 OVERFLOW_MS = 250
-"""A shorter wait for a slot does not lower the capacity."""
+"""The shortest wait for a slot that lowers the capacity."""
 KNOWN_TYPE_ATTEMPTS_MIN = 16
 KEPT_BUFFER_BYTES_MAX = 1024**2
 _NOUNS = {"thread": "threads", "async": "coroutines", "process": "child processes"}
@@ -75,7 +75,10 @@ class _ExecutorEnvironment:
         self.is_memory_short = resources.is_memory_short
 
     def has_room_to_grow(self) -> bool:
-        """Growth also waits for the first end of each type that the broker does not limit."""
+        """Whether the executor may get more slots.
+
+        Growth also waits for the first end of each type that the broker does not limit.
+        """
         limits_types = self._consumer.session.connection.limits_types
         return (
             self._resources.has_room_to_grow()
@@ -126,8 +129,9 @@ class SlotTuner:
         has_several_types: bool,
         resources: Resources,
     ) -> None:
-        """executors: those that the App's tasks use.
-        slots_max: the limit for all of them together.
+        """Prepare to tune.
+
+        executors: those that the App's tasks use. slots_max: the limit for all of them together.
         """
         self._consumer = consumer
         self._threads = executors.get("thread")
@@ -160,7 +164,7 @@ class SlotTuner:
         self._reviewed_ms = now_ms
         self._returns_buffers = False
         self._last_use = dict.fromkeys(pools, (0, now_ms - IN_USE_MS))
-        """executor -> (attempts ended, when it last had any)"""
+        """For each executor, how many attempts have ended, and when it last had any."""
         self._reported: dict[str, tuple[int, str]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._is_idle, self._is_stopped = True, False
@@ -171,7 +175,7 @@ class SlotTuner:
             self._poll()
 
     def stop(self) -> None:
-        """Leave the limits as they are, and the capacity to the caller."""
+        """Stop tuning. The limits stay as they are, and the caller sets the capacity."""
         self._is_stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -239,7 +243,10 @@ class SlotTuner:
         return True
 
     def _return_surplus(self) -> None:
-        """Long tasks that already wait here would take the slot that is left for other types."""
+        """Requeue the surplus of long tasks.
+
+        Long tasks that already wait here would take the slot that is left for other types.
+        """
         surplus = [
             attempt.key
             for executor, pool in self._pools.items()
@@ -274,7 +281,10 @@ class SlotTuner:
             log.info("slots_limited", text, executor=executor, slots=cap)
 
     def _slots_of(self, executor: str) -> ExecutorSlots:
-        """The slot beside long tasks may exceed a default ceiling, and a child per core, but no cap."""
+        """Return an executor's number of slots.
+
+        The slot beside long tasks may exceed a default ceiling, and a child per core, but no cap.
+        """
         controller = self._controllers[executor]
         slots, ceiling = controller.slots, controller.ceiling
         is_capped = self._cap_of(executor) is not None

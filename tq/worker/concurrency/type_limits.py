@@ -15,11 +15,11 @@ from tq.model.task import OTHER_TYPES
 from tq.worker.worker_options import SLOTS_MIN
 
 LONG_RUN_MS = 1_000
-"""A task of another type can wait for shorter tasks to end."""
+"""The run time from which a task counts as long. A task of another type can wait for shorter ones."""
 TASK_BYTES_MIN = 2 * 1024**2
-"""Less than this is within the noise of the measurement."""
+"""The least memory per task that counts. Less is within the noise of the measurement."""
 REMEASURE_MS_MIN = 2_000
-"""An estimate may include an import or another program, so later windows correct it."""
+"""The least time between two estimates. One may include an import, so later windows correct it."""
 
 
 class MemoryUse(NamedTuple):
@@ -66,15 +66,21 @@ class _Window:
 
     @property
     def swing_bytes(self) -> int:
-        """No task that began and ended within the window has allocated more than this."""
+        """The most that a task which began and ended within the window can have allocated."""
         return max(peak - low for peak, low in zip(self._peak, self._low, strict=True))
 
 
 class TypeLimits:
-    """Call `review` about ten times a second while tasks run, and as soon as `has_news` is true."""
+    """Limits the running tasks of each type, by run time and memory.
+
+    Call `review` about ten times a second while tasks run, and as soon as `has_news` is true.
+    """
 
     def __init__(self, last_run_ms: Mapping[str, int], memory: MemoryUse, *, has_several_types: bool) -> None:
-        """last_run_ms: by task type, how long its last attempt took. The caller keeps it up to date."""
+        """Start without limits.
+
+        last_run_ms: by task type, how long its last attempt took. The caller keeps it up to date.
+        """
         self._last_run_ms = last_run_ms
         self._memory = memory
         self._has_several_types = has_several_types
@@ -89,7 +95,7 @@ class TypeLimits:
         self._executors: dict[str, str] = {}
         self._running: Counter[str] = Counter()
         self._long: dict[str, dict[str, int]] = {}
-        """executor -> long type -> its running tasks"""
+        """The running tasks of each long type, by executor."""
 
     @property
     def has_news(self) -> bool:
@@ -170,7 +176,7 @@ class TypeLimits:
 
 
 def _corrected(task_bytes: int, window: _Window, memory: MemoryUse) -> int:
-    """Halve an estimate at most, since a window can miss a peak.
+    """Correct the estimate of a task's memory. It is at most halved, since a window can miss a peak.
 
     Memory that the allocator keeps shows no swing, so a process that has used most of its room keeps it.
     """

@@ -27,14 +27,14 @@ STARTING_MAX = 32
 """The pipes that this process holds at once, for commands that are starting."""
 
 type Keep = Callable[[RunningTask, str, str, int], None]
-"""Takes the attempt, the name of the stream, some text, and a number that tells concurrent streams apart."""
+"""Keeps a command's output. It takes the attempt, the stream's name, the text and the stream's number."""
 
 
 class _Capture:
-    """Process-wide, like the streams."""
+    """The state of capturing, which is process-wide like the streams."""
 
     pid = 0
-    """A process that a task has forked must not use its parent's relay."""
+    """The process that owns the relay. One that a task has forked must not use its parent's."""
     own_files: frozenset[tuple[int, int]] = frozenset()
     relay: RelayLink | None = None
     can_start_relay = True
@@ -52,7 +52,10 @@ def note_own_streams() -> None:
 
 
 def capture_commands(keep: Keep) -> None:
-    """Call once. uvloop does not use Popen, so asyncio's functions are wrapped too."""
+    """Capture the output of the tasks' subprocesses.
+
+    Call once. uvloop does not use Popen, so asyncio's functions are wrapped too.
+    """
     if host.CAN_SEND_DESCRIPTORS:
         _Capture.pid = os.getpid()
         subprocess.Popen.__init__ = _wrap(subprocess.Popen.__init__, keep)  # type: ignore[method-assign]
@@ -106,7 +109,10 @@ def _redirected(options: dict[str, Any], keep: Keep, *, are_keywords: bool) -> I
 
 
 def _is_detached(options: dict[str, Any]) -> bool:
-    """A `preexec_fn` is usually `os.setsid`, and may do anything to the streams."""
+    """Whether a command may leave the task's streams.
+
+    A `preexec_fn` is usually `os.setsid`, and may do anything to the streams.
+    """
     return bool(options.get("start_new_session") or options.get("preexec_fn")) or (
         options.get("process_group") is not None
     )
@@ -140,7 +146,7 @@ def _open_pipe(
 
 
 def _find_relay(descriptors_max: int) -> RelayLink | None:
-    """Start it at the first command, and again if it has been killed."""
+    """Return the relay, which is started at the first command, and again if it has been killed."""
     with _Capture.lock:
         if _Capture.can_start_relay and not (_Capture.relay and _Capture.relay.is_connected):
             _Capture.relay = None

@@ -17,7 +17,7 @@ class CompensatedFailures:
         self._warned: set[str] = set()
 
     def warn(self, task_types: Iterable[str]) -> None:
-        """task_types: a `Settled.compensated_types`."""
+        """Warn of the task types in a `Settled.compensated_types`."""
         for task_type in task_types:
             if task_type not in self._warned and len(self._warned) < TYPES_MAX:
                 self._warned.add(task_type)

@@ -15,7 +15,10 @@ RESULT_CHARS_MAX = 60
 
 
 def _describe(delivery: Delivery, took_ms: int, result: bytes) -> str:
-    """Only `--dev` shows a result, since a production log must not quote the tasks' data."""
+    """Describe a completed task.
+
+    Only `--dev` shows a result, since a production log must not quote the tasks' data.
+    """
     found = readable_result(result, is_call=True)
     value = (
         ""
@@ -27,13 +30,15 @@ def _describe(delivery: Delivery, took_ms: int, result: bytes) -> str:
 
 
 class CompletionLog:
-    """Unlike a LogThrottle, it counts a withheld line with one addition, because every task passes here.
+    """Logs completed tasks, at a limited rate.
+
+    Unlike a LogThrottle, it counts a withheld line with one addition, because every task passes here.
 
     Not thread-safe. The owner must call `tick` periodically, and `flush` at the end.
     """
 
     def __init__(self, log: Logger, now_ms: int, lines_max: int) -> None:
-        """With a `lines_max` of 0, it logs no summary either."""
+        """Start the log. With a `lines_max` of 0, it logs no summary either."""
         self._log = log
         self._lines_max = self._lines_left = lines_max if log.is_enabled("info") else 0
         self._since_ms = now_ms

@@ -7,7 +7,10 @@ from collections.abc import Callable
 from tq.worker.cgroups import ControlGroup
 
 SAMPLES_KEPT = 10
-"""An out-of-memory kill is counted before its victim has exited, so the latest sample may include it."""
+"""How many samples of the count of kills are kept.
+
+An out-of-memory kill is counted before its victim has exited, so the latest sample may include it.
+"""
 
 
 class OomWatch:
@@ -23,7 +26,7 @@ class OomWatch:
         self._samples.append(self._count_kills())
 
     def has_killed(self) -> bool | None:
-        """None means that the system does not say."""
+        """Whether the system has killed a process for lack of memory, or None if it does not say."""
         before, now = self._samples[0], self._count_kills()
         return None if before is None or now is None else now > before
 

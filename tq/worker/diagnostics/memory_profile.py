@@ -21,7 +21,7 @@ FRAMES_MAX = 12
 SNAPSHOTS_PER_HALF = 3
 GROWTH_MIN = 1.5
 BYTES_MIN = 16 * 1024
-"""Caches and buffers settle by less than this."""
+"""The least growth that is reported. Caches and buffers settle by less."""
 
 _TRACING = threading.Lock()
 

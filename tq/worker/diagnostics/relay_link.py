@@ -17,7 +17,10 @@ from tq.worker.diagnostics.relay_process import CLOSED, DATA, FINISH, HEADER, OP
 from tq.worker.signals import signals_blocked
 
 STREAMS_MAX = 400
-"""Each takes two of the relay's descriptors. It has the worker's limit, which is usually 1,024."""
+"""The most streams that are relayed at once.
+
+Each takes two of the relay's descriptors. It has the worker's limit, which is usually 1,024.
+"""
 START_WAIT_S = 10.0
 WAIT_S = 5.0
 """Bounds a request and its reply, should the relay be blocked on the worker's own output."""
@@ -39,7 +42,7 @@ class RelayLink:
     def __init__(self, descriptors_max: int) -> None:
         self.is_connected = True
         self._streams: dict[int, _Stream] = {}
-        """Those that the relay has not closed."""
+        """The streams that the relay has not closed."""
         self._streams_max = min(STREAMS_MAX, descriptors_max // 3)
         self._numbers = count(1)
         self._sending = new_shared_lock()

@@ -23,9 +23,9 @@ HEADER = struct.Struct(">BQI")
 
 READ_BYTES = 64 * 1024
 LAST_READS_MAX = 16
-"""Before FINISHED. They empty the largest pipe, and bound a command that never stops printing."""
+"""The most reads before FINISHED. They empty the largest pipe, and bound a command that never stops."""
 UNSENT_BYTES_MAX = 64 * 1024
-"""Per stream, while the worker is not reading. It keeps only the last lines anyway."""
+"""The most output kept per stream while the worker is not reading. It keeps only the last lines anyway."""
 
 
 class Relay:

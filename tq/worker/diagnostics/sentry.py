@@ -10,7 +10,7 @@ from typing import Any
 from tq.app.running import RUNNING, RunningTask
 
 REPORTS_IN_FLIGHT_MAX = 32
-"""While the SDK is blocked on this many timeouts and crashes, further ones are only logged."""
+"""The most reports to Sentry in flight. Further timeouts and crashes are only logged."""
 _report_slots = threading.BoundedSemaphore(REPORTS_IN_FLIGHT_MAX)
 
 

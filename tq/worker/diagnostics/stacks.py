@@ -14,7 +14,7 @@ from tq.app.interpreter.asyncio_internals import Frame, task_chains, thread_chai
 
 HEADING = "Stack (most recent call last):"
 FRAMES_MAX = 60
-"""A deeper stack loses its middle."""
+"""The most frames that are shown. A deeper stack loses its middle."""
 BRANCHES_MAX = 4
 """Places shown for a task that awaits several others."""
 SOURCE_CHARS_MAX = 160
@@ -40,7 +40,7 @@ def task_stack(task: asyncio.Task[Any]) -> str:
 
 
 def _format_chains(found: list[list[Frame]]) -> str:
-    """If a handler waits in several places, their common frames are shown once."""
+    """Format a task's stacks. If a handler waits in several places, their common frames are shown once."""
     counts = Counter(tuple(_handler_frames(chain)) for chain in found)
     # A dead letter's location is the last frame, so the likeliest cause goes last, in a repeatable order.
     chains = sorted(counts, key=lambda chain: (not _is_asleep(chain), counts[chain], chain))

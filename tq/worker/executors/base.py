@@ -9,7 +9,7 @@ from tq.worker.results import RELEASED, AttemptResult
 INTERRUPT_AFTER_S = 0.2
 """Time for a handler to notice `ctx.cancelled` before Stopped is raised in it."""
 ABANDON_AFTER_MS = 500
-"""A handler still running this long after a stop request is abandoned.
+"""How long after a stop request a handler that still runs is abandoned.
 
 Including sweep intervals, the slot is free within 0.7 s of the deadline. The documented bound is 1 s.
 """

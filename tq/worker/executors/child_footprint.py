@@ -25,7 +25,10 @@ SQL_DRIVERS = (
     "pymysql",
     "pyodbc",
 )
-"""No pool spans processes, so each child that has imported one of these may hold a connection."""
+"""The modules of SQL drivers.
+
+No pool spans processes, so each child that has imported one of these may hold a connection.
+"""
 MEASURE_INTERVAL_S = 1.0
 
 
@@ -46,7 +49,10 @@ class Footprint(NamedTuple):
 
 
 class FootprintWatch:
-    """Runs in a child. Create it before the App is imported, which may already connect."""
+    """Measures what a child's tasks use.
+
+    Runs in a child. Create it before the App is imported, which may already connect.
+    """
 
     def __init__(self) -> None:
         self._database = DatabaseUse.NONE

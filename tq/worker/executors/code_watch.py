@@ -67,7 +67,7 @@ def _module_files() -> Iterator[str]:
 
 
 def _package_files(app_path: str) -> Iterator[str]:
-    """A task may import these in a child, although the worker never does."""
+    """List the files of the App's package, which a child may import although the worker never does."""
     package = sys.modules.get(app_path.partition(":")[0].partition(".")[0])
     for directory in getattr(package, "__path__", ()):
         yield from map(os.path.abspath, islice(Path(directory).rglob("*.py"), PACKAGE_FILES_MAX))

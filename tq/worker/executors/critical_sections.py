@@ -24,12 +24,15 @@ _LOCK_CALLS = frozenset(
     | {"_acquire_restore", "_release_save", "_acquireLock", "_releaseLock"}  # in `threading` and `logging`
 )
 _WITH_OPCODE = dis.opmap.get("LOAD_SPECIAL")
-"""`with` uses an ordinary call for `__enter__`, so it has the same gap as `acquire`."""
+"""The opcode that begins a `with` block.
+
+`with` uses an ordinary call for `__enter__`, so it has the same gap as `acquire`.
+"""
 _SLEEPS = frozenset(
     {"Condition.wait", "Thread._wait_for_tstate_lock"}
     | {sleep.__qualname__ for sleep in (Latch.wait, Signal.wait, ThreadWaiter.sleep, sleep_interruptibly)}
 )
-"""These call `acquire` only in order to sleep, and an exception there harms no other thread."""
+"""The functions that call `acquire` only to sleep, so that an exception there harms no other thread."""
 
 
 class Section(Enum):

@@ -16,7 +16,10 @@ def after_import(name: str, callback: Callable[[], None]) -> None:
 
 
 class _Finder:
-    """Stays installed, because removing it could make an import in another thread skip the next finder."""
+    """An import hook that notes imports.
+
+    Stays installed, because removing it could make an import in another thread skip the next finder.
+    """
 
     def __init__(self, name: str, callback: Callable[[], None]) -> None:
         self._name = name

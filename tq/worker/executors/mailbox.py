@@ -16,7 +16,9 @@ class ResultMailbox:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, may_wait: Callable[[RunningAttempt, AttemptResult, int], bool]
     ) -> None:
-        """may_wait: whether a `collect` is due soon enough for a result, given how many are posted.
+        """Start empty.
+
+        may_wait: whether a `collect` is due soon enough for a result, given how many are posted.
 
         It is called in the handler's thread, after the result has been added.
         """

@@ -18,9 +18,12 @@ READY, ENDED, PROGRESS, EXTEND, STEP, PART, SAVED, FOOTPRINT = range(8)
 [STEP, is_in_step, has_progressed, failed_steps], [SAVED] after each new step, [FOOTPRINT, *Footprint], and
 [PART, bytes], which holds leading bytes of the next result."""
 PART_BYTES = FRAME_BYTES_MAX - 1024**2
-"""Only the results of a batch can be larger."""
+"""The largest part of a message. Only the results of a batch need several."""
 NOTICE, APP_MESSAGE, RESUME = 0, -1, -2
-"""No ticket has these numbers. After a result with a pause, the child starts no task until [RESUME]."""
+"""The kinds of the worker's messages that are no tasks.
+
+After a result with a pause, the child starts no task until [RESUME].
+"""
 STACK = -3
 """The worker asks with [STACK, task id], and the child answers [STACK, task id, text]."""
 METRICS = -4

@@ -20,7 +20,10 @@ class PrefetchBuffer:
     """
 
     def __init__(self, clock: Clock, contended: Container[str]) -> None:
-        """contended: the executors that must now give their slots back, instead of passing them on."""
+        """Start empty.
+
+        contended: the executors that must now give their slots back, instead of passing them on.
+        """
         self._contended = contended
         self._clock = clock
         self._waiting: deque[RunningAttempt] = deque()
@@ -102,7 +105,7 @@ class PrefetchBuffer:
     # Lending
 
     def set_borrower(self, recall: Callable[[], None]) -> None:
-        """`recall` must pass every lent task to either `restore` or `start_lent`."""
+        """Register the borrower, whose `recall` must pass every lent task to `restore` or `start_lent`."""
         self._recall = recall
 
     def lend(self, executor: str, count: int, payload_bytes_max: int) -> list[RunningAttempt]:

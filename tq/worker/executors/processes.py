@@ -36,16 +36,16 @@ log = get_logger("worker")
 
 PIPELINE_TASKS_MAX = TICKETS_MAX
 PIPELINE_PAYLOAD_BYTES_MAX = 16 * 1024
-"""A larger task is sent only when its turn comes, since a recall would waste the copy."""
+"""The largest payload that is sent ahead of its turn. A recall would waste the copy of a larger one."""
 STALL_S = 0.005
-"""The queue of a child that has finished no task for one to two times this long is recalled."""
+"""How long a child may finish no task, up to twice over, before its queue is recalled."""
 START_FAILURES_MAX = 3
 """After this many consecutive startup failures, waiting tasks are requeued without using a retry."""
 START_PAUSE_S = 0.5
 """Delay after a startup failure, so that a broken App does not use a whole core."""
 CLOSE_WAIT_S = 2.0
 RETIRE_WAIT_S = 10.0
-"""A replaced child is killed after this long, because its replacement is waiting for it to exit."""
+"""How long a replaced child gets before it is killed, because its replacement waits for it to exit."""
 OOM_SAMPLE_S = 1.0
 KILL_WAIT_MS = 200
 """How long a killed child may take to exit before its slot is freed anyway."""
@@ -96,7 +96,7 @@ class ProcessExecutor:
         return [child.pid for child in self._children]
 
     def ready_children(self) -> list[ChildProcess]:
-        """Thread-safe."""
+        """Return the children that are ready for tasks. Thread-safe."""
         return [child for child in list(self._children) if child.is_ready]
 
     async def open(self) -> None:

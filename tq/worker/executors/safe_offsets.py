@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 CODE_OBJECTS_MAX = 32
 CODE_BYTES_MAX = 32_768
-"""A longer function is not examined, because that would stall the main loop."""
+"""The longest function that is examined. A longer one would stall the main loop."""
 
 _CHECKS = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX", "JUMP_BACKWARD"})
 _EXITS = frozenset({"RETURN_VALUE", "RETURN_CONST", "YIELD_VALUE", "RAISE_VARARGS", "RERAISE"})
 _BEYOND_HANDLER = ("tq.worker.", "asyncio.")
-"""A frame of these packages may outlive the attempt, so a stop point there could hit another task."""
+"""The packages whose frames may outlive the attempt, so that a stop point there could hit another task."""
 _BRANCH_PARTS = ("POP_JUMP_IF", "NOT_TAKEN", "EXTENDED_ARG")
 
 

@@ -1,4 +1,4 @@
 """A helper process that keeps a stalled worker's leases and reports a dead one's crash. See DESIGN.md."""
 
 KEEPER_MODULE = __name__
-"""What its command line names."""
+"""The module that the lease keeper's command line names."""

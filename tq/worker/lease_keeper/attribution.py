@@ -50,7 +50,10 @@ class Snapshot(NamedTuple):
         return stacks
 
     def _types_in(self, frames: Sequence[Frame]) -> set[str]:
-        """The outermost handler counts, since one may call another."""
+        """Find the task type in a thread's frames.
+
+        The outermost handler counts, since one may call another.
+        """
         for frame in frames:
             if types := {name for *place, name in self.handlers if place == [frame.path, frame.function]}:
                 return types
@@ -97,6 +100,9 @@ def blame(
 
 
 def _crashed(task: Delivery, suspects: int, *paragraphs: str) -> SettleItem:
-    """A last attempt that had to start beside other suspects must not be its last (`machine.isolation`)."""
+    """Return the result of a task that may have crashed the worker.
+
+    A last attempt that had to start beside other suspects must not be its last (`machine.isolation`).
+    """
     cause = Cause.LEASE_LOST if suspects > 1 and task.is_isolated else Cause.CRASH
     return SettleItem(task.task_id, task.token, cause, error="\n\n".join(filter(None, paragraphs)))

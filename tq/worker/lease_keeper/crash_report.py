@@ -24,13 +24,13 @@ from tq.worker.lease_keeper.sessions import RETRY_S, KeptSession, KeptSessions
 log = get_logger("worker")
 
 REPORT_TIMEOUT_S = 5.0
-"""By then the broker has requeued the tasks anyway."""
+"""How long the report of a crash is tried. By then the broker has requeued the tasks anyway."""
 SETTLE_ITEMS_MAX = 100
-"""Keeps a request of long stacks and logs well within a frame."""
+"""The most items in one Settle, which keeps long stacks and logs well within a frame."""
 
 
 def report_crash(settings: dict[str, Any], code: int | None, oom: OomWatch) -> None:
-    """code: the worker's return code, if it is known."""
+    """Tell the broker which tasks the worker's crash has ended. code: its return code, if known."""
     file = CrashFile(settings["fds"]["crash_file"]) if "crash_file" in settings["fds"] else None
     snapshot, sessions = Snapshot.read(file, settings), KeptSessions(settings)
     how = _describe_death(code, snapshot.dump.signal, oom)
@@ -55,7 +55,9 @@ def _describe_death(code: int | None, fatal_signal: int, oom: OomWatch) -> str:
 async def _settle_all(
     sessions: KeptSessions, snapshot: Snapshot, how: str, file: CrashFile | None, is_killed: bool
 ) -> None:
-    """The sessions are judged together, because a task of one may have crashed those of the others.
+    """Settle the tasks of a crashed worker.
+
+    The sessions are judged together, because a task of one may have crashed those of the others.
 
     is_killed: nothing suggests that a task ended the process. During a drain, that is then not a crash.
     """

@@ -22,7 +22,7 @@ PROGRESS_SECONDS = 0.2
 EXTEND_RETRY_S = 0.5
 """The pause before a failed Extend is resent."""
 PROGRESS_KEPT_MAX = CAPACITY_MAX
-"""Bounds the reports of abandoned handlers, which nothing else discards."""
+"""The most progress reports that are kept. Nothing else discards those of abandoned handlers."""
 
 
 class _Report(NamedTuple):
@@ -38,7 +38,7 @@ class HeartbeatSender:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, clock: Clock, on_lost: Callable[[list[LeaseKey]], None]
     ) -> None:
-        """`on_lost` receives the leases that an extension found to be lost."""
+        """Start without a connection. `on_lost` receives the leases that an extension found to be lost."""
         self._loop = loop
         self._clock = clock
         self._on_lost = on_lost
@@ -46,7 +46,7 @@ class HeartbeatSender:
         self._last = Heartbeat()
         self._progress: dict[bytes, _Report] = {}
         self._sent_progress: dict[bytes, _Report] = {}
-        """Kept for the next leader, because progress is not replicated."""
+        """The progress that was sent, kept for the next leader because it is not replicated."""
         self._is_progress_due = False
         self._deadlines: dict[LeaseKey, int] = {}
         """The extensions that the broker has not confirmed."""
@@ -70,7 +70,7 @@ class HeartbeatSender:
         self.request_extensions((delivery,), lease_ms(ms))
 
     def request_extensions(self, deliveries: Iterable[Delivery], ms: int) -> None:
-        """ms: how long the leases are to last from now."""
+        """Ask for these leases to last `ms` from now."""
         keys = [(each.task_id, each.token) for each in deliveries]
         with suppress(RuntimeError):  # an abandoned handler outlived the loop
             self._loop.call_soon_threadsafe(self._extend, keys, min(ms, TIMEOUT_MS_MAX))
@@ -112,7 +112,7 @@ class HeartbeatSender:
         slots: int = 0,
         abandoned: int = 0,
     ) -> asyncio.Future[Reply]:
-        """`deadline` is loop time."""
+        """Send a heartbeat with the latest progress."""
         load = round(self._process.cpu_percent()), self._process.memory_info().rss
         self._last = Heartbeat(running, *load, needs_slots=needs_slots, slots=slots, abandoned=abandoned)
         return connection.request(self._with_progress(), deadline)

@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 log = get_logger("worker")
 
 LEAD_MS = 15_000
-"""The following run is submitted this long before a due time, so that stopping at that time leaves no gap."""
+"""How long before a due time the following run is submitted, so that stopping then leaves no gap."""
 SLEEP_S_MAX = 30.0
 """Longest sleep between checks, because the wall clock may be adjusted."""
 JITTER_S = 5.0
-"""Spreads out the submissions of different workers."""
+"""The longest random delay, which spreads out the submissions of different workers."""
 RETRY_S = 5.0
 
 
@@ -67,7 +67,10 @@ class PeriodicSubmitter:
         clock: Clock,
         workflows: Iterable[ScheduleSpec] = (),
     ) -> None:
-        """Definitions without `cron` are ignored. `connect` creates a client for each submission."""
+        """Prepare to submit runs.
+
+        Definitions without `cron` are ignored. `connect` creates a client for each submission.
+        """
         self._entries = [PeriodicTask(each, each.cron) for each in definitions if each.cron is not None]
         self._connect = connect
         self._clock = clock

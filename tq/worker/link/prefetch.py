@@ -11,26 +11,32 @@ from tq.worker.link.result_sender import HOLD_BACK_S_MAX, LeaseKey, Requester
 log = get_logger("worker")
 
 ROUND_TRIPS = 3
-"""A result waits for the Settle in flight and then for its own. The third lets the limit grow."""
+"""How many commit round trips of work are prefetched.
+
+A result waits for the Settle in flight and then for its own. The third lets the limit grow.
+"""
 BUFFERED_S_MAX = 0.045
 """The most work to hold beyond one round trip. Below PREFETCH_WAIT_MS_MAX, so that returns are rare."""
 RUN_MS_MAX = 100
-"""Tasks that run longer on average gain too little to be prefetched."""
+"""The longest average run time of tasks that are prefetched. Longer ones gain too little."""
 SAMPLE_S_MIN = 0.025
 SAMPLE_ROUND_TRIPS = 2
-"""Tasks arrive in one burst per round trip, so a sample ends on a commit and spans a whole cycle."""
+"""The length of a sample, in commit round trips.
+
+Tasks arrive in one burst per round trip, so a sample ends on a commit and spans a whole cycle.
+"""
 IDLE_SAMPLES = 3
 """A sample without a commit ends after this many times its usual length."""
 CHANGE_MIN = 0.1
-"""Every change of the limit is a log command, so a smaller fraction is skipped."""
+"""The smallest change of the limit that is sent, as a fraction. Every change is a log command."""
 HOLD_BACK_COUNT_MAX = 32
 """The most results that are held back for one Settle. A crash of the worker repeats their tasks."""
 HOLD_BACK_PAUSE_S = 1.0
-"""No result is held back for this long after an urgent task, so that the next one meets a short buffer."""
+"""How long after an urgent task no result is held back, so that the next one meets a short buffer."""
 HOLD_BACK_SAMPLE_S = 0.1
 """The sample while results are held back. It spans several Settles, so the limit seldom needs a commit."""
 REFRESH_S = 1.0
-"""The limit is resent this often, because the broker resets it when it cannot deliver in time."""
+"""How often the limit is resent, because the broker resets it when it cannot deliver in time."""
 UNSUPPORTED_RETRY_S = 60.0
 """How long to wait before asking again whether a cluster has been upgraded."""
 
@@ -59,7 +65,10 @@ class PrefetchController:
         limit_max: int,
         requeue: Callable[[Sequence[LeaseKey]], None] | None = None,
     ) -> None:
-        """`requeue` receives the returned tasks that a broker without prefetch cannot take back."""
+        """Start without prefetch.
+
+        `requeue` receives the returned tasks that a broker without prefetch cannot take back.
+        """
         self._requeue = requeue
         self._limit_max = limit_max
         self.limit = 0
@@ -172,7 +181,10 @@ class PrefetchController:
             self._send(Prefetch(wanted))
 
     def _send(self, request: Prefetch) -> None:
-        """A failed request is not resent: registering again tells the broker which tasks are running."""
+        """Send a Prefetch request.
+
+        A failed request is not resent: registering again tells the broker which tasks are running.
+        """
         connection = self._connection
         if connection is not None:
             self.limit, self._sent_s = request.limit, self._loop.time()

@@ -27,14 +27,14 @@ log = get_logger("worker")
 BATCH_BYTES_MAX = 4 * 1024 * 1024
 """Target size of a Settle. One more item may exceed it; even the largest then fits in the frame."""
 SETTLE_WAIT_S = 30.0
-"""A batch that gets no reply within this time is resent."""
+"""How long a batch waits for its reply before it is resent."""
 BYTES_PER_S_MIN = 4 * 1024
 """The slowest upload that a broker accepts. The timeout grows by the batch's transfer time at this rate."""
 HOLD_BACK_S_MAX = 0.025
 """The longest time that a result is held back for others to join it."""
 
 LeaseKey = tuple[bytes, int]
-"""(task_id, token)"""
+"""A lease's task id and token."""
 
 
 class Requester(Protocol):
@@ -46,7 +46,10 @@ class Requester(Protocol):
 
 
 class ResultSender:
-    """Bounded by the worker's slots and prefetch, because an unsettled task keeps its lease."""
+    """Sends the results of attempts to the broker.
+
+    Bounded by the worker's slots and prefetch, because an unsettled task keeps its lease.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,7 @@ class ResultSender:
         on_commit: Callable[[float], None],
         collect: Callable[[], None],
     ) -> None:
-        """`on_empty` is called whenever the last pending result is acknowledged.
+        """Start empty. `on_empty` is called whenever the last pending result is acknowledged.
 
         `on_commit` receives the round trip of each acknowledged Settle, in seconds.
         `collect` is called before each Settle, to add the results that relied on `room`.
@@ -140,7 +143,10 @@ class ResultSender:
         self._abandoned.update(keys)
 
     def end_abandoned(self, keys: Iterable[LeaseKey]) -> None:
-        """Their handler has ended. Settling a lease again frees its limits, and changes nothing else."""
+        """Free the limits of abandoned leases whose handler has ended.
+
+        Settling a lease again frees its limits, and changes nothing else.
+        """
         self._abandoned -= Counter(keys)
         for key in sorted(self._reported_abandoned - self._abandoned.keys()):
             self._reported_abandoned.remove(key)
@@ -288,7 +294,10 @@ class ResultSender:
             )
 
     def _log_unknown_limit(self, item: SettleItem) -> None:
-        """A rate-limited service answers many tasks alike, so a repeat is not logged."""
+        """Log that a result names an unknown limit.
+
+        A rate-limited service answers many tasks alike, so a repeat is not logged.
+        """
         if self._logged_pause != item.pause:
             self._logged_pause = item.pause
             log.error("unknown_limit", describe_unknown_limit(item.pause), task_id=ids.to_text(item.task_id))

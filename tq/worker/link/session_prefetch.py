@@ -13,7 +13,7 @@ from tq.worker.link.result_sender import LeaseKey, Requester
 START_SECONDS = 0.25
 """How long a task that was sent for a free slot may take to start. Longer than the broker's isolation."""
 REFRESH_SECONDS = 1.0
-"""While tasks arrive, the limit is resent this often, because the broker resets it on a slow connection."""
+"""How often the limit is resent while tasks arrive, because the broker resets it on a slow connection."""
 CONFIRM_SECONDS, CONFIRM_POLL_SECONDS = 1.0, 0.001
 """How long the start of a delayed task waits for the broker, and how often it looks."""
 
@@ -36,7 +36,7 @@ class SessionPrefetch:
         self._prefetched: set[LeaseKey] = set()
         """Unstarted tasks that the broker knows as such."""
         self._delayed: set[LeaseKey] = set()
-        """Those of `_prefetched` that were sent for a free slot."""
+        """The prefetched tasks that were sent for a free slot."""
         self._confirming: set[LeaseKey] = set()
         """Delayed tasks whose start the broker has yet to confirm."""
         self._is_reporting = False
@@ -56,7 +56,10 @@ class SessionPrefetch:
             self._report()
 
     def connect(self, connection: Requester) -> None:
-        """Registering has reset the limit and reported every held task as started."""
+        """Report the whole state on a new connection.
+
+        Registering has reset the limit and reported every held task as started.
+        """
         self._connection, self._is_reporting = connection, False
         self._take_starts()
         self._report(tuple(self._prefetched))
@@ -78,14 +81,16 @@ class SessionPrefetch:
         self._delayed.discard(key)
 
     def note_start(self, key: LeaseKey) -> bool:
-        """Thread-safe. Return whether the caller must schedule `report_starts`."""
+        """Record a task's start, and return whether to schedule `report_starts`. Thread-safe."""
         if key in self._delayed:
             self._confirming.add(key)
         self._starts.append(key)
         return key in self._prefetched and not self._is_reporting
 
     def wait_for_confirmation(self, key: LeaseKey) -> None:
-        """A task that is always delayed and then kills its worker at once would otherwise never be blamed.
+        """Wait until the broker knows of a task's start.
+
+        A task that is always delayed and then kills its worker at once would otherwise never be blamed.
 
         It polls, because a green thread cannot wait for an event that a native thread sets.
         """
@@ -95,7 +100,10 @@ class SessionPrefetch:
         self._confirming.discard(key)
 
     def report_starts(self) -> None:
-        """One report is in flight at a time, so that starts share a commit."""
+        """Tell the broker which tasks have started.
+
+        One report is in flight at a time, so that starts share a commit.
+        """
         if not self._is_reporting and (started := self._take_starts()):
             self._send(Prefetch(self._limit, started))
 
@@ -134,7 +142,7 @@ class SessionPrefetch:
         self._send(Prefetch(self._limit, self._take_starts(), waiting=waiting))
 
     def _send(self, request: Prefetch) -> None:
-        """Nothing is resent, because `connect` reports the whole state."""
+        """Send a Prefetch request. Nothing is resent, because `connect` reports the whole state."""
         if (connection := self._connection) is not None:
             self._is_reporting, self._sent_s = True, self._loop.time()
             connection.request(request).add_done_callback(

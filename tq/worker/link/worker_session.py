@@ -26,21 +26,27 @@ class LeaseHolder(Protocol):
     """Runs a session's tasks. It ends each lease once, with `settle`, `give_back` or `forget`."""
 
     def on_deliver(self, deliveries: Sequence[Delivery]) -> None:
-        """None of them is held already, or has a result that is yet to be acknowledged."""
+        """Receive new tasks. None is held already, or has a result that is yet to be acknowledged."""
         ...
 
     def on_cancel(self, reasons: Mapping[LeaseKey, str]) -> None: ...
 
     def on_lost(self, keys: Sequence[LeaseKey]) -> None:
-        """Lost leases are settled too, because the broker counts their slots as busy until then."""
+        """Stop the tasks whose leases are lost.
+
+        Lost leases are settled too, because the broker counts their slots as busy until then.
+        """
         ...
 
     def on_recall(self, keys: Sequence[LeaseKey]) -> None:
-        """The broker wants back those that have not started."""
+        """Give back those of these tasks that have not started, as the broker asks."""
         ...
 
     def before_register(self) -> None:
-        """The leases that are held afterwards count as started. Forgotten ones are delivered again."""
+        """Prepare for a registration.
+
+        The leases that are held afterwards count as started. Forgotten ones are delivered again.
+        """
         ...
 
     def load(self) -> Load: ...
@@ -96,8 +102,10 @@ class WorkerSession:
         are_short: Callable[[Sequence[Delivery]], bool] = lambda deliveries: False,
         collect: Callable[[], None] = lambda: None,
     ) -> None:
-        """are_short: whether these tasks are known to end soon. Only their results are held back.
-        collect: see `ResultSender`.
+        """Prepare a session.
+
+        are_short: whether these tasks are known to end soon. Only their results are held back. collect: see
+        `ResultSender`.
         """
         self._are_short = are_short
         self._context = context
@@ -145,7 +153,10 @@ class WorkerSession:
         is_confirmed: bool = True,
         failed_steps: tuple[str, ...] = (),
     ) -> None:
-        """is_confirmed: the broker counts the task as started, so losing its result would use an attempt."""
+        """Report an attempt's result.
+
+        is_confirmed: the broker counts the task as started, so losing its result would use an attempt.
+        """
         progress = None if result.cause == DONE else self.heartbeats.last_progress(key[0])
         item = result.as_item(key, progress, failed_steps)
         if self.prefetch.hold_back_count and result.cause == DONE and not is_confirmed:

@@ -57,7 +57,7 @@ class AppMetrics:
         self.latest = b""
         self._children: dict[object, tuple[str, bytes]] = {}
         self._ended = b""
-        """The sums of the children that have exited, so that no counter falls."""
+        """The summed metrics of the children that have exited, kept so that no counter falls."""
         self._merging: asyncio.Task[None] | None = None
 
     def update(self, child: object, name: str, snapshot: bytes) -> None:
@@ -79,7 +79,10 @@ class AppMetrics:
         return self.latest
 
     async def _merge(self) -> None:
-        """The thread is a daemon, so that a collector cannot keep the process from exiting."""
+        """Collect the metrics in a thread.
+
+        The thread is a daemon, so that a collector cannot keep the process from exiting.
+        """
         result: Future[bytes] = Future()
         result.set_running_or_notify_cancel()
         sources = [("", self._ended), *self._children.values()]
@@ -89,7 +92,7 @@ class AppMetrics:
         self.latest = await asyncio.wrap_future(result)
 
     async def collect_last(self) -> None:
-        """A collection that is under way may miss the last changes."""
+        """Collect a final snapshot. A collection that is under way may miss the last changes."""
         if self._merging is not None:
             await asyncio.wait([self._merging], timeout=COLLECT_WAIT_S)
         await self.collect()
@@ -112,7 +115,7 @@ class SnapshotSender:
         self._thread.start()
 
     def close(self) -> None:
-        """Send the last one."""
+        """Send the last snapshot."""
         self._is_closing.set()
         self._thread.join(COLLECT_WAIT_S)
 
@@ -153,7 +156,10 @@ def _labelled(family: Family, process: str) -> Family:
 
 
 def _merged(families: Iterable[Family]) -> list[Family]:
-    """The first family of each name is changed in place, and decides its type."""
+    """Merge the metric families of the same name.
+
+    The first family of each name is changed in place, and decides its type.
+    """
     merged: dict[str, Family] = {}
     for family in families:
         first = merged.setdefault(family.name, family)

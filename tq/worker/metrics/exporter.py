@@ -25,7 +25,10 @@ class AttemptTotals(Protocol):
 
 
 class WorkerMetrics(Collector):
-    """Collect only on the main loop. Label cardinality is bounded by the App's task types."""
+    """The Prometheus collector of a worker's metrics.
+
+    Collect only on the main loop. Label cardinality is bounded by the App's task types.
+    """
 
     def __init__(self, counts: Callable[[], WorkerCounts], totals: AttemptTotals) -> None:
         self._counts = counts

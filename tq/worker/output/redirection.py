@@ -30,7 +30,10 @@ def redirect_output(logger: logging.Logger, level: int) -> None:
 
 @cache
 def _mark_handlers() -> None:
-    """`Handler.handle` is wrapped because a QueueListener calls it too, in a thread of its own."""
+    """Make `logging`'s handlers mark their output.
+
+    `Handler.handle` is wrapped because a QueueListener calls it too, in a thread of its own.
+    """
     handle = logging.Handler.handle
 
     def handle_marked(self: logging.Handler, record: logging.LogRecord) -> Any:
@@ -50,7 +53,10 @@ class _RedirectedStream:
         self._level = level
 
     def write(self, text: str) -> int:
-        """Bytes must fail as they do on any text stream, which is how Click recognizes one."""
+        """Log the written text.
+
+        Bytes must fail as they do on any text stream, which is how Click recognizes one.
+        """
         logger, level = self._logger, self._level
         if _IS_LOGGING.get() or not isinstance(text, str) or not logger.isEnabledFor(level):
             return self.redirected.write(text)

@@ -33,7 +33,10 @@ class CheckOptions(NamedTuple):
 
 
 async def check_replay(app: App, options: CheckOptions) -> Report:
-    """Raises TqError or OSError if the histories cannot be read or saved."""
+    """Replay the saved histories with the App's code.
+
+    Raises TqError or OSError if the histories cannot be read or saved.
+    """
     checker = _Checker(app)
     async with app.running():
         if options.source is not None:

@@ -94,7 +94,10 @@ def _conclude(context: _DryContext, result: AttemptResult, on_remarks: OnRemarks
 
 
 def _mismatch(result: AttemptResult) -> str:
-    """An offloaded value that cannot be read leaves the history unchecked, which must not pass as a fit."""
+    """Return why a replay does not fit, if it does not.
+
+    An offloaded value that cannot be read leaves the history unchecked, which must not pass as a fit.
+    """
     is_unread = result.error.startswith(ERROR_PREFIX)
     return result.error.partition("\n")[0] if is_unread else result.park_reason
 

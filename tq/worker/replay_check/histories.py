@@ -159,5 +159,5 @@ def _load(path: Path) -> History:
 
 
 def _row[Row: (Delivery, Step)](cls: type[Row], fields: dict[str, Any]) -> Row:
-    """A later release may have more fields."""
+    """Build a row from the fields that this release knows. A later one may have more."""
     return cls(**{name: value for name, value in fields.items() if name in cls._fields})

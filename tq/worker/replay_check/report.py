@@ -75,7 +75,7 @@ class Report:
                     cause.examples.append(ids.to_text(task.task_id))
 
     def note_warning(self, task: Delivery, warning: str) -> None:
-        """Only the first of each task type is shown."""
+        """Record a replay's warning. Only the first of each task type is shown."""
         self._first_warning.setdefault(
             task.task_type,
             f'  note: with replay="lenient", {ids.to_text(task.task_id)} goes on: {_printable(warning)}',
@@ -136,5 +136,8 @@ class Report:
 
 
 def _printable(text: str) -> str:
-    """A reason may quote a task's error. It is not shortened, because it ends with the remedy."""
+    """Make a reason safe to print.
+
+    A reason may quote a task's error. It is not shortened, because it ends with the remedy.
+    """
     return "".join(letter if letter.isprintable() else " " for letter in text)

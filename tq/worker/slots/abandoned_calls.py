@@ -14,7 +14,10 @@ class AbandonedCalls:
     """
 
     def __init__(self, limit: int, handlers: Collection[RunningAttempt]) -> None:
-        """handlers: the abandoned attempts whose handlers still run, which the caller keeps up to date."""
+        """Start counting.
+
+        handlers: the abandoned attempts whose handlers still run, which the caller keeps up to date.
+        """
         self.limit = limit
         self._handlers = handlers
         self._stopped: list[RunningAttempt] = []

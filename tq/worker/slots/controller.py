@@ -18,27 +18,36 @@ from tq.worker.worker_options import SLOTS_MIN
 
 SAMPLE_TURNOVERS = 2
 SAMPLE_S_MIN, SAMPLE_TASKS_MIN = 0.25, 64
-"""With exponential run times, about 1 % of such samples are off by SLOWDOWN_MAX."""
+"""The least duration and size of a sample.
+
+With exponential run times, about 1 % of such samples are off by SLOWDOWN_MAX.
+"""
 QUICK_SAMPLE_S_MIN, QUICK_SAMPLE_TASKS_MIN, QUICK_SLOWDOWN_MAX = 0.05, 16, 1.25
 """A smaller sample is enough to go on growing, if the tasks are hardly slower."""
 BUSY_SHARE_MIN = 0.6
-"""Slots also stand empty while a result commits, so a backlog does not keep all of them busy."""
+"""The share of the slots that must be busy for growth.
+
+Slots also stand empty while a result commits, so a backlog does not keep all of them busy.
+"""
 RUN_S_MIN = 0.002
-"""Prefetch serves shorter tasks better than more slots would."""
+"""The least run time at which slots are added. Prefetch serves shorter tasks better."""
 SLOWDOWN_MAX = 1.5
-"""For twice the slots. It is the same as a third more throughput."""
+"""The most that twice the slots may slow each task. It equals a third more throughput."""
 LONG_RUN_S = 0.2
 """Tasks count as long from this run time, and their slots double this often."""
 RAMP_SLOTS_MAX = 128
-"""More slots than this need measured throughput."""
+"""The most slots that are reached without measured throughput."""
 RAMP_SLOTS_PER_TIMEOUT_S = 4 / 3
-"""If only four such tasks can end per second, the last one of a ramp waits for a third of its timeout."""
+"""The most slots of a ramp, per second of the tasks' timeout.
+
+If only four such tasks can end per second, the last one of a ramp waits for a third of its timeout.
+"""
 RAMP_USEFUL_SHARE_MIN = 0.25
 MORE_FAILURES, MEMORY_SHORT = "more tasks failed", "memory is short"
 FAILURE_RISE_MIN = 0.05
 FAILURE_HISTORY_TASKS = 200
 IDLE_S = 10.0
-"""Slots that were not used for this long are given up."""
+"""How long slots stay unused before they are given up."""
 MEMORY_PAUSE_S = 1.0
 """The time between reductions for lack of memory."""
 FAILURE_PAUSE_S = 5.0
@@ -74,11 +83,14 @@ class Environment(Protocol):
     def is_memory_short(self) -> bool: ...
 
     def expects_long_runs(self) -> bool:
-        """False if most running tasks are of types that have just been short, and so are stalled."""
+        """Whether the running tasks are expected to be long.
+
+        False if most running tasks are of types that have just been short, and so are stalled.
+        """
         ...
 
     def shortest_timeout_s(self) -> float:
-        """Of the running tasks."""
+        """Return the shortest timeout of the running tasks."""
         ...
 
     def longest_run_s(self) -> float:
@@ -91,7 +103,7 @@ class Barrier:
 
     def __init__(self, wait_s_min: float, wait_s_max: float) -> None:
         self.slots = 0
-        """0 if there is none."""
+        """The number of slots at which the barrier stands, or 0 if there is none."""
         self.until_s = 0.0
         self._wait_s = self._wait_s_min = wait_s_min
         self._wait_s_max = wait_s_max
@@ -141,7 +153,10 @@ class _Ramp:
 
 
 class SlotController:
-    """Call `update` every few tens of milliseconds, and after a failure."""
+    """Adapts one executor's number of slots.
+
+    Call `update` every few tens of milliseconds, and after a failure.
+    """
 
     def __init__(self, ceiling: int, environment: Environment, usage: Usage, floor: int = SLOTS_MIN) -> None:
         self.slots = self._floor = min(floor, ceiling)
@@ -189,7 +204,10 @@ class SlotController:
             self._change(self.ceiling)
 
     def update(self, usage: Usage, running: int, *, is_starting: bool = False) -> None:
-        """is_starting: the executor does not have all its slots yet, so its speed says nothing about them."""
+        """Adapt the slots to the latest usage.
+
+        is_starting: the executor does not have all its slots yet, so its speed says nothing about them.
+        """
         is_idle = not running and usage.ended == self._usage.ended
         self._usage, window = usage, usage.since(self._window_start)
         self._track_steady(running)

@@ -19,7 +19,10 @@ from tq.worker.results import ERROR, RELEASED, TIMEOUT, AttemptResult, truncate_
 
 FORGIVEN_MAX = 3
 DELAY_MS = 1_000
-"""The least delay. It doubles each time. Without it, one task would take every refusal."""
+"""The least delay of a task whose failure is forgiven.
+
+It doubles each time. Without it, one task would take every refusal.
+"""
 _REASON = "it failed while its worker was trying more slots; this uses no retry"
 
 

@@ -19,7 +19,10 @@ from tq.worker.executors.processes import ProcessExecutor
 INTERVAL_S = 0.01
 """The mean time between two samples. It varies, so that it follows no period of the tasks."""
 SAMPLES_AT_ONCE = 2
-"""Reading a stack takes about 0.1 ms, so a profile costs about 2 % of a core."""
+"""The most stacks that are read at one moment.
+
+Reading a stack takes about 0.1 ms, so a profile costs about 2 % of a core.
+"""
 STACKS_MAX = 10_000
 """The different stacks that one profile tells apart."""
 
@@ -30,7 +33,7 @@ class Profiler:
     def __init__(
         self, attempts: Collection[RunningAttempt], executors: Callable[[], Mapping[str, Executor]]
     ) -> None:
-        """attempts: a live view of the worker's attempts."""
+        """Prepare to sample. attempts: a live view of the worker's attempts."""
         self._attempts = attempts
         self._executors = executors
         self._running: set[asyncio.Task[ReportProfile]] = set()
@@ -46,7 +49,10 @@ class Profiler:
             task.cancel()
 
     async def _sample(self, wanted: ProfileWanted) -> ReportProfile:
-        """A sample stands for all tasks that run at its moment, so that a busy worker counts for more."""
+        """Sample the stacks of the running tasks.
+
+        A sample stands for all tasks that run at its moment, so that a busy worker counts for more.
+        """
         loop, rng = asyncio.get_running_loop(), random.Random()
         ends_s = loop.time() + wanted.duration_ms / 1000
         stacks: Counter[str] = Counter()
@@ -88,7 +94,7 @@ def _is_running(attempt: RunningAttempt, task_type: str) -> bool:
 
 
 def _report_of(number: int, stacks: Mapping[str, int]) -> ReportProfile:
-    """A task that awaits several branches counts for each of their places."""
+    """Build the report of a profile. A task that awaits several branches counts for each of their places."""
     total = 0
     lines: list[ProfilePlace] = []
     functions: list[ProfilePlace] = []

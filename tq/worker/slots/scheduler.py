@@ -20,9 +20,12 @@ from tq.worker.slots.pool import SlotPool
 
 EXECUTORS = ("async", "thread", "process")
 SLOT_WAIT_MS_MAX = 1_000
-"""A session whose work has waited this long for a slot is suspended. It is well within a lease's slack."""
+"""How long a session's work waits for a slot before the session is suspended.
+
+It is well within a lease's slack.
+"""
 POOL_WAIT_MS_MAX = LEASE_SLACK_MS // 2
-"""A task that has waited this long for its executor is requeued, because its lease is already running."""
+"""How long a task waits for its executor before it is requeued, because its lease is already running."""
 
 
 class Suspendable(Protocol):
@@ -39,7 +42,7 @@ class SlotConsumer(Suspendable, Protocol):
     """A session that needs slots. It calls `SlotScheduler.schedule` whenever work becomes due."""
 
     def waited_ms(self, now_ms: int) -> Mapping[str, int]:
-        """Return, for each executor that it waits for, how long its oldest work has waited."""
+        """Return, for each executor that the consumer waits for, how long its oldest work has waited."""
         ...
 
     def take(self, has_room: Callable[[str], bool], now_ms: int) -> RunningAttempt | None:
@@ -56,7 +59,10 @@ class SlotScheduler:
     def __init__(
         self, slots: int, clock: Clock, start: Callable[[RunningAttempt], None], tasks: Suspendable
     ) -> None:
-        """slots: the limit for all executors together. tasks: the session of the ordinary tasks."""
+        """Start with free slots.
+
+        slots: the limit for all executors together. tasks: the session of the ordinary tasks.
+        """
         self._free_slots = slots
         self._clock = clock
         self._start_attempt = start
@@ -67,9 +73,9 @@ class SlotScheduler:
         self.buffer = PrefetchBuffer(clock, self._contended)
         self._tasks = _OrdinaryTasks(self.pools, self.buffer, tasks)
         self._turns: list[SlotConsumer] = [self._tasks]
-        """The one that was served longest ago comes first."""
+        """The consumers in turn. The one that was served longest ago comes first."""
         self._suspended: dict[SlotConsumer, list[str]] = {}
-        """The executors that each was waiting for."""
+        """The suspended consumers, with the executors that each was waiting for."""
         self._resuming: SlotConsumer | None = None
         self._batches: set[RunningAttempt] = set()
         self.last_run_ms: dict[str, int] = {}
@@ -155,7 +161,10 @@ class SlotScheduler:
             self._batches.discard(attempt)
 
     def count_failure(self, attempt: RunningAttempt) -> bool:
-        """Count it against its executor's limit. False if it began before that was last lowered."""
+        """Count a failed attempt against its executor's limit.
+
+        False if it began before that was last lowered.
+        """
         pool = self.pools[attempt.definition.lane]
         is_counted = attempt.started_ms > pool.reduced_ms
         pool.failed += is_counted
@@ -188,7 +197,7 @@ class SlotScheduler:
         self.schedule()
 
     def suspend_overdue(self) -> None:
-        """Call periodically."""
+        """Suspend the sessions whose work has waited too long for a slot. Call periodically."""
         now_ms = self._clock.monotonic_ms()
         for consumer in self._turns:
             if consumer is self._tasks and not (self._batches or self._has_waiting_batch(now_ms)):
@@ -284,7 +293,10 @@ class _OrdinaryTasks:
         self._session = session
 
     def waited_ms(self, now_ms: int) -> Mapping[str, int]:
-        """Prefetched tasks do not count: they go back to the broker much sooner."""
+        """Return how long the oldest task has waited for each executor.
+
+        Prefetched tasks do not count: they go back to the broker much sooner.
+        """
         return {name: pool.longest_wait_ms(now_ms) for name, pool in self._pools.items() if pool.waiting}
 
     def take(self, has_room: Callable[[str], bool], now_ms: int) -> RunningAttempt | None:
@@ -296,7 +308,7 @@ class _OrdinaryTasks:
         return attempt
 
     def remove(self, attempt: RunningAttempt) -> bool:
-        """False means that it has started."""
+        """Remove a waiting task. Return False if it has started."""
         if attempt.delivery.is_prefetched:
             return self._buffer.remove(attempt)
         if attempt.is_waiting:

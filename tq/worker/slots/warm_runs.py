@@ -25,9 +25,9 @@ RENEWAL_MS = 300_000
 DETECTION_HEARTBEATS, DETECTION_SLACK_MS = 3, 60_000
 """Bound the time in which the broker notices a lost worker, even after an election in a large fleet."""
 LEAVING_MS_MAX = 1_000
-"""If a run that gives way takes longer to end, as in a slow `finally` block, another gives way too."""
+"""How long a run that gives way may take to end, as in a slow `finally` block, before another does too."""
 OVERDUE_MS = 1_000
-"""A hold is ended this long after its duration, because a new leader counts from the resent request."""
+"""How long after its duration a hold is ended, because a new leader counts from the resent request."""
 RESUME_MS, REPLAYED_STEPS_PER_MS = 10, 20
 """Estimate how long a replay takes a slot."""
 
@@ -39,9 +39,9 @@ class WarmRuns:
         self, loop: asyncio.AbstractEventLoop, clock: Clock, scheduler: SlotScheduler, session: WorkerSession
     ) -> None:
         self.holds: dict[WarmRun, HoldWait] = {}
-        """Those in progress, oldest first. The handlers add and remove them."""
+        """The holds in progress, oldest first. The handlers add and remove them."""
         self.leaving: dict[WarmRun, int] = {}
-        """When each was told to give way, until it has ended or has got its outcome after all."""
+        """When each run was told to give way, until it has ended or has got its outcome after all."""
         self.loop = loop
         self.session = session
         self._clock = clock
@@ -134,13 +134,13 @@ class WarmRun:
         self.is_declared = declared_ms is not None
         self.is_waiting = False
         self.began_ms = 0
-        """When its latest warm wait began."""
+        """When the run's latest warm wait began."""
         self.lingers_until_ms = 0
-        """Until then, that wait may keep the last free slot."""
+        """The time until which the latest warm wait may keep the last free slot."""
         self.waited_ms = 0
         """The total duration of this run's finished warm waits."""
         self.ending_hold: HoldWait | None = None
-        """The latest that the broker was asked to end."""
+        """The latest hold that the broker was asked to end."""
         self._runs = runs
         self._context = context
         self._timeout_ms = 0

@@ -30,14 +30,17 @@ _SUBMITTER: ContextVar[Owner | None] = ContextVar("tq_submitter", default=None)
 
 
 class _Watch:
-    """Process-wide, like `subprocess` itself."""
+    """The state of recording, which is process-wide like `subprocess` itself."""
 
     pid = 0
-    """A process that a task has forked runs no attempt."""
+    """The process that records. One that a task has forked runs no attempt."""
 
 
 def watch_commands() -> None:
-    """Start recording. Call it before importing the App, which may keep a reference to `os.system`."""
+    """Start recording the tasks' subprocesses.
+
+    Call it before importing the App, which may keep a reference to `os.system`.
+    """
     if not _Watch.pid:
         _watch_popen()
         _watch_asyncio()
@@ -125,7 +128,10 @@ def _watch_popen() -> None:
 
 
 def _watch_asyncio() -> None:
-    """uvloop does not use Popen. On asyncio's own loop, the Popen's record serves for both objects."""
+    """Record the subprocesses that asyncio starts.
+
+    uvloop does not use Popen. On asyncio's own loop, the Popen's record serves for both objects.
+    """
     process: Any = asyncio.subprocess.Process
     start, wait, communicate = process.__init__, process.wait, process.communicate
 
@@ -168,7 +174,10 @@ def _watch_asyncio() -> None:
 
 
 def _note_wait(process: Any) -> None:
-    """Only the wait of its own attempt counts. Other code may be watching a shared process, or closing it."""
+    """Note that code waits for a process.
+
+    Only the wait of its own attempt counts. Other code may be watching a shared process, or closing it.
+    """
     if (command := vars(process).get(_RECORD)) is None:
         return
     submitter = _SUBMITTER.get()
@@ -211,7 +220,7 @@ def _watch_signal_methods(
 
 
 def _watch_multiprocessing() -> None:
-    """Its processes are recorded and never ended, because a pool may serve other tasks too."""
+    """Record the processes of `multiprocessing`. They are never ended, since a pool may serve other tasks."""
     from multiprocessing import popen_fork  # deferred: Windows cannot import it
 
     # The base class of every start method.
@@ -225,7 +234,10 @@ def _watch_multiprocessing() -> None:
             vars(self)[_RECORD] = record(owner, list)
 
     def is_running(self: Any) -> bool:
-        """A pool that has lost a process terminates them all, before it has reaped that one."""
+        """Whether the process still runs.
+
+        A pool that has lost a process terminates them all, before it has reaped that one.
+        """
         from multiprocessing.connection import wait  # deferred: most workers never need it
 
         return self.returncode is None and not wait([self.sentinel], 0)
@@ -236,7 +248,10 @@ def _watch_multiprocessing() -> None:
 
 
 def _watch_system() -> None:
-    """`os.system` does not tell its process id, so that is looked up among the calling thread's children."""
+    """Record the commands of `os.system`.
+
+    `os.system` does not tell its process id, so that is looked up among the calling thread's children.
+    """
     system = os.system
 
     @wraps(system)
@@ -259,7 +274,7 @@ def _watch_system() -> None:
 
 
 def _children_of(thread: int) -> set[int]:
-    """Only Linux says."""
+    """Return the ids of a thread's child processes, which only Linux tells."""
     with suppress(OSError):
         return set(map(int, Path(f"/proc/self/task/{thread}/children").read_text().split()))
     return set()

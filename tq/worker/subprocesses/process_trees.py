@@ -68,7 +68,10 @@ def _processes(pids: list[int]) -> list[psutil.Process]:
 
 
 def _with_descendants(roots: Iterable[psutil.Process]) -> list[psutil.Process]:
-    """Parents come first, so that a shell does not go on to its next command."""
+    """List processes with their descendants.
+
+    Parents come first, so that a shell does not go on to its next command.
+    """
     found: dict[psutil.Process, None] = {}
     for root in roots:
         if root not in found:
@@ -78,7 +81,7 @@ def _with_descendants(roots: Iterable[psutil.Process]) -> list[psutil.Process]:
 
 
 def _send(number: int, processes: list[psutil.Process]) -> None:
-    """psutil refuses to signal a process whose id has been reused."""
+    """Signal the processes. psutil refuses to signal a process whose id has been reused."""
     for process in processes:
         with suppress(psutil.Error, OSError):
             if host.is_in_own_group(process.pid):

@@ -42,7 +42,7 @@ log = get_logger("worker")
 FAILED_KEPT_MAX = 16
 """Per attempt, how many failed commands are remembered."""
 DEADLINE_MARGIN_S = 0.2
-"""The wait for a verdict ends this long before the attempt's deadline, so that an error stays an error."""
+"""How long before the attempt's deadline the wait for a verdict ends, so that an error stays an error."""
 
 
 class Owner(NamedTuple):
@@ -88,7 +88,7 @@ class Command:
         return bool(self.return_code) and not self.is_signalled_by_task
 
     def has_succeeded(self) -> bool:
-        """Whether it has exited with 0 or at the task's wish, even if nothing has waited for it."""
+        """Whether the command has exited with 0 or at the task's wish, even if nothing has waited for it."""
         if self.return_code is not None or self.is_signalled_by_task:
             return not self.has_failed
         return host.have_children_succeeded(self.find_pids())
@@ -113,7 +113,7 @@ class Command:
             self.return_code = return_code
 
     def leave_if_shared(self) -> bool:
-        """Call when its attempt is stopped. Returns whether it is to keep running."""
+        """Return whether the command is to keep running although its attempt is stopped."""
         self.is_left = True  # first, so that a concurrent `note_last_use` is not missed
         is_stdin_open = self.is_stdin_open
         may_be_shared = is_stdin_open is not None and is_stdin_open()
@@ -121,7 +121,7 @@ class Command:
         return may_be_shared
 
     def note_last_use(self) -> None:
-        """Its attempt waits for its exit, or the program has dropped it. No later task will use it."""
+        """Note that no later task will use the command: its attempt waits for it, or has dropped it."""
         self.is_stdin_open = None
         if self.is_left:
             self.is_left = False
@@ -191,7 +191,10 @@ def _running_commands(context: RunningTask) -> list[Command]:
 
 
 def _collect_dropped_later(left: list[Command]) -> None:
-    """A traceback's reference cycle may hold a dropped Popen, and an idle worker never collects garbage."""
+    """Schedule a garbage collection.
+
+    A traceback's reference cycle may hold a dropped Popen, and an idle worker never collects garbage.
+    """
 
     def collect() -> None:
         if any(each.is_left for each in left):

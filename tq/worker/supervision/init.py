@@ -22,7 +22,7 @@ def adopts_orphans() -> bool:
 
 
 def is_single_threaded() -> bool:
-    """Threads of native libraries count too. False where it cannot be told."""
+    """Whether this process has one thread, counting those of native libraries. False if unknown."""
     with suppress(OSError):
         return len(os.listdir("/proc/self/task")) == 1
     return False
@@ -81,7 +81,7 @@ def _reap_children() -> dict[int, int]:
 
 
 def _exit_like(code: int) -> NoReturn:
-    """A death by a signal becomes 128 plus its number, as in a shell."""
+    """Exit with a child's code. A death by a signal becomes 128 plus its number, as in a shell."""
     if -code in OWNED_SIGNALS:  # the App was still loading; systemd takes only the signal for a clean stop
         signal.signal(-code, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
