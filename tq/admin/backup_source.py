@@ -44,7 +44,7 @@ class BackupSource:
         self._point = offline.RestorePoint(None if until is None else _parse_until(until), generation)
 
     def rebuild(self, directory: Path, consequence: str, *, ends_leases: bool = False) -> offline.Rebuilt:
-        """Create its store in a directory, unless `is_plain`. See `offline.rebuild`."""
+        """Create the backup's store in a directory, unless `is_plain`. See `offline.rebuild`."""
         source, until_ms = self.url or str(self.path), self._point.until_ms
         try:
             rebuilt = offline.rebuild(source, directory, self._point, ends_leases=ends_leases)
@@ -101,7 +101,7 @@ def _parse_until(text: str) -> int:
 
 
 def _is_duration(text: str) -> bool:
-    """It needs a unit, since a bare number such as 0930 was probably meant as a time."""
+    """Whether a text is a duration with a unit. A bare number such as 0930 was probably meant as a time."""
     with suppress(typer.BadParameter):
         values.duration_ms(text)
         return text.rstrip()[-1].isalpha()

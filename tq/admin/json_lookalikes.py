@@ -8,7 +8,7 @@ from tq.model.payloads import parse_json
 
 _JSON_OF_WORD = {"true": "true", "false": "false", "none": "null", "null": "null"}
 _PYTHON_LITERAL = re.compile(r"'[^']*'|\([^,]*,.*\)", re.DOTALL)
-"""A string in single quotes, or a tuple."""
+"""Matches a Python literal that is not JSON: a string in single quotes, or a tuple."""
 
 
 def check_payload(payload: bytes) -> None:
@@ -27,7 +27,7 @@ def check_payload(payload: bytes) -> None:
 
 
 def check_signal_text(text: str) -> None:
-    """text: a value that is not JSON."""
+    """Check a signal's value that is not JSON, in case it was meant to be."""
     if problem := _literal_problem(text.strip()):
         print_message(f"tq-admin: warning: the value {problem}; the task receives the string {text[:40]!r}")
 

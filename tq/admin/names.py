@@ -81,7 +81,7 @@ def _check_type(client: Client, name: str, listing: messages.ListTasks | message
 
 
 def _may_match(client: Client, listing: messages.ListTasks | messages.SearchTasks) -> bool:
-    """A cursor means that the broker has not looked at every task."""
+    """Whether any task may match a listing. A cursor means that the broker has not looked at every task."""
     page = client.call(listing, call_timeout=ADVICE_SECONDS)
     assert isinstance(page, messages.TaskPage | messages.SearchPage)
     return bool(page.tasks or page.next_cursor)

@@ -31,7 +31,7 @@ class OfflineFailed(Exception):
 
 
 class SourceCorrupt(OfflineFailed):
-    """The data that it was to read is missing or corrupt."""
+    """The data that an offline command was to read is missing or corrupt."""
 
 
 class Span(NamedTuple):
@@ -110,7 +110,7 @@ def verify_rows(directory: Path) -> list[str]:
 
 
 def list_spans(url: str) -> list[Span]:
-    """Oldest first. Raises OfflineFailed."""
+    """List the spans of a continuous backup, oldest first. Raises OfflineFailed."""
     return [Span(*each) for each in _run("times", url)["spans"]]
 
 

@@ -44,7 +44,7 @@ class Recovery:
     """
 
     def __init__(self, client: Client | None, *, restarts: bool, is_dry: bool) -> None:
-        """`client` is None in a dry run for a namespace that does not exist."""
+        """Prepare a recovery. `client` is None in a dry run for a namespace that does not exist."""
         self._client = client
         self._restarts = restarts
         self._is_dry = is_dry
@@ -60,7 +60,10 @@ class Recovery:
         self._schedule_names: set[str] | None = None
 
     def run(self, items: Iterable[Exported], advance: Callable[[int], None]) -> None:
-        """Raises TqError if the broker is unavailable or a quota is full. The records stay valid."""
+        """Send the recovered items to the cluster.
+
+        Raises TqError if the broker is unavailable or a quota is full. The records stay valid.
+        """
         for item in items:
             advance(1)
             if item.kind == "outside":
@@ -115,7 +118,10 @@ class Recovery:
             self._send_batch(batch)
 
     def _send_batch(self, batch: Sequence[Exported]) -> None:
-        """A batch is atomic, so one that is refused is halved until the refused tasks are alone."""
+        """Send a batch of tasks.
+
+        A batch is atomic, so one that is refused is halved until the refused tasks are alone.
+        """
         kind = batch[0].kind
         try:
             existing = self._send_tasks(kind, batch)
@@ -132,7 +138,7 @@ class Recovery:
         )
 
     def _send_tasks(self, kind: str, batch: Sequence[Exported]) -> int:
-        """Return how many of them the cluster had."""
+        """Send tasks, and return how many of them the cluster had already."""
         tasks = tuple(_decode(_TYPES[kind], item.value) for item in batch)
         if self._is_dry or self._client is None:
             return sum(map(self._exists, batch))

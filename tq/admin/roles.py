@@ -9,7 +9,7 @@ from tq.protocol.operations import Permission
 
 SECRET_BYTES = 24
 RANDOM_KEY_HASH_COST = 6
-"""A slow hash would add nothing to a random key but a delay at its first use."""
+"""bcrypt's cost for a random key, to which a slow hash would add nothing but a delay at its first use."""
 
 
 class Role(NamedTuple):

@@ -68,7 +68,10 @@ def _poll(client: Client, deadline: float) -> tuple[Cluster, list[str]]:
 
 
 def _ask_leader(client: Client) -> Cluster:
-    """Prefer the leader's view, because a follower may reach a node that the leader cannot."""
+    """Get the cluster's status.
+
+    Prefer the leader's view, because a follower may reach a node that the leader cannot.
+    """
     cluster = client.cluster(call_timeout=CALL_SECONDS)
     leader = _leader_of(cluster)
     if leader is None or leader.is_self:

@@ -30,7 +30,7 @@ EXIT_INTERRUPTED = 130
 
 
 NO_LEADER_HINT_SECONDS = 3.0
-"""After this long, a command that is waiting for a leader says so."""
+"""How long a command waits for a leader before it says so."""
 ADVICE_SECONDS = 2.0
 """Timeout of a request that only serves a warning, which is left out if the request fails."""
 CONNECT_SECONDS = 3.0

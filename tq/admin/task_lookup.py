@@ -28,7 +28,7 @@ def check_name(name: str, key: str | None) -> None:
 
 
 def find_task_id(client: Client, name: str, key: str | None) -> bytes:
-    """Raises TaskNotFound, which lists the candidates if there are several."""
+    """Find a task's id by its name. Raises TaskNotFound, which lists the candidates if there are several."""
     if key is not None:
         from tq.app.tasks.named_ids import named_id  # deferred: no other command needs the App's modules
 
@@ -51,7 +51,10 @@ def find_task_id(client: Client, name: str, key: str | None) -> bytes:
 
 
 def _search(client: Client, part: str) -> list[TaskView]:
-    """Ids that begin alike were made together, so the search ends one page after its last match."""
+    """Find the tasks whose id has this part.
+
+    Ids that begin alike were made together, so the search ends one page after its last match.
+    """
     clock, cursor = SystemClock(), 0
     deadline_ms = clock.monotonic_ms() + SCAN_MS
     found: list[TaskView] = []

@@ -16,9 +16,9 @@ from tq.model.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.model.parsing import namespace_in
 
 KEY_BYTES_MAX = 72
-"""bcrypt ignores further bytes."""
+"""The longest API key. bcrypt ignores further bytes."""
 COST = 12
-"""About 250 ms per check: slow for brute force, acceptable for a handshake."""
+"""bcrypt's cost factor. A check takes about 250 ms: slow for brute force, acceptable for a handshake."""
 
 
 _NAME = re.compile(r"[A-Za-z0-9._@:/-]{1,255}")

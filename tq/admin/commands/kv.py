@@ -81,7 +81,7 @@ def _list(prefix: str, limit: int, client: Client) -> Result:
 
 
 def _existing(client: Client, keys: list[str]) -> Iterable[KvKey]:
-    """A key comes first among those that start with it."""
+    """Find out which of the keys exist. A key comes first among those that start with it."""
     for key in dict.fromkeys(keys):
         first = next(client.kv.keys(key, page_size=1), None)
         if first is not None and first.key == key:

@@ -43,7 +43,7 @@ STEPS_SHOWN_MAX = 30
 DETAIL_CHARS_MAX = 60
 ASK_WAIT_SECONDS = 30
 _WORKER_FACTS = ("queue", "priority", "timeout", "retries")
-"""Left out for a chain or group, which no worker runs."""
+"""The rows that are left out for a chain or group, which no worker runs."""
 _STEP_STYLES = {"waiting": "blue", "done": "green", "failed": "red", "timed out": "magenta"}
 _STATUS_DETAILS = {
     "registered": "runs if the task does not complete",
@@ -266,7 +266,7 @@ def _step_row(step: Step, task_state: int, now_ms: int) -> list[Cell]:
 
 
 def _step_status(step: Step, task_state: int) -> str:
-    """The dashboard uses the same labels."""
+    """Return a step's status as a label, the same as on the dashboard."""
     if not step.is_awaited:
         return "unread"
     if step.is_cancelled:
@@ -288,7 +288,10 @@ def _signals_of(step: Step) -> str:
 
 
 def _answer_of(step: Step) -> str:
-    """The reason of a value that did not suit its type is the step's error already."""
+    """Describe the answer that a step has given.
+
+    The reason of a value that did not suit its type is the step's error already.
+    """
     if step.answer is None or step.state == FAILED:
         return ""
     status = ANSWER_STATUSES[step.answer.state].replace("_", " ")

@@ -18,9 +18,9 @@ from tq.host import paths
 CA_CERTIFICATE, CA_KEY = "ca.pem", "secrets/ca.key"
 CA_LIFETIME = timedelta(days=3650)
 HOST_LIFETIME = timedelta(days=820)
-"""Apple's systems reject server certificates that are valid for more than 825 days."""
+"""How long a host's certificate is valid. Apple's systems reject one that lasts over 825 days."""
 RENEWAL_PERIOD = timedelta(days=90)
-"""Certificates with less time left are renewed. Longer than the 30 days at which alerts start."""
+"""How soon before its expiry a certificate is renewed. Longer than the 30 days at which alerts start."""
 CLOCK_SKEW = timedelta(days=1)
 
 

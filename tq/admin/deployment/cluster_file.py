@@ -22,7 +22,7 @@ API_KEYS = {
     "prometheus": ("viewer", ANY_NAMESPACE),
     "operator": ("operator", ANY_NAMESPACE),
 }
-"""name -> (role, namespace)"""
+"""The role and namespace of each API key, by its name."""
 _PEERS_LINE = re.compile(r"([\r\n] +peers: *)\{.*?\}")
 _PLACEHOLDERS = {
     "TQ_NODE_ID": "any_node",

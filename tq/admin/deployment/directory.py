@@ -25,13 +25,13 @@ from tq.host import paths
 
 RAFT_SECRET = "raft"
 SECOND_RAFT_SECRET = "secrets/raft-second.key"
-"""It exists only during a rotation."""
+"""The name of the second Raft secret, which exists only during a rotation."""
 FOUNDERS = "founders"
 """Lists the hosts that form the cluster by themselves. Later ones wait for `add-node`."""
 PROXIES = "proxies"
 """Lists the names that every certificate has besides its host's."""
 _SECRET = re.compile(r"[A-Za-z0-9._+/=-]{16,72}")
-"""These characters need no quoting in a shell or a systemd environment file."""
+"""Matches a secret whose characters need no quoting in a shell or a systemd environment file."""
 
 
 class Node(NamedTuple):

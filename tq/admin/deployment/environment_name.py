@@ -27,7 +27,7 @@ _LOCATION = re.compile(r"(?:[\w.-]+\s*(?:\[[^]]*\])?\s*@\s*)?(.*?)(?:\[[^]]*\])?
 """What is left of a requirement without its name, extras, markers and hashes."""
 _HASH_OPTION = re.compile(r"(^|\s)--(hash|require-hashes)\b")
 _FIXED_URL = re.compile(r"[0-9a-f]{40}|\.whl\b")
-"""A commit, a checksum or a wheel."""
+"""Matches a URL whose target cannot change: a commit, a checksum or a wheel."""
 
 
 class Inputs:
@@ -116,7 +116,10 @@ def _path_of(target: str) -> Path | None:
 
 
 def inputs_of(packages: Path, option: str, file: Path) -> Inputs:
-    """`option` says how pip is given `file`, as --requirement or --constraint."""
+    """Digest what pip would install.
+
+    `option` says how pip is given `file`, as --requirement or --constraint.
+    """
     inputs = Inputs()
     # The first names Python's minor version, and not its patch release.
     for text in (str(sysconfig.get_config_var("SOABI")), sys.base_prefix, option):

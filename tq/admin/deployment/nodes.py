@@ -36,7 +36,7 @@ def node_id_of(host: str) -> str:
 
 
 def address_of(host: str) -> IPv4Address | None:
-    """None for a host name."""
+    """Return a host's IP address, or None for a host name."""
     try:
         return IPv4Address(host)
     except ValueError:

@@ -8,7 +8,10 @@ _NAME = re.compile(r"answer [0-9a-f]{8}-[0-9a-f-]{27}")
 
 
 def answer_step_names(task: Mapping[str, Any]) -> set[str]:
-    """Return their names, given the JSON of `status`. One with a readable result or an error is left out."""
+    """Return the names of the steps that only answer a message, given the JSON of `status`.
+
+    One with a readable result or an error is left out.
+    """
     steps = task.get("steps", ())
     if not any(step["answer"] for step in steps):
         return set()

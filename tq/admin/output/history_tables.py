@@ -44,7 +44,7 @@ def of_timings(timings: Timings) -> View:
 
 
 def of_series(series: Series) -> View:
-    """One row per step, from the first in which anything happened."""
+    """Make a table with one row per step of a series, from the first in which anything happened."""
     rows: list[tuple[Cell, ...]] = []
     for step, (completed, failed) in enumerate(zip(series.completed, series.failed, strict=True)):
         start_ms = series.start_ms + step * series.step_ms

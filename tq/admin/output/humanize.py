@@ -18,7 +18,7 @@ _SIZES = ("KB", "MB", "GB", "TB")
 
 
 def duration(ms: int) -> str:
-    """The two largest units: `3m 12s`, `2d 5h`; below a second `850ms`."""
+    """Format a duration with its two largest units: `3m 12s`, `2d 5h`, or `850ms` below a second."""
     if ms < 1000:
         return f"{max(ms, 0)}ms"
     parts = []
@@ -47,7 +47,7 @@ def size(count: int) -> str:
 
 
 def number(count: int) -> str:
-    """`1,234,567`"""
+    """Format a number with commas, as in `1,234,567`."""
     return f"{count:,}"
 
 

@@ -9,7 +9,7 @@ from tq.model import ids
 from tq.model.task import PARKED_PREFIX, PARKED_SEPARATOR, PARKED_UNTIL_RETRY, TaskView
 
 _VARYING = re.compile(r"\[encrypted:[^\]]*\]|[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
-"""What differs between tasks that have one cause. The dashboard leaves out the same."""
+"""Matches the parts of a reason that differ between tasks with one cause. The dashboard omits the same."""
 _ADVICE = "if a deploy is the cause, roll back or fix it; `tq-admin status ID` shows a task's error"
 
 

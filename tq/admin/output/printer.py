@@ -168,7 +168,7 @@ def _yaml(document: Document) -> str:
 
     class Dumper(yaml.SafeDumper):
         def choose_scalar_style(self) -> str:
-            """Only double quotes allow escapes."""
+            """Choose how to quote a string. Only double quotes allow escapes."""
             is_printable = self.event.value.replace("\n", "").isprintable()  # type: ignore[union-attr]
             return super().choose_scalar_style() if is_printable else '"'
 

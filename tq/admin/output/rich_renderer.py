@@ -12,7 +12,7 @@ SHORTENED_CELLS_MIN = 16
 FUNCTION_CELLS_MAX = 32
 """A function's name up to this width is kept whole, even if optional columns must go."""
 WRAPPED_CELLS = 60
-"""Optional columns go until a wrapped one has this width."""
+"""The width that a wrapped column must get, for which optional columns are dropped."""
 GAP_CELLS = 2
 
 

@@ -196,7 +196,10 @@ def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
 
 
 def _worker_or_reason(task: TaskView) -> str:
-    """For a dead letter, the first line of its last error: the column has no room for more."""
+    """Return the cell with a task's worker or its reason.
+
+    For a dead letter, the first line of its last error: the column has no room for more.
+    """
     if task.status != "dead_letter":
         return task.worker_id or task.state_reason
     return error_of(task.state_reason).partition("\n")[0] or task.worker_id
@@ -494,7 +497,10 @@ def _outcome(attempt: Attempt) -> str:
 
 
 def _attempts(attempts: Sequence[Attempt], now_ms: int) -> Grid:
-    """Several attempts in a row that ended alike share one line, with their total duration."""
+    """Describe a task's attempts.
+
+    Several attempts in a row that ended alike share one line, with their total duration.
+    """
     rows = []
     for _, same in groupby(attempts, _ending):
         alike = list(same)
@@ -558,5 +564,8 @@ def when(then_ms: int, now_ms: int) -> str:
 
 
 def _retries_used(task: TaskView) -> int:
-    """The count of a task that is parked until a retry includes its last failure, which was not retried."""
+    """Return how many retries a task has used.
+
+    The count of a task that is parked until a retry includes its last failure, which was not retried.
+    """
     return min(task.retry_count, task.max_retries)

@@ -56,7 +56,10 @@ class Translator:
         indent: str = "",
         is_external: bool = False,
     ) -> str:
-        """is_external: a TypeScript handler gets it unconverted, so it must look as it does from Python."""
+        """Return the TypeScript type of an object.
+
+        is_external: a TypeScript handler gets it unconverted, so it must look as it does from Python.
+        """
         lines = ""
         for name, (hint, is_optional, _) in members.items():
             key = property_name(name) + "?" * is_optional
@@ -65,7 +68,9 @@ class Translator:
         return f"{{\n{lines}{indent}}}" if lines else "Record<string, never>"
 
     def type_of(self, hint: Any, *, is_input: bool, outer: tuple[Any, ...] = ()) -> str:
-        """is_input: the value is sent to Python, which also converts what is close enough.
+        """Return the TypeScript type of an annotation.
+
+        is_input: the value is sent to Python, which also converts what is close enough.
 
         outer: the annotations that contain this one. An alias is unknown where it refers to itself.
         """
@@ -98,11 +103,14 @@ class Translator:
         return _collection(origin, args, types, is_input)
 
     def _has_converter(self, cls: Any) -> bool:
-        """The application's converter, which also covers subclasses, may give any value."""
+        """Whether the application has a converter for a class or its base. A converter may give any value."""
         return isinstance(cls, type) and any(map(self._registered.get, cls.__mro__))
 
     def _interface(self, hint: Any, arguments: list[str], members: dict[str, Member], is_input: bool) -> str:
-        """A generic record has a declaration for each list of arguments."""
+        """Declare a record as a TypeScript interface.
+
+        A generic record has a declaration for each list of arguments.
+        """
         cls = get_origin(hint) or hint
         key = (cls, is_input, *arguments)
         if key not in self._names:
@@ -127,7 +135,10 @@ def property_name(name: str) -> str:
 
 
 def _with_required_tags(members: dict[str, Member]) -> dict[str, Member]:
-    """A field with one possible value tells the records of a union apart, so its default does not apply."""
+    """Make a record's tag fields required.
+
+    A field with one possible value tells the records of a union apart, so its default does not apply.
+    """
 
     def is_tag(member: Member) -> bool:
         hint = bare(member.hint)

@@ -21,7 +21,10 @@ _INDENT = " " * 6
 
 
 def render(app: App, on_skipped: Callable[[str], None]) -> str:
-    """Raises BadRequest, naming the task, if a send from TypeScript would differ from one in Python."""
+    """Return the TypeScript module for an App's tasks.
+
+    Raises BadRequest, naming the task, if a send from TypeScript would differ from one in Python.
+    """
     if app.encryption is not None:
         raise BadRequest("the App encrypts its values, which the TypeScript SDK cannot do")
     definitions = [each for each in (*app.definitions, *app.externals) if not each.is_fallback]
@@ -45,7 +48,10 @@ def render(app: App, on_skipped: Callable[[str], None]) -> str:
 
 
 def _names(definitions: list[Definition]) -> dict[Definition, str]:
-    """A task has its function's name or, if that is not unique, its task type."""
+    """Choose a TypeScript name for each task.
+
+    A task has its function's name or, if that is not unique, its task type.
+    """
     names = {each: getattr(each.function, "__name__", each.name) for each in definitions}
     uses = Counter(name for each in definitions for name in {each.name, names[each]})
     return {
@@ -54,7 +60,10 @@ def _names(definitions: list[Definition]) -> dict[Definition, str]:
 
 
 def _parameters(definition: Definition) -> list[inspect.Parameter]:
-    """A decorator may supply some parameters, unless it only forwards `*args` and `**kwargs`."""
+    """Return the parameters that a sender fills.
+
+    A decorator may supply some parameters, unless it only forwards `*args` and `**kwargs`.
+    """
     outer = signature_of(definition.sent_function, follow_wrapped=False).parameters.values()
     is_forwarding = all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in outer)
     return list(signature_of(definition.sent_function).parameters.values() if is_forwarding else outer)
