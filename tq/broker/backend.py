@@ -9,7 +9,7 @@ from tq.model.namespaces import DEFAULT_NAMESPACE
 from tq.model.task import TaskSpec
 
 type ReplyCallback = Callable[[Reply | TqError], None]
-"""Called exactly once per request, on the event loop."""
+"""Receives a request's reply. It is called exactly once, on the event loop."""
 TENANT_PROBLEM = "sends are refused: "
 """Begins a health problem that names a tenant. Only callers who may read tasks see it."""
 
@@ -73,7 +73,10 @@ class ReadProgress(NamedTuple):
 
 
 def read_progress(peer: Peer) -> ReadProgress | None:
-    """Return None if it is unknown. This costs a system call, so ask only when output has to wait."""
+    """Return how much of its output a peer has read.
+
+    Return None if it is unknown. This costs a system call, so ask only when output has to wait.
+    """
     return getattr(peer, "read_progress", None)
 
 

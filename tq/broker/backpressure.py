@@ -12,13 +12,13 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
 
 BEHIND_BYTES = 16 * 1024**2
-"""Reads wait for the store's earlier writes, so this is small."""
+"""The unwritten bytes from which the store is behind. Reads wait for earlier writes, so this is small."""
 FULL_BYTES = 64 * 1024**2
-"""It leaves room for small writes behind the large ones that were admitted before the store fell behind."""
+"""The unwritten bytes at which the store is full. It leaves room for small writes behind large ones."""
 CHECK_BYTES = 1024**2
 """The databases are asked for their state after this many bytes. Asking takes about 50 microseconds."""
 POLL_S = 0.005
-"""RocksDB announces no end of a flush, so it is asked at this interval while writers wait."""
+"""How often RocksDB is asked while writers wait, since it announces no end of a flush."""
 
 
 class Backpressure:
@@ -31,7 +31,9 @@ class Backpressure:
         is_leader: Callable[[], bool] = lambda: True,
         is_near_stall: Callable[[], bool] = lambda: False,
     ) -> None:
-        """is_leader: a node that does not lead holds back nobody, since it only redirects its writers.
+        """Start without a backlog.
+
+        is_leader: a node that does not lead holds back nobody, since it only redirects its writers.
         is_near_stall: whether RocksDB would soon stop the writes to the store or the journal.
         """
         self._loop = loop
@@ -46,7 +48,7 @@ class Backpressure:
         self._behind_s = 0.0
         self._checked_at = 0.0
         self._timer: TimerHandle | None = None
-        """Set exactly while it is behind."""
+        """The timer for the next check, which is set exactly while the store is behind."""
         self._waiting: dict[Callable[[], None], None] = {}
         self._is_stopped = False
 

@@ -19,7 +19,10 @@ from tq.telemetry.logs import get_logger
 MARGIN_S = 60
 """How long before the expiry the leader hands over. A client's clock may be ahead."""
 SUCCESSOR_VALID_S = 600
-"""If all certificates end together, a change of leader would only cut off the programs that are connected."""
+"""How long a successor's certificate must still be valid.
+
+If all certificates end together, a change of leader would only cut off the programs that are connected.
+"""
 POLL_S = 0.25
 RETRY_S = 10.0
 PROBE_S = 2.0
@@ -28,7 +31,7 @@ _log = get_logger("tls")
 
 
 async def hand_over_before_expiry(member: ClusterMember, clock: Clock, expiry_s: Callable[[], float]) -> None:
-    """Run until cancelled.
+    """Hand the leadership over before this node's certificate expires. Runs until cancelled.
 
     expiry_s: returns when the first certificate in this node's file expires, in Unix seconds.
     """

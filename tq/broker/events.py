@@ -113,7 +113,7 @@ class EventBus:
     """Retains recent events and passes each to its subscribers."""
 
     def __init__(self, capacity: int = EVENTS_MAX, *, first_seq: int = 1) -> None:
-        """`capacity` limits both the retained events and each subscriber's queue."""
+        """Start without events. `capacity` limits both the retained events and each subscriber's queue."""
         self._capacity = capacity
         # One slot per sequence number; None for an event that is not retained.
         self._ring: deque[BrokerEvent | None] = deque(maxlen=capacity)

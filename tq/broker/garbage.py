@@ -12,16 +12,22 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("broker")
 
 GENERATIONAL_SINCE = (3, 14, 5)
-"""Earlier patch releases have an incremental collector, which the thresholds below do not tame."""
+"""The first patch release whose garbage collector is generational.
+
+Earlier patch releases have an incremental collector, which the thresholds below do not tame.
+"""
 TRIM_INTERVAL_SECONDS = 5.0
 RECLAIM_INTERVAL_SECONDS = 5.0
 RECLAIM_TASKS_MAX = 100_000
-"""A full collection visits every waiting task, so it is put off while there are more than this."""
+"""The most waiting tasks at which a full collection runs. It visits every one."""
 
 
 @contextmanager
 def collector_off() -> Iterator[None]:
-    """Recovery creates no garbage, and collections took a seventh of a start with 300,000 tasks."""
+    """Turn the garbage collector off during the block.
+
+    Recovery creates no garbage, and collections took a seventh of a start with 300,000 tasks.
+    """
     gc.disable()
     try:
         yield
@@ -57,7 +63,10 @@ def drop_tracebacks(error: BaseException | None) -> None:
 
 
 async def return_free_memory() -> None:
-    """Run until cancelled. The heap keeps a burst's buffers, because longer-lived objects lie between."""
+    """Return free heap memory to the system, until cancelled.
+
+    The heap keeps a burst's buffers, because longer-lived objects lie between.
+    """
     while True:
         await asyncio.sleep(TRIM_INTERVAL_SECONDS)
         with suppress(RuntimeError):  # a limit on threads must not stop the broker
@@ -68,7 +77,7 @@ class Reclaimer:
     """Frees the machines of deleted namespaces. They are cyclic, and the tuned collector would never run."""
 
     def __init__(self, depth: Callable[[], int]) -> None:
-        """depth: returns the number of waiting tasks."""
+        """Prepare to collect. depth: returns the number of waiting tasks."""
         self._depth = depth
         self._is_requested = asyncio.Event()
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tq.panics import failures
 
 TURN_NS = 5_000_000
-"""No further job starts in a turn once its jobs have taken this long."""
+"""How long the jobs of one turn may take before no further one starts."""
 RESUMED_JOBS_MAX = 100
 """Waiting jobs per turn, however short they are. Each wakes a client, whose further work is not timed."""
 
@@ -20,7 +20,7 @@ class LoopBudget:
         self._elapsed_ns = elapsed_ns
         self._spent_ns = 0
         self._is_spent = False
-        """Set exactly while `_resume` is scheduled."""
+        """Whether the turn's time is used up, which holds exactly while `_resume` is scheduled."""
         self._waiting: dict[str, deque[Callable[[], None]]] = {}
 
     def run(self, namespace: str, job: Callable[[], None]) -> None:

@@ -38,7 +38,7 @@ def note_on_callers(config: BrokerConfig) -> str:
 
 
 def _problem(setting: str, message: str) -> ConfigProblems:
-    """message: a cause and its remedy, with a semicolon between them."""
+    """Describe a setting's problem. message: a cause and its remedy, with a semicolon between them."""
     cause, _, remedy = message.partition("; ")
     return ConfigProblems([Problem("settings", 0, 0, setting, cause, remedy)])
 
@@ -63,7 +63,10 @@ def _check_raft_files(config: BrokerConfig) -> None:
 
 
 def _check_data_dir(config: BrokerConfig) -> None:
-    """Permissions are left out, because another user than the broker's may run this."""
+    """Check the data directory.
+
+    Permissions are left out, because another user than the broker's may run this.
+    """
     from tq.broker.storage.data_dir import read_marker
 
     problem = partial(_problem, "persistence.data_dir")

@@ -62,7 +62,10 @@ def peer_security_of(raft: RaftSection) -> PeerSecurity:
 
 
 def can_reload_secrets(running: RaftSection, wanted: RaftSection) -> bool:
-    """Not while the cluster is being turned on or off, nor if peers would then be unauthenticated."""
+    """Whether the Raft secrets can be reloaded.
+
+    Not while the cluster is being turned on or off, nor if peers would then be unauthenticated.
+    """
     return running.enabled and wanted.enabled and bool(wanted.secret or running.tls_ca)
 
 

@@ -13,7 +13,10 @@ class ServiceDirectory:
     """An API server is given `default`, and reaches the others through `Service.select`."""
 
     def __init__(self, routes: Routes, router: NamespaceRouter | None, build: BuildService) -> None:
-        """routes: those of `default`. router: None if the backend has no namespaces."""
+        """Start with the service of `default`.
+
+        routes: those of `default`. router: None if the backend has no namespaces.
+        """
         self._router = router
         self._build = build
         self.default = build(routes, no_namespaces if router is None else self._find)

@@ -15,7 +15,7 @@ class Shares:
         self._held: dict[str, int] = {}
 
     def add(self, namespace: str, amount: int) -> None:
-        """A negative amount gives some back."""
+        """Charge an amount to a namespace. A negative amount gives some back."""
         self.total += amount
         if held := self._held.pop(namespace, 0) + amount:
             self._held[namespace] = held

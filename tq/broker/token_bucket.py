@@ -21,7 +21,7 @@ class Bucket:
     __slots__ = ("_at_ms", "_burst", "_tokens", "rate_per_s")
 
     def __init__(self, rate_per_s: float, now_ms: int, burst: int = 0) -> None:
-        """burst: by default, the tokens of one second."""
+        """Create a token bucket. burst: by default, the tokens of one second."""
         self.rate_per_s = rate_per_s
         self._burst = burst or max(1.0, rate_per_s)
         self._tokens = self._burst

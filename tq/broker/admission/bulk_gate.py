@@ -19,10 +19,12 @@ from tq.messages import Reply
 from tq.protocol.operations import Idempotency, Resource, requests_where
 
 LARGE_BYTES = 128 * 1024
-"""Fewer bytes pass without waiting."""
+"""The smallest write that must wait at the gate."""
 LARGE_BYTES_WHILE_BEHIND = 16 * 1024
 WINDOW_BYTES = 8 * 1024 * 1024
-"""Enough to keep the log busy, and about a third of a second of a cloud volume's writes."""
+"""The bytes of large writes in flight: enough to keep the log busy, and a third of a second on a cloud
+disk.
+"""
 GATED = requests_where(lambda op: Resource.NEW_DATA in op.uses and op.idempotency is Idempotency.SAFE_WRITE)
 """The writes that carry new data. The unsafe ones only name stored tasks, and may take many log entries."""
 
@@ -54,7 +56,7 @@ class BulkGate:
         return len(self._waiting)
 
     def wait(self, on_turn: Callable[[], None]) -> None:
-        """Call `on_turn` once its write may enter. The gate must not be open."""
+        """Call `on_turn` once the caller's write may enter. The gate must not be open."""
         self._waiting[on_turn] = None
         self._wait_if_behind()
 

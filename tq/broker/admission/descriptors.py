@@ -14,13 +14,13 @@ class FilePlan(NamedTuple):
     """How many descriptors a broker needs, and how many its optional connections get."""
 
     needed: int
-    """For the store, full ports and the whole reserve."""
+    """The descriptors that the store, full ports and the whole reserve need."""
     wanted: int
     """The soft limit to ask for."""
     reserve: int
-    """For workers and tq-admin at a full TCP port."""
+    """The extra connections for workers and tq-admin at a full TCP port."""
     idlers: int
-    """For each gRPC port, beyond `max_connections`."""
+    """The idle connections for each gRPC port, beyond `max_connections`."""
 
 
 def plan_files(limits: Limits, hard: int | None, *, ports: int, grpc_ports: int) -> FilePlan:

@@ -28,23 +28,29 @@ _log = get_logger("broker")
 
 MIB = 1024 * 1024
 DEFAULT_RESERVE_BYTES = 1024 * MIB
-"""Capped at a third of the file system, so that small volumes remain usable."""
+"""The default disk reserve. It is capped at a third of the file system, so small volumes remain usable."""
 WARNING_FACTOR = 2
 LEASE_FLOOR, RESULT_FLOOR = 3 / 4, 1 / 2
 """The shares of the reserve, or of the default if that is less, at which leasing stops and results wait."""
 SMALL_BYTES = 64 * 1024
-"""Such a write may use half of what is left then, so that most tasks can still end."""
+"""The largest write that may use half of the space left below the floor, so that most tasks can end."""
 COPIES = 4
-"""For a while, new data is in a log and in a table file of both the journal and the store."""
+"""How many copies of new data the disk must hold.
+
+For a while, new data is in a log and in a table file of both the journal and the store.
+"""
 NEAR_BYTES = 2048 * MIB
-"""Requests are weighed only this close to the reserve. It is more than all requests in flight can write."""
+"""How close to the reserve the disk must be for requests to be weighed.
+
+It is more than all requests in flight can write.
+"""
 UNMEASURED_S = 0.1
 """How long after its reply a request's data may be missing from a measurement."""
 MEASURE_INTERVAL_MS = 20
 """How long a measurement is reused. Submits would otherwise cost a system call each."""
 POLL_S = 1.0
 TRANSFER_RETRY_S = 10.0
-"""A leadership transfer pauses writes, so a failed one is not repeated at once."""
+"""The pause before a failed leadership transfer is repeated, since each pauses writes."""
 RETRY_MS = 5_000
 REMEDY = "purge finished tasks or dead letters, shorten retention or add disk space"
 
@@ -55,7 +61,10 @@ class DiskReserve:
     def __init__(
         self, path: str, reserve_bytes: int | None, now_ms: Callable[[], int], cluster: ClusterView | None
     ) -> None:
-        """`reserve_bytes` is None for the default, or 0 to reject nothing. Raises OSError."""
+        """Measure the disk.
+
+        `reserve_bytes` is None for the default, or 0 to reject nothing. Raises OSError.
+        """
         total_bytes, _, self._free_bytes = shutil.disk_usage(path)
         default = min(DEFAULT_RESERVE_BYTES, total_bytes // 3)
         self.reserve_bytes = default if reserve_bytes is None else reserve_bytes
@@ -123,7 +132,10 @@ class DiskReserve:
             self._requested = +Counter({name: total // 2 for name, total in self._requested.items()})
 
     def _may_use_reserve(self, namespace: str, size: int) -> bool:
-        """Half of the space above the floor for leases is left, so that the new tasks can run."""
+        """Whether a write may use the reserve.
+
+        Half of the space above the floor for leases is left, so that the new tasks can run.
+        """
         share_bytes = self._requested.total() / (SHARE_DIVISOR * len(self._requested))
         floor_bytes = (self.reserve_bytes + self._lease_floor_bytes) // 2
         return self._requested[namespace] <= share_bytes and self._usable_bytes() - size >= floor_bytes
@@ -219,7 +231,10 @@ class DiskReserve:
                 await asyncio.sleep(TRANSFER_RETRY_S)
 
     async def _check_leader(self, cluster: ClusterView, peers: PeerClients) -> None:
-        """A follower that is short of space asks whether the leader is too, for its own health report."""
+        """Ask whether the leader is short of space.
+
+        A follower that is short of space asks whether the leader is too, for its own health report.
+        """
         is_low = self.free_bytes < WARNING_FACTOR * self.reserve_bytes
         is_asking = is_low and cluster.leader and not cluster.is_leader
         health = await health_of(peers, cluster.leader) if is_asking else None

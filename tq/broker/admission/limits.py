@@ -11,7 +11,7 @@ from tq.model.limits import HELLO_WAIT_MS, REQUESTS_MAX
 MIB = 1024 * 1024
 
 QUEUE_FULL_RETRY_MS = 1_000
-"""Long enough for workers to drain some tasks, short enough not to leave them idle."""
+"""The retry delay suggested for a full queue. Workers drain some tasks meanwhile, but do not idle."""
 TOO_MANY_RETRY_MS = 5_000
 
 
@@ -31,7 +31,7 @@ class Limits:
     bytes_in_flight_max: int = 64 * MIB
     """Unanswered request bytes per connection (four maximal frames) at which reading pauses."""
     bytes_in_flight_total_max: int = 192 * MIB
-    """The same limit over all connections, for TCP and for gRPC."""
+    """Unanswered request bytes over all connections, for TCP and for gRPC."""
     body_bytes_total_max: int = 128 * MIB
     """Bytes of REST request bodies, over all connections."""
     reply_bytes_total_max: int = 256 * MIB
@@ -47,7 +47,7 @@ class Limits:
     out_max_bytes: int = 64 * MIB
     """Buffered output at which the connection is closed; pushes continue while reading is paused."""
     handshake_ms: int = HELLO_WAIT_MS
-    """From the first byte of the connection to a complete hello."""
+    """The time from the first byte of a connection to a complete hello."""
     preface_ms: int = 3_000
     """Timeout for the HTTP/2 preface on a plaintext gRPC port, capped by `handshake_ms`.
 
@@ -56,7 +56,7 @@ class Limits:
     idle_ms: int = 300_000
     """Timeout without a complete frame while no reply is pending."""
     receive_bytes_per_s_min: int = 4 * 1024
-    """A frame may take longer than `idle_ms` if it arrives at this rate."""
+    """The rate at which a frame must arrive to take longer than `idle_ms`."""
     unread_ms: int = 30_000
     """A peer above out_high_bytes that took less than `unread_bytes_min` in this time is closed."""
     unread_bytes_min: int = 64 * 1024

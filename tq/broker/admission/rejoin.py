@@ -30,14 +30,14 @@ _log = get_logger("broker")
 
 POLL_S = 2.0
 STATUS_S = 5.0
-"""Longer than the leader waits for the other nodes' status."""
+"""The timeout of a status request, which is longer than the leader waits for the other nodes."""
 SMALL_FLOOR_DIVISOR = 4
 EMPTY_NODE_BYTES = 32 * MIB
 """What the databases of an empty node preallocate."""
 OFFER_INTERVAL_MS = 10_000
-"""Each request for a new snapshot makes the leader read its whole store."""
+"""The least time between requests for a snapshot. Each makes the leader read its whole store."""
 DISCARD_INTERVAL_MS = 600_000
-"""A node that fills up again while it resyncs waits this long before it starts over."""
+"""How long a node that fills up again while it resyncs waits before it starts over."""
 
 
 class Rejoiner:
@@ -68,12 +68,18 @@ class Rejoiner:
         self._offer_due_ms = 0
 
     def has_room_for(self, size: int) -> bool:
-        """Small entries may use more, so that nodes with equal disks all apply a purge."""
+        """Whether the disk has room for entries of this size.
+
+        Small entries may use more, so that nodes with equal disks all apply a purge.
+        """
         floor_bytes = self._ballast_bytes // (SMALL_FLOOR_DIVISOR if size <= SMALL_BYTES else 1)
         return not floor_bytes or self._disk.free_bytes - COPIES * size >= floor_bytes
 
     def add_to_health(self, health: Health) -> Health:
-        """Another node's full disk counts as a missing node: it degrades the report, which still passes."""
+        """Report other nodes' full disks.
+
+        Another node's full disk counts as a missing node: it degrades the report, which still passes.
+        """
         for node, report in self._healths.items():
             if report.lacks_disk_space and node not in self._silent:
                 health = health.degraded(_problem(node))._replace(is_only_missing_nodes=health.passes)
@@ -90,7 +96,7 @@ class Rejoiner:
         return _problem(self._member.node_id, self._sizes)
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Watch the disks of the nodes, and let this one rejoin when it can, until cancelled."""
         peers, is_logged = PeerClients(self._member), False
         try:
             while True:
@@ -152,7 +158,10 @@ class Rejoiner:
             self._restart()
 
     def _ask_for_new_snapshot(self) -> None:
-        """The leader still offers the one from before its store shrank, and keeps its files for it."""
+        """Ask the leader for a new snapshot.
+
+        The leader still offers the one from before its store shrank, and keeps its files for it.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._offer_due_ms:
             self._offer_due_ms = now_ms + OFFER_INTERVAL_MS
@@ -184,12 +193,12 @@ def _problem(node_id: str, sizes: str = "") -> str:
 
 
 def _size_of(directory: Path) -> int:
-    """The table files, of which a snapshot consists."""
+    """Return the size of a store's table files, of which a snapshot consists."""
     return sum(status.st_size for status in _statuses(directory.glob("*.sst")))
 
 
 def _space_of(directory: Path, names: Iterable[str]) -> int:
-    """What deleting these would free. A file that is also linked into a backup keeps its space."""
+    """Return the space that deleting these would free. A file that a backup links to frees none."""
     roots = [directory / name for name in names]
     statuses = _statuses(path for root in roots for path in (root, *root.rglob("*")))
     return sum(allocated_bytes(status) for status in statuses if status.st_nlink == 1)

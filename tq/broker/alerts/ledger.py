@@ -18,7 +18,7 @@ from tq.messages import Alert
 
 QUIET_MS, QUIET_FACTOR, QUIET_MS_MAX = MINUTE_MS, 5, HOUR_MS
 RETURN_MS = HOUR_MS
-"""An alert that begins again within this time of its end is flapping."""
+"""How soon after its end an alert must begin again to count as flapping."""
 TAKEOVER_MS = 2 * MINUTE_MS
 """The least time that a new leader has to find an alert again."""
 ENTRIES_MAX = 1_000
@@ -55,7 +55,7 @@ class _Entry:
 
 class Ledger:
     def __init__(self, row: bytes | None, now_ms: int) -> None:
-        """row: what `pack` returned, on any node."""
+        """Restore the ledger from a row that `pack` has returned, on any node."""
         posted, ended = ((), ()) if row is None else msgpack.unpackb(row)[:2]
         self._entries: dict[Key, _Entry] = {}
         for namespace, fields, quiet_ms in posted:
@@ -77,7 +77,7 @@ class Ledger:
         return row
 
     def observe(self, lists: Mapping[str, Iterable[Alert]], now_ms: int) -> None:
-        """lists: the present alerts of each namespace."""
+        """Compare the present alerts of each namespace with those on record."""
         present = {Key(name, *each[:2]): each for name, alerts in lists.items() for each in alerts}
         self._observed_ms = now_ms
         self._ended = {key: end for key, end in self._ended.items() if now_ms - end[0] < RETURN_MS}

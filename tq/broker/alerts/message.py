@@ -10,7 +10,10 @@ from tq.json_views.stats import ALERT
 from tq.model.namespaces import DEFAULT_NAMESPACE
 
 TEXT_CHARS_MAX = 4_000
-"""Slack advises no more. The longest alert fits even if each of its characters is escaped."""
+"""The longest text of a message.
+
+Slack advises no more. The longest alert fits even if each of its characters is escaped.
+"""
 _PLAIN = {"mrkdwn": False, "parse": "none", "unfurl_links": False, "unfurl_media": False}
 """Turns off Slack's formatting, and its search for links."""
 _ACTIVE = re.compile(r"(?<=@)(?=\w)|(?<=:)(?=//)|(?<=\])(?=\()|(?<=www)(?=\.)", re.IGNORECASE)

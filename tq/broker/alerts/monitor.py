@@ -34,7 +34,7 @@ COUNT_MS, COUNT_WAIT_S = 60_000, 10.0
 
 
 class AlertMonitor:
-    """Runs on every node.
+    """Finds alerts and posts them. It runs on every node.
 
     lists: by namespace, as of the last evaluation. It is empty on a follower.
     """
@@ -58,7 +58,7 @@ class AlertMonitor:
         self.lists: dict[str, tuple[Alert, ...]] = {}
 
     async def run(self, add_node_problems: Callable[[Health], Health]) -> None:
-        """Runs until cancelled."""
+        """Watch for alerts until cancelled."""
         async with asyncio.TaskGroup() as group:
             if self._webhook is not None:
                 group.create_task(self._post_changes(self._webhook))
@@ -100,7 +100,10 @@ class AlertMonitor:
         return await awaited(partial(self._backends.routes.backend.handle, NullPeer(), GetHealth()))
 
     async def _gather_reports(self, own: Health) -> None:
-        """A node that does not answer keeps its alerts. The others report that it is missing."""
+        """Ask the nodes for their alerts.
+
+        A node that does not answer keeps its alerts. The others report that it is missing.
+        """
         member, router = self._backends.member, self._backends.router
         reports = {self._node_id: own}
         if member is not None and router is not None and router.peers is not None:

@@ -19,11 +19,11 @@ from tq.broker.metrics.samples import BackupSamples, LogSamples
 from tq.messages import Alert, Health
 
 SAMPLES_MAX = 400
-"""Over an hour, at the monitor's interval."""
+"""The samples that are kept, which cover an hour at the monitor's interval."""
 DAY_MS = 24 * HOUR_MS
 RECENT_MS, TREND_MS = 5 * MINUTE_MS, 15 * MINUTE_MS
 ELECTIONS_MAX = 5
-"""Within TREND_MS. A rolling restart of three nodes takes up to three."""
+"""The elections within TREND_MS that raise no alert. A rolling restart of three nodes takes up to three."""
 LAG_ENTRIES_MAX = 10_000
 SLOW_SYNC_MS, SLOW_SYNC_SHARE, SLOW_SYNCS_MIN = 100, 0.01, 3
 FILLING_MS = 6 * HOUR_MS

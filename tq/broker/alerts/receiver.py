@@ -15,13 +15,13 @@ from tq.telemetry.logs import get_logger
 from tq.version import VERSION
 
 TIMEOUT_S = 10.0
-"""For the whole request, so that a receiver cannot prolong it by answering byte by byte."""
+"""The timeout of the whole request, so that a receiver cannot prolong it by answering byte by byte."""
 RETRY_AFTER_S_MAX = 3_600
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d{1,9}) *\r\n", re.IGNORECASE)
 _LENGTH = re.compile(rb"\r\ncontent-length: *([1-4]?\d) *\r\n", re.IGNORECASE)
 _ERROR_CODE = re.compile(rb"[a-z]+(_[a-z]+)+")
-"""As Slack's `channel_is_archived`. Any other body may repeat the URL."""
+"""Matches an error code, such as Slack's `channel_is_archived`. Any other body may repeat the URL."""
 
 _log = get_logger("broker")
 

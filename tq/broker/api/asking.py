@@ -50,7 +50,7 @@ class Ask:
         )
 
     async def _wait(self, call: Callable[[Request], Awaitable[Reply]], timeout_s: float) -> Answer:
-        """The routing layer repeats a read through a failover."""
+        """Wait for the task's answer. The routing layer repeats a read through a failover."""
         now_s, read = (
             asyncio.get_running_loop().time,
             ReadAnswer(self._signal.task_id, self._signal.signal_id),

@@ -17,7 +17,7 @@ from tq.telemetry.logs import get_logger
 from tq.telemetry.metrics_server import REQUEST_WAIT_S, ScrapeRejection, ScrapeVerdict
 
 WAIT_S_MAX = 30.0
-"""A key check can take seconds with many hashes and a long queue."""
+"""The longest wait for a key check, which can take seconds with many hashes and a long queue."""
 
 
 async def authenticate_token(

@@ -16,9 +16,12 @@ from tq.broker.admission.limits import Limits
 from tq.host import defer_accepts, has_peer_closed
 
 ACCEPTS_MAX = 16
-"""Per iteration, beside the loop's own."""
+"""The connections that are accepted per iteration, beside the loop's own."""
 TLS_ACCEPTS_MAX = 2
-"""The same with TLS. A handshake takes milliseconds, and a round trip of Raft takes several iterations."""
+"""The TLS connections that are accepted per iteration.
+
+A handshake takes milliseconds, and a round trip of Raft takes several iterations.
+"""
 ABANDONED_MAX = 64
 """Per iteration: TLS connections that are closed unread, because their clients have given up waiting."""
 DEFERRAL_S_MAX = 3
@@ -84,7 +87,10 @@ class ListeningPort:
                 task.add_done_callback(self._forget)
 
     def _waiting(self, listening: socket.socket) -> Iterator[socket.socket]:
-        """Handshakes with clients that have left would delay the others until those time out too."""
+        """Yield the connections whose clients still wait.
+
+        Handshakes with clients that have left would delay the others until those time out too.
+        """
         abandoned = 0
         while abandoned < ABANDONED_MAX:
             accepted, _ = listening.accept()

@@ -15,7 +15,7 @@ from tq.model.task import (
 from tq.telemetry.logs import get_logger
 
 WARNINGS_MAX = 100
-"""Senders choose the task types, so a process stops warning after this many."""
+"""The most warnings of a process. Senders choose the task types, so there could be any number."""
 
 _BITS = {
     "queue": OMITS_QUEUE,

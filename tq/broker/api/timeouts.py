@@ -41,7 +41,7 @@ class Sweeper:
             self._set_timer()
 
     def stop(self) -> None:
-        """Idempotent, and safe before `start`."""
+        """Stop sweeping. Idempotent, and safe before `start`."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

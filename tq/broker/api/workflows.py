@@ -48,7 +48,10 @@ def derived_ids(workflow_id: bytes) -> Callable[[], bytes]:
 
 
 def plan_workflow(root: Node, new_id: Callable[[], bytes], headers: Mapping[str, str]) -> PlannedWorkflow:
-    """`headers` may hold a trace context for the tasks. Raises BadRequest or PayloadTooLarge."""
+    """Validate a workflow, and split it into parts.
+
+    `headers` may hold a trace context for the tasks. Raises BadRequest or PayloadTooLarge.
+    """
     parts = plan(_prepared(root, headers, has_input=False), new_id)
     return PlannedWorkflow(parts[0].workflow_id, [msgpack.packb(check_request(part)) for part in parts])
 

@@ -31,9 +31,12 @@ from tq.panics import failures
 from tq.telemetry.logs import get_logger
 
 THREADS = 1
-"""More would let a flood of wrong keys occupy every core of a small machine."""
+"""The threads that check keys. More would let a flood of wrong keys occupy every core of a small machine."""
 NICENESS = 15
-"""On a saturated machine this leaves a flood of wrong keys about 3 % of a core."""
+"""The niceness of the checking threads.
+
+On a saturated machine this leaves a flood of wrong keys about 3 % of a core.
+"""
 FLOOD_KEYS = 10
 FLOOD_S = 120.0
 """FLOOD_KEYS wrong keys within this time are a flood. One program with a revoked key stays below that."""
@@ -110,7 +113,7 @@ class KeyCheckQueue:
         return len(self._wrong_keys_at_s) == FLOOD_KEYS and self._now_s() - self._wrong_keys_at_s[0] < FLOOD_S
 
     def _verify(self, check: KeyCheck) -> None:
-        """Runs in the check thread."""
+        """Compare a token with the hashes, in the check thread."""
         found = -1
         for position, key_hash in enumerate(check.hashes):
             if self._is_closed.is_set():
@@ -142,7 +145,7 @@ def _matches(token: bytes, key_hash: bytes) -> bool:
 
 
 TOKEN_BYTES_MAX = 72
-"""bcrypt ignores anything beyond this length."""
+"""The longest token. bcrypt ignores anything beyond this length."""
 REFUSED_MS = 30_000
 """How long a wrong token is cached."""
 REFUSED_MAX = 4_096
@@ -153,7 +156,7 @@ SHARING_MAX = 10_000
 REFUSALS_AT_ONCE = 20
 """Failures per host and second that are answered without delay."""
 REFUSAL_DELAY_MS = 1_000
-"""The minimum delay after that. It limits each connection to one guess per second."""
+"""The least delay of a failure beyond REFUSALS_AT_ONCE. It limits each connection to one guess per second."""
 REFUSAL_STEPS = 64
 """Delays are spread up to twice the minimum, in this many steps."""
 DELAYED_MAX = 10_000
@@ -189,7 +192,7 @@ class KeyAccess:
         secret: bytes,
         later: Later,
     ) -> None:
-        """`now_ms` is the monotonic clock, and `secret` 16 to 64 random bytes."""
+        """Take the keys. `now_ms` is the monotonic clock, and `secret` 16 to 64 random bytes."""
         self._failures = _FailureThrottle(now_ms, later)
         self._keys = tuple(keys)
         self._checks = checks
@@ -306,7 +309,7 @@ def _can_be_a_key(token: str) -> bool:
 
 
 def _unknown() -> TqError:
-    """A new instance per caller, because a shared exception would mix tracebacks."""
+    """Return a new error for an unknown key. A shared exception would mix tracebacks."""
     return AuthenticationFailed("the key is not known to this broker")
 
 

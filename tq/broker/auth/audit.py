@@ -21,7 +21,7 @@ AUDITED = requests_where(lambda operation: operation.is_audited)
 SELECT_NAMESPACE = "SelectNamespace"
 """Logged in place of a request when a key is denied a namespace, which happens before any request is read."""
 SIGN_IN = "SignIn"
-"""Likewise when no rule of a proxy's key matches its user."""
+"""Logged in place of a request when no rule of a proxy's key matches its user."""
 _MANAGE_NAMESPACES = requests_where(lambda operation: operation.scope is Scope.DIRECTORY)
 
 WINDOW_MS = 1_000
@@ -59,10 +59,10 @@ class _Kind(NamedTuple):
 
 
 class AuditLog:
-    """One per broker. Use it only from the event loop."""
+    """Logs who changed what, for one broker. Use it only from the event loop."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
-        """now_ms: the monotonic clock."""
+        """Start the log. now_ms: the monotonic clock."""
         self._now_ms = now_ms
         self._since_ms = now_ms()
         self._counts: Counter[_Kind] = Counter()
@@ -137,7 +137,10 @@ def target_of(request: Request) -> dict[str, object]:
 
 
 def _describe_filter(where: TaskFilter) -> dict[str, object]:
-    """Of an argument, a metadata entry or a published value, only the name is logged."""
+    """Describe a filter for the log.
+
+    Of an argument, a metadata entry or a published value, only the name is logged.
+    """
     fields = where.given
     for name in fields.keys() & {"argument", "metadata", "published"}:
         fields[name] = [entry.partition("=")[0] for entry in fields[name]]

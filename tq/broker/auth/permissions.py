@@ -13,7 +13,10 @@ from tq.protocol.operations import Permission as Permission
 PERMISSION_OF = {request_type: operation.permission for request_type, operation in OPERATIONS.items()}
 """request type -> required permission, or None if it needs none. Unlisted types are denied."""
 _WORKERS_ONLY = frozenset({DeclareSchedules})
-"""These also need `work_tasks`. The session id that they carry is no proof, because readers can list it."""
+"""The requests that also need `work_tasks`.
+
+The session id that they carry is no proof, because readers can list it.
+"""
 
 
 class Principal(NamedTuple):
@@ -80,7 +83,7 @@ def choose_namespace(who: Principal, named: str) -> str | TqError:
 
 
 def namespace_denial(who: Principal, namespace: str) -> PermissionDenied:
-    """The same error whether or not the namespace exists."""
+    """Return the error for a denied namespace, which is the same whether or not it exists."""
     remedy = "only the first rule that matches a user applies" if who.user else "use a key for that namespace"
     return PermissionDenied(f"{_reach_text(who)}, not {namespace!r}; {remedy}")
 
@@ -133,7 +136,7 @@ class Access(Protocol):
         ...
 
     def is_key_valid(self, who: Principal) -> bool:
-        """False once the principal's key has been revoked or changed."""
+        """Whether the principal's key has been neither revoked nor changed."""
         ...
 
 

@@ -23,7 +23,10 @@ from tq.protocol.operations import requests_where
 from tq.telemetry.logs import get_logger
 
 BUCKETS_MAX = 10_000
-"""Beyond this, the least recently used bucket is evicted. Users are counted separately."""
+"""The most buckets that are kept, beyond which the least recently used is evicted.
+
+Users are counted separately.
+"""
 WARNING_INTERVAL_MS = 10_000
 
 UNMETERED = requests_where(lambda operation: not operation.is_rate_limited)
@@ -41,9 +44,9 @@ class RateLimiter:
         self._now_ms = now_ms
         self.per_address = per_address
         self._buckets: OrderedDict[str, Bucket] = OrderedDict()
-        """by key name or by address; a broker never uses both"""
+        """The token buckets, by key name or by address. A broker never uses both."""
         self._user_buckets: OrderedDict[tuple[str, str], Bucket] = OrderedDict()
-        """by key name and user; kept apart, so that users cannot evict a key's bucket"""
+        """The users' buckets, by key name and user. They are apart, so that users cannot evict a key's."""
         self._next_warning_ms = 0
 
     def refuse(

@@ -18,7 +18,10 @@ SECRET_BYTES = 32
 
 
 class Security:
-    """Create and use it on the event loop. `tls` is None for plaintext listeners."""
+    """A broker's authentication, rate limits and TLS.
+
+    Create and use it on the event loop. `tls` is None for plaintext listeners.
+    """
 
     def __init__(self, config: BrokerConfig, clock: Clock, tls: TlsContext | None) -> None:
         self.tls = tls
@@ -119,7 +122,10 @@ def _principal_of(key: ApiKeySection) -> Principal:
 
 
 def _rates_of(auth: AuthSection, clock: Clock) -> RateLimiter | None:
-    """None skips rate limiting entirely. With authentication on, a reload can add limits at any time."""
+    """Return the rate limiter, if one is needed.
+
+    None skips rate limiting entirely. With authentication on, a reload can add limits at any time.
+    """
     if auth.enabled:
         return RateLimiter(clock.monotonic_ms)
     if auth.address_rate_limit_per_second is None:

@@ -24,7 +24,10 @@ _HTTP_ANSWER = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n"
     b"Connection: close\r\n\r\n%s" % (len(_HTTP_TEXT), _HTTP_TEXT)
 )
-"""It needs a Content-Length, because the connection stays open until the peer closes it."""
+"""The answer to plain HTTP on a TLS port.
+
+It needs a Content-Length, because the connection stays open until the peer closes it.
+"""
 _ALERT_PROTOCOL_VERSION = b"\x15\x03\x03\x00\x02\x02\x46"
 """A plaintext fatal alert, from which clients can tell that the port uses TLS."""
 
@@ -61,10 +64,10 @@ class TlsContext:
     """The server certificate and client CAs. Only `load` is thread-safe."""
 
     def __init__(self, files: TlsFiles, now_ms: Callable[[], int]) -> None:
-        """now_ms: the monotonic clock. Raises TlsUnusable."""
+        """Load the files. now_ms: the monotonic clock. Raises TlsUnusable."""
         self._failure_log = _FailureLog(now_ms)
         self.files = files
-        """As given at the start."""
+        """The files as they were given at the start."""
         self._newest, self.pems = self.load(files)
         self.context = self._newest
         """The context for listeners. Its handshakes always use the newest files."""
@@ -80,7 +83,10 @@ class TlsContext:
         self._newest, self.pems = loaded
 
     def _choose(self, connection: ssl.SSLObject | ssl.SSLSocket, name: str, offered: ssl.SSLContext) -> None:
-        """Called in every handshake, whether the client named a server or not."""
+        """Give a handshake the newest context.
+
+        Called in every handshake, whether the client named a server or not.
+        """
         if self._newest is not offered:
             connection.context = self._newest
         if self.pems.client_ca != self._first_client_ca and isinstance(connection, _ServerConnection):
@@ -155,7 +161,7 @@ def _reason(error: Exception) -> str:
 
 
 class _Encrypted(Exception):
-    """OpenSSL asked for a password."""
+    """The private key is encrypted, so OpenSSL asked for a password."""
 
 
 def _refuse_password() -> str:

@@ -62,5 +62,8 @@ class Conflicts:
 
 
 def _is_in_use(generation: Generation) -> bool:
-    """Deleting a generation's objects can leave its directory behind."""
+    """Whether a generation has any objects.
+
+    Deleting a generation's objects can leave its directory behind.
+    """
     return generation.find_head() is not None or bool(generation.listing().bases)

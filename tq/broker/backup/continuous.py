@@ -23,7 +23,7 @@ _log = get_logger("broker")
 
 POLL_S = 0.25
 QUIET_INTERVALS = 2
-"""A restored cluster takes a URL over once its writer has been silent for this many log intervals."""
+"""How many log intervals a URL's writer must be silent before a restored cluster takes it over."""
 LATE_INTERVALS, LATE_SLACK_S = 3, 5.0
 """Health reports a lag above this. The slack covers the time that followers take to hear of an upload."""
 BASE_RETRY_S_MAX = 600.0
@@ -88,7 +88,7 @@ class ContinuousBackup:
         source.keep_journal(has_room=True)
 
     def samples(self) -> BackupSamples:
-        """Only the uploading node knows the base backups."""
+        """Return the backup's metrics. Only the uploading node knows the base backups."""
         is_known = self._writer is not None or (self._source.is_leader and self._failures > 0)
         return BackupSamples(
             self._newest_base_ms if is_known else None,
@@ -111,7 +111,7 @@ class ContinuousBackup:
         return impaired(health, *problems)
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Upload the log and base backups while this node leads, until cancelled."""
         source, has_generation = self._source, False
         await source.discard_checkpoints()
         self._used_url = await in_thread(source.read_used_url)
@@ -175,7 +175,9 @@ class ContinuousBackup:
         return writer
 
     async def _learn_used_url(self) -> None:
-        """A follower hears that the leader has uploaded, but not where to.
+        """Record that the backup's URL is in use.
+
+        A follower hears that the leader has uploaded, but not where to.
 
         While the nodes are restarted with a changed URL, the leader may still use the previous one. So the
         changed URL counts as used only once its directory exists.
@@ -204,7 +206,10 @@ class ContinuousBackup:
             await asyncio.sleep(max(due_s - loop.time(), 0))
 
     async def _upload_bases(self, writer: GenerationWriter) -> None:
-        """Each attempt reads the whole store, so those that get past the listing back off."""
+        """Take base backups when they are due.
+
+        Each attempt reads the whole store, so those that get past the listing back off.
+        """
         settings, retry_s = self._settings, self._interval_s
         while True:
             age_ms = self._source.log_time_ms() - self._newest_base_ms
@@ -225,7 +230,7 @@ class ContinuousBackup:
                 await asyncio.sleep(retry_s)
 
     async def _prune(self, writer: GenerationWriter) -> None:
-        """It has a loop of its own, so that a store that forbids deletes delays no base backup."""
+        """Delete old objects, in a loop of its own, so that a store that forbids it delays no base backup."""
         retry_s = self._interval_s
         while True:
             await self._needs_pruning.wait()

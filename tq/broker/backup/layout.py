@@ -46,7 +46,10 @@ class Base(NamedTuple):
         return f"bases/{self.last_index:020}-{self.time_ms}.json"
 
     def file_name(self, name: str) -> str:
-        """No later base backup uploads under this name, so deleting it late does no harm."""
+        """Return the name of a file's object.
+
+        No later base backup uploads under this name, so deleting it late does no harm.
+        """
         return f"files/{self.last_index:020}-{self.time_ms}/{name}"
 
 
@@ -94,7 +97,10 @@ class Listing:
         self.segments = sorted(Segment(*numbers) for _, numbers in _matching(_SEGMENT, sizes))
 
     def spans(self) -> list[Span]:
-        """The log has a gap wherever an outage outlasted the journal, or an object was lost."""
+        """Return the spans that can be restored.
+
+        The log has a gap wherever an outage outlasted the journal, or an object was lost.
+        """
         spans: list[Span] = []
         reached, segments = -1, self.segments[::-1]
         for base in self.bases:
@@ -151,7 +157,7 @@ def pack_records(records: Iterable[bytes]) -> bytes:
 
 
 def unpack_records(data: bytes) -> Iterator[bytes]:
-    """A truncated record comes out short, and fails its checksum."""
+    """Split a segment into its records. A truncated record comes out short, and fails its checksum."""
     at = 0
     while at < len(data):
         start = at + _LENGTH_BYTES

@@ -33,7 +33,10 @@ class Claimant(NamedTuple):
 
 class Ownership:
     def __init__(self, archive: Archive, quiet_s: float) -> None:
-        """quiet_s: for how long another cluster must have written nothing before its URL is taken over."""
+        """Prepare to claim a URL.
+
+        quiet_s: for how long another cluster must have written nothing before its URL is taken over.
+        """
         self._archive = archive
         self._quiet_s = quiet_s
         self._has_seen_writer = False
@@ -59,7 +62,10 @@ class Ownership:
         return generation, head
 
     async def _check_quiet(self, heads: Mapping[Generation, Head | None]) -> None:
-        """A restore may be a rehearsal. Once it has seen the original write, it never begins a generation."""
+        """Check that no other cluster writes to the URL.
+
+        A restore may be a rehearsal. Once it has seen the original write, it never begins a generation.
+        """
         if not self._has_seen_writer:
             await asyncio.sleep(self._quiet_s)
             self._has_seen_writer = await in_thread(_find_heads, heads.keys()) != heads
@@ -73,7 +79,10 @@ class Ownership:
 async def _find_continued(
     own: Sequence[tuple[Generation, Head]], claimant: Claimant
 ) -> tuple[Generation, Head] | None:
-    """A copy of a data directory has the same UUIDs, so a matching log counts for more than being newer."""
+    """Find the generation that this cluster continues.
+
+    A copy of a data directory has the same UUIDs, so a matching log counts for more than being newer.
+    """
     verdicts = [await claimant.continues(head) for _, head in own]
     if matching := [each for each, verdict in zip(own, verdicts, strict=True) if verdict]:
         return matching[-1]
@@ -102,7 +111,10 @@ def _find_heads(generations: Iterable[Generation]) -> dict[Generation, Head | No
 
 
 def _used_generations(contents: Contents) -> list[Generation]:
-    """A crash, or an operator who deletes objects, can leave an empty directory behind."""
+    """Return the generations that have objects.
+
+    A crash, or an operator who deletes objects, can leave an empty directory behind.
+    """
     generations = list(contents.generations)
     while generations and all(name.endswith(STAGING_SUFFIX) for name in generations[-1].listing().sizes):
         generations.pop()

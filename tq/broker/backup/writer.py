@@ -88,7 +88,10 @@ class GenerationWriter:
         )
 
     async def check_store(self) -> None:
-        """Call it before a write. Raises StoreChanged, as when the store was emptied."""
+        """Check before a write that the store has not changed.
+
+        Raises StoreChanged, as when the store was emptied.
+        """
         await self.conflicts.refresh(will_write=True)
         async with self._head_lock:
             if await in_thread(self.generation.find_head) != self._head:
@@ -140,7 +143,10 @@ class GenerationWriter:
         return {each["sha256"]: each["object"] for each in whole}
 
     async def _advance_head(self) -> None:
-        """Shielded: the write outlives a cancel, and `check_store` must then expect the new head."""
+        """Write the generation's head.
+
+        Shielded: the write outlives a cancel, and `check_store` must then expect the new head.
+        """
         head = Head(self._source.members(), *self._uploaded)
         if head != self._head:
             await asyncio.shield(self._write_head(head))

@@ -38,7 +38,10 @@ from tq.version import FLOOR_VERSION
 SYNC_SECONDS = 5.0
 """The longest interval between store syncs while entries are being applied."""
 PACED_TURN_NS = 1_000_000
-"""Short, because a reply to a reader causes about ten times as much work in its API server."""
+"""The time per turn of the event loop for paced jobs.
+
+Short, because a reply to a reader causes about ten times as much work in its API server.
+"""
 
 
 class NativeBackend:
@@ -112,7 +115,7 @@ class NativeBackend:
         self._jobs = PeriodicJobs(loop)
         self._is_stopped = self._is_started = self._is_leader = False
         self._is_below_floor = False
-        """Whether it was elected below the floor, and so takes over only once the version has risen."""
+        """Whether the node was elected below the floor, and so takes over only once the version has risen."""
         self._shared = self._build_shared_parts(disk, cluster or Standalone(settings.node_id), disk_space)
         self._directory = self._table.by_name
         """The one that the engines match."""
@@ -243,7 +246,10 @@ class NativeBackend:
                     self._by_number[number].resume_history(unsaved)
 
     def _collect_unsaved_history(self) -> dict[int, Unsaved]:
-        """A cluster node lists namespaces without rows too: it may have committed entries left to count."""
+        """Collect each namespace's unsaved history.
+
+        A cluster node lists namespaces without rows too: it may have committed entries left to count.
+        """
         if not self._settings.data_dir:
             return {}
         found = ((number, backend.collect_unsaved_history()) for number, backend in self._by_number.items())

@@ -36,19 +36,25 @@ READ_MAX = 16
 POLL_S, POLL_S_MAX = 0.005, 0.1
 """Exponential backoff for checking whether a slow worker has caught up."""
 BUDGET_POLL_S_MAX = 0.02
-"""The same for the output budget, which many workers may be waiting for."""
+"""The longest pause between checks of the output budget, which many workers may be waiting for."""
 ISOLATION_S = 0.1
 """How long a worker gets no other task after a suspect one, so that its death can be attributed."""
 LAST_ISOLATION_S = 1.0
-"""The same for a task that one more crash would dead-letter. A dying process can be slow to disconnect."""
+"""The longest isolation of a task that one more crash would dead-letter.
+
+A dying process can be slow to disconnect.
+"""
 RENEW_MS = LEASE_SLACK_MS // 2
-"""An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
+"""The age from which a lease is renewed before its task is sent.
+
+While sending is blocked, it is renewed at half-life.
+"""
 CANNOT_LOAD = (
     "its input is too large for one message, and this worker cannot read it in pages;"
     " run the task on an up-to-date Python or Node worker"
 )
 _CONCURRENCY, _RATE, _FAIR_BY, _DEBOUNCE, _UNIQUE, _BREAKER = map(int, Limit)
-"""Plain integers, because flag arithmetic is slow."""
+"""The bits of the limits, as plain integers, because flag arithmetic is slow."""
 
 
 class TaskDispatcher(Component):
@@ -343,7 +349,10 @@ class TaskDispatcher(Component):
 
 
 def _is_blocked(key: Key) -> bool:
-    """A full key counts if tasks wait for it, or if it is its limit's only key."""
+    """Whether a key holds tasks back.
+
+    A full key counts if tasks wait for it, or if it is its limit's only key.
+    """
     if key.closure is not None and key.closure.is_probing:
         return True
     return key.is_full and (key.waiting > 0 or not key.id[2])
@@ -359,7 +368,10 @@ def _limits_of(extras: TaskExtras) -> int:
 
 
 def _has_room(peer: Peer) -> bool:
-    """Payload sizes are unknown before reading, so a chunk may be read until the budget is full."""
+    """Whether a peer has room for another chunk.
+
+    Payload sizes are unknown before reading, so a chunk may be read until the budget is full.
+    """
     output = output_of(peer)
     return output is None or not (output.is_slice_spent or output.is_full_for(namespace_of(peer)))
 

@@ -17,7 +17,7 @@ from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 
 RENEW_THRESHOLD_MS = 500
-"""Leases have enough slack to absorb a smaller jump in log time."""
+"""The smallest jump in log time that renews the leases. Their slack absorbs a smaller one."""
 LEASES_MAX = 2_000
 """Leases in one command."""
 

@@ -150,7 +150,10 @@ class Completion:
         return request._replace(schedule=(yield from self.schedule_spec(request.schedule)))
 
     def schedule_spec(self, spec: ScheduleSpec) -> _Slices[ScheduleSpec]:
-        """The expiry of a schedule's task counts from each due time, so the schedule takes it."""
+        """Complete a schedule with the declared options.
+
+        The expiry of a schedule's task counts from each due time, so the schedule takes it.
+        """
         self._is_template = True
         if spec.workflow:
             return spec._replace(workflow=(yield from self._each(self._node, spec.workflow)))
@@ -159,13 +162,16 @@ class Completion:
         return spec._replace(task=self._task(spec.task), expires_ms=expires_ms)
 
     def _node(self, node: WorkflowNode) -> WorkflowNode:
-        """A member cannot be merged with another task, so it gets no unique key or debounce."""
+        """Complete a workflow's node.
+
+        A member cannot be merged with another task, so it gets no unique key or debounce.
+        """
         if (handler := node.on_error) is not None:
             node = node._replace(on_error=handler._replace(task=self._task(handler.task, _MERGING)))
         return node._replace(task=self._task(node.task, _MERGING)) if node.task.omitted else node
 
     def _task(self, task: TaskSpec, off: tuple[str, ...] = (), refuse: _Refuse = _raise) -> TaskSpec:
-        """off: the labels of the limits that it cannot have."""
+        """Complete a task with the declared options. off: the labels of the limits that it cannot have."""
         omitted = task.omitted
         if not omitted or (found := self._declared.get(task.task_type)) is None:
             return task
@@ -194,7 +200,7 @@ class Completion:
         return task
 
     def _arguments(self, task: TaskSpec, parameters: Parameters) -> _Arguments:
-        """Raises ValueError."""
+        """Decode a task's arguments. Raises ValueError."""
         if not task.payload:
             return _Arguments({})
         if len(task.payload) > DECODED_BYTES_MAX:

@@ -15,7 +15,10 @@ class PeriodicJobs:
     def every(
         self, seconds: float, job: Callable[[], None], pace: Callable[[Callable[[], None]], None] = call
     ) -> None:
-        """pace: runs the job once it is due, and may delay it. The next period begins when it runs."""
+        """Run a job periodically.
+
+        pace: runs the job once it is due, and may delay it. The next period begins when it runs.
+        """
         slot = len(self._timers)
 
         def run() -> None:

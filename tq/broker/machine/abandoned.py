@@ -14,11 +14,14 @@ from tq.broker.machine.state import MachineState
 from tq.model.task import ABANDONED_MS_MAX
 
 SESSION_ABANDONED_MAX = 1_000
-"""Bounds a session's row. Further attempts free their keys at once."""
+"""The most abandoned attempts that keep their keys in one session. Further ones free them at once."""
 
 
 def keep_keys(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]]) -> None:
-    """Call before these leases are settled. A resent or stale one changes nothing."""
+    """Let abandoned attempts keep their keys.
+
+    Call before these leases are settled. A resent or stale one changes nothing.
+    """
     for lease in leases:
         if lease in session.abandoned or len(session.abandoned) >= SESSION_ABANDONED_MAX:
             continue

@@ -90,7 +90,10 @@ def revive(
 def _keeps_start_time(
     state: MachineState, record: EndedRecord, extras: TaskExtras, *, is_wanted: bool
 ) -> bool:
-    """A member or a dependent may have ended only because another task did, before its own time came."""
+    """Whether a retried task keeps its start time.
+
+    A member or a dependent may have ended only because another task did, before its own time came.
+    """
     is_ahead = extras.schedule_at_ms > state.clock_ms and state.version >= KEPT_START_TIME_VERSION
     return is_ahead and (is_wanted or record.has_parent or bool(extras.dependencies))
 
@@ -107,7 +110,10 @@ def start_over(state: MachineState, task: LiveTask) -> None:
 
 
 def _hold_again(state: MachineState, extras: TaskExtras) -> None:
-    """A chain or group is always held, and its members are until it starts them."""
+    """Hold a retried task again, if it must be.
+
+    A chain or group is always held, and its members are until it starts them.
+    """
     member = extras.member
     if member is None:
         extras.is_held = False
@@ -180,7 +186,10 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
 
 
 def _delete_owner(state: MachineState, owner: Owner) -> None:
-    """Deleting a task must not drop its compensations, or those below it."""
+    """Delete a task that owns steps or members.
+
+    Deleting a task must not drop its compensations, or those below it.
+    """
     is_whole = not (isinstance(owner, Composite) and owner.missing)
     if owner.phase in WINDING_DOWN and is_whole and state.version >= WIND_DOWN_VERSION:
         owner.is_deleted = True

@@ -26,7 +26,7 @@ ENTRIES_SPARE = 64
 """Slack in a heap, beyond two entries per child, before it is rebuilt."""
 
 Target: TypeAlias = tuple[str, str]
-"""(QUEUE or TYPE, name)"""
+"""What an override applies to: (QUEUE or TYPE, name)."""
 
 
 class Source(Protocol):
@@ -44,7 +44,7 @@ class Source(Protocol):
 
 
 _Entry: TypeAlias = "tuple[int, int, _Node | Source]"
-"""(a lower bound of the child's rank, a tie-breaker between stale entries, the child)"""
+"""An entry of the heap: a lower bound of the child's rank, a tie-breaker, and the child."""
 
 
 class _Node:

@@ -19,7 +19,10 @@ _decode_options = row_decoder(DeclaredOptions)
 
 
 def declare_options(state: MachineState, command: DeclareOptions) -> Done:
-    """Only types with an option are kept, so that the tasks of other types cost one failed look-up."""
+    """Store the options that workers have declared.
+
+    Only types with an option are kept, so that the tasks of other types cost one failed look-up.
+    """
     for options in command.types:
         _forget(state, task_type := options.task_type)
         if options != DeclaredOptions(task_type):

@@ -13,7 +13,7 @@ from tq.messages import Done
 from tq.model.task import ATTEMPTS_SHOWN_MAX
 
 UNREPORTED_MAX = 1_000
-"""Attempts per session. Further ones go without a stack."""
+"""The most revoked attempts per session that await a late report. Further ones go without a stack."""
 
 
 def await_report(state: MachineState, lease: Lease) -> None:
@@ -27,7 +27,10 @@ def await_report(state: MachineState, lease: Lease) -> None:
 def add_report(
     state: MachineState, session: Session, lease: tuple[bytes, int], stack: str, logs: str
 ) -> None:
-    """The first report counts. It is dropped if the task or the attempt has been deleted."""
+    """Add a stack and logs to a revoked attempt.
+
+    The first report counts. It is dropped if the task or the attempt has been deleted.
+    """
     if (unreported := session.unreported.pop(lease, None)) is None:
         return
     state.changed_sessions[session.session_id] = session

@@ -77,7 +77,7 @@ class Machine:
         self.kv = KeyValueStore(stored)
         self.schedules = ScheduleTable()
         self.namespaces = NamespaceTable()
-        """Only that of `default` is used."""
+        """The table of namespaces. Only the machine of `default` uses its own."""
         self._handlers = (
             with_parking(_HANDLERS)
             | self.kv.handlers()

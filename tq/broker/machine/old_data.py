@@ -6,162 +6,240 @@ A rule's constant is the first version in which it holds. The line below it is t
 # ---------------------------------------------------------------- version 2 (tq 0.2.0)
 
 META_ROW_VERSION = 2
-"""The META row held only the index, clock and sequence: no version, `imported_seq` or `last_queue_type`."""
+"""Before this version, the META row held only the index, clock and sequence: no version, `imported_seq` or
+`last_queue_type`.
+"""
 DEFERRED_DEPENDENTS_VERSION = 2
-"""One entry resolved all the dependents of a task, however many."""
+"""Before this version, one entry resolved all the dependents of a task, however many."""
 ISOLATED_LAST_ATTEMPT_VERSION = 2
-"""A task that one more lost worker would dead-letter was not isolated."""
+"""Before this version, a task that one more lost worker would dead-letter was not isolated."""
 FLOW_CONTROL_VERSION = 2
-"""There were no queue weights and no keys, so a restarted node had no users of keys to recount."""
+"""Before this version, there were no queue weights and no keys, so a restarted node had no users of keys to
+recount.
+"""
 
 # ---------------------------------------------------------------- version 3 (tq 0.3.0)
 
 LEASE_LIMIT_ROW_VERSION = 3
-"""The META row did not hold the limit that `LimitLeases` sets."""
+"""Before this version, the META row did not hold the limit that `LimitLeases` sets."""
 BOUNDED_LEASING_VERSION = 3
-"""One entry filled every free slot, beyond `ENTRY_LEASES_MAX`, and left none for ticks."""
+"""Before this version, one entry filled every free slot, beyond `ENTRY_LEASES_MAX`, and left none for
+ticks.
+"""
 LAZY_ROTATION_VERSION = 3
-"""The queues that share a weighted round robin were listed for each lease, not once per entry."""
+"""Before this version, the queues that share a weighted round robin were listed for each lease, not once per
+entry.
+"""
 SLICED_RESIZE_VERSION = 3
-"""An override reached all the keys of a limit in one entry, without a `resize/` row."""
+"""Before this version, an override reached all the keys of a limit in one entry, without a `resize/` row."""
 KEPT_FLOW_SPEC_VERSION = 3
-"""A completed task lost its `FlowSpec`, so a clone had none."""
+"""Before this version, a completed task lost its `FlowSpec`, so a clone had none."""
 RATE_REFUND_VERSION = 3
-"""A prefetched task that was returned unstarted still counted against its rates."""
+"""Before this version, a prefetched task that was returned unstarted still counted against its rates."""
 WAITING_LEASES_VERSION = 3
-"""`UpdatePrefetch.waiting` was ignored, so those leases were not marked as prefetched."""
+"""Before this version, `UpdatePrefetch.waiting` was ignored, so those leases were not marked as
+prefetched.
+"""
 PAUSE_RECALL_VERSION = 3
-"""Pausing a queue did not recall its prefetched tasks."""
+"""Before this version, pausing a queue did not recall its prefetched tasks."""
 BATCH_SESSIONS_VERSION = 3
-"""`OpenSession.runs_batches` was ignored."""
+"""Before this version, `OpenSession.runs_batches` was ignored."""
 SESSION_RELEASE_VERSION = 3
-"""`OpenSession.release` was ignored, so sessions and attempts had no release."""
+"""Before this version, `OpenSession.release` was ignored, so sessions and attempts had no release."""
 RUN_ALONE_VERSION = 3
-"""The last attempt after crashes did not wait to have its worker process to itself."""
+"""Before this version, the last attempt after crashes did not wait to have its worker process to itself."""
 ATTEMPT_LOGS_VERSION = 3
-"""An attempt's row held no logs."""
+"""Before this version, an attempt's row held no logs."""
 ATTEMPT_DUE_TIME_VERSION = 3
-"""An attempt's row did not say when the wait after it ends."""
+"""Before this version, an attempt's row did not say when the wait after it ends."""
 LATE_REPORTS_VERSION = 3
-"""A session did not keep its revoked attempts for a later report."""
+"""Before this version, a session did not keep its revoked attempts for a later report."""
 TIMELINE_VERSION = 3
-"""No rows recorded the events that a task's attempts and steps do not show."""
+"""Before this version, no rows recorded the events that a task's attempts and steps do not show."""
 KEPT_RUN_TIME_SCHEDULE_VERSION = 3
-"""A declared schedule replaced one of the same name that was set at run time."""
+"""Before this version, a declared schedule replaced one of the same name that was set at run time."""
 RUN_DUE_TIME_VERSION = 3
-"""A schedule's task did not carry the time at which it was due."""
+"""Before this version, a schedule's task did not carry the time at which it was due."""
 RESTART_VERSION = 3
-"""A retry could not restart a task, so a member never waited for its steps to be discarded."""
+"""Before this version, a retry could not restart a task, so a member never waited for its steps to be
+discarded.
+"""
 DISCARDED_MEMBERS_VERSION = 3
-"""Deleting a member's last row did not clear `is_deleting_member` in its durable parent."""
+"""Before this version, deleting a member's last row did not clear `is_deleting_member` in its durable
+parent.
+"""
 STEP_RESETS_ERRORS_VERSION = 3
-"""A new step reset the counts of crashes and lost leases, but not of errors and timeouts."""
+"""Before this version, a new step reset the counts of crashes and lost leases, but not of errors and
+timeouts.
+"""
 UNREAD_SIGNALS_VERSION = 3
-"""The reason of a completed task did not mention its unread signals."""
+"""Before this version, the reason of a completed task did not mention its unread signals."""
 CALL_TIMEOUTS_VERSION = 3
-"""A suspended task that became due did not time out its calls."""
+"""Before this version, a suspended task that became due did not time out its calls."""
 FAILED_CALLS_VERSION = 3
-"""A failed call was not remembered for a retry, and its error did not say why a revival was refused."""
+"""Before this version, a failed call was not remembered for a retry, and its error did not say why a revival
+was refused.
+"""
 ROOT_CAUSE_VERSION = 3
-"""A failed chain or group did not record the task that caused the failure."""
+"""Before this version, a failed chain or group did not record the task that caused the failure."""
 RESUMED_CALLERS_VERSION = 3
-"""Retrying a member revived the chains and groups above it, but never a durable caller."""
+"""Before this version, retrying a member revived the chains and groups above it, but never a durable
+caller.
+"""
 HELD_ORDERED_KEYS_VERSION = 3
-"""Descendants queued behind their caller's ordered key, and the caller freed it as soon as it ended."""
+"""Before this version, descendants queued behind their caller's ordered key, and the caller freed it as soon
+as it ended.
+"""
 STOPPING_LEASE_VERSION = 3
-"""A forced cancellation did not hold back compensations until the revoked lease was settled."""
+"""Before this version, a forced cancellation did not hold back compensations until the revoked lease was
+settled.
+"""
 WIND_DOWN_VERSION = 3
-"""Neither a parent nor a deletion waited for an ended owner's members to stop and be compensated."""
+"""Before this version, neither a parent nor a deletion waited for an ended owner's members to stop and be
+compensated.
+"""
 
 # ---------------------------------------------------------------- version 4 (tq 0.4.0)
 
 RESTART_COUNT_VERSION = 4
-"""A task did not count its restarts."""
+"""Before this version, a task did not count its restarts."""
 STORED_PROGRESS_VERSION = 4
-"""`SettleItem.progress` was ignored, so a report lasted only while its attempt ran."""
+"""Before this version, `SettleItem.progress` was ignored, so a report lasted only while its attempt ran."""
 INBOX_VERSION = 4
-"""A signal was bound to an occurrence of its name when it arrived, not when the task asked for it."""
+"""Before this version, a signal was bound to an occurrence of its name when it arrived, not when the task
+asked for it.
+"""
 LEFT_WORK_VERSION = 4
-"""The reason of a task that did not complete named no finished work that lacks a compensation."""
+"""Before this version, the reason of a task that did not complete named no finished work that lacks a
+compensation.
+"""
 STEP_NOTES_VERSION = 4
-"""The size check of a step left out its `emitted`, which still counted after a later outcome replaced it."""
+"""Before this version, the size check of a step left out its `emitted`, which still counted after a later
+outcome replaced it.
+"""
 EMPTY_RESTART_VERSION = 4
-"""`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
+"""Before this version, `Emit.drops_checkpoint` had no effect without values or a checkpoint."""
 PROBE_STEPS_VERSION = 4
-"""A breaker recovered only when its probe completed, whatever steps that had saved."""
+"""Before this version, a breaker recovered only when its probe completed, whatever steps that had saved."""
 OWN_QUEUE_TYPES_VERSION = 4
-"""Other namespaces could use up all pairs of queue and task type."""
+"""Before this version, other namespaces could use up all pairs of queue and task type."""
 
 # ---------------------------------------------------------------- version 5 (tq 0.5.0)
 
 FAILED_STEPS_VERSION = 5
-"""`SettleItem.failed_steps` was ignored, so only a step that went deeper than before was progress."""
+"""Before this version, `SettleItem.failed_steps` was ignored, so only a step that went deeper than before was
+progress.
+"""
 LATE_COMPENSATION_VERSION = 5
-"""A compensation that was not progress was still taken for that of the task's last step."""
+"""Before this version, a compensation that was not progress was still taken for that of the task's last
+step.
+"""
 CODE_VERSION = 5
-"""`OpenSession.code` was ignored, so a task did not know which code had saved its steps."""
+"""Before this version, `OpenSession.code` was ignored, so a task did not know which code had saved its
+steps.
+"""
 PARKING_VERSION = 5
-"""`SettleItem.park_reason` was ignored, so code that could not replay a task failed it."""
+"""Before this version, `SettleItem.park_reason` was ignored, so code that could not replay a task failed
+it.
+"""
 RUN_SUSPENDED_VERSION = 5
-"""`ChangeTask.run_now` refused a task that waited for a signal or a child without a deadline."""
+"""Before this version, `ChangeTask.run_now` refused a task that waited for a signal or a child without a
+deadline.
+"""
 SIGNAL_QUEUES_VERSION = 5
-"""An inbox listed all its unread signals, and a signal did not record when the task took it."""
+"""Before this version, an inbox listed all its unread signals, and a signal did not record when the task took
+it.
+"""
 ALL_WAITS_VERSION = 5
-"""Only the first `WAITS_MAX` waits could wake a task, and one stayed listed after it had its outcome."""
+"""Before this version, only the first `WAITS_MAX` waits could wake a task, and one stayed listed after it had
+its outcome.
+"""
 FINISHING_CHILDREN_VERSION = 5
-"""A task that ended cancelled its running children at once, also those whose call had a compensation."""
+"""Before this version, a task that ended cancelled its running children at once, also those whose call had a
+compensation.
+"""
 DRAIN_KILLS_VERSION = 5
-"""A worker could not say that it drains, and losing one that did counted as a crash of its tasks."""
+"""Before this version, a worker could not say that it drains, and losing one that did counted as a crash of
+its tasks.
+"""
 ABANDONED_VERSION = 5
-"""`SettleTasks.abandoned` was ignored, so a settle freed the keys of a handler that still ran."""
+"""Before this version, `SettleTasks.abandoned` was ignored, so a settle freed the keys of a handler that
+still ran.
+"""
 KNOWN_QUEUE_TYPES_VERSION = 5
-"""Once all namespaces together exceeded the limit on queue types, even tasks of a known one were refused."""
+"""Before this version, once all namespaces together exceeded the limit on queue types, even tasks of a known
+one were refused.
+"""
 
 # ---------------------------------------------------------------- version 6 (tq 0.6.0)
 
 EXHAUSTION_VERSION = 6
-"""`OpenSession.parking_types` and `SettleItem.is_unintended` were ignored, so no task awaited a retry."""
+"""Before this version, `OpenSession.parking_types` and `SettleItem.is_unintended` were ignored, so no task
+awaited a retry.
+"""
 
 # ---------------------------------------------------------------- version 7 (tq 0.7.0)
 
 PLAIN_SIGNALS_VERSION = 7
-"""A task that failed before its first step was never parked, even if it had accepted a plain signal."""
+"""Before this version, a task that failed before its first step was never parked, even if it had accepted a
+plain signal.
+"""
 RESUMED_STOPPING_VERSION = 7
-"""A cancelled attempt could save nothing once its worker had reconnected, unless it held a limit's key."""
+"""Before this version, a cancelled attempt could save nothing once its worker had reconnected, unless it held
+a limit's key.
+"""
 
 # ---------------------------------------------------------------- version 8 (tq 0.10.0)
 
 KEPT_START_TIME_VERSION = 8
-"""A manual retry dropped the start time of a member or a dependent, even if that was still ahead."""
+"""Before this version, a manual retry dropped the start time of a member or a dependent, even if that was
+still ahead.
+"""
 HANDLER_AFTER_GROUP_VERSION = 8
-"""A failed group did not send the error handler of the member after it."""
+"""Before this version, a failed group did not send the error handler of the member after it."""
 HANDLER_EXPIRY_VERSION = 8
-"""An error handler's expiry counted from the send of its workflow."""
+"""Before this version, an error handler's expiry counted from the send of its workflow."""
 MERGED_EXPIRY_VERSION = 8
-"""A send that a unique key merged into a task left that task's expiry as it was."""
+"""Before this version, a send that a unique key merged into a task left that task's expiry as it was."""
 UNSTARTED_FREES_KEY_VERSION = 8
-"""A task that expired or was cancelled before it started held its unique key for its whole TTL."""
+"""Before this version, a task that expired or was cancelled before it started held its unique key for its
+whole TTL.
+"""
 DEPLOY_PARKING_VERSION = 8
-"""`OpenSession.parks_on_deploys` was ignored, and a task did not note that its code had changed."""
+"""Before this version, `OpenSession.parks_on_deploys` was ignored, and a task did not note that its code had
+changed.
+"""
 QUEUE_ORDER_VERSION = 8
-"""`OpenSession.queue_order` was ignored, so a session without weights got the oldest task."""
+"""Before this version, `OpenSession.queue_order` was ignored, so a session without weights got the oldest
+task.
+"""
 CANCELLED_RUNS_VERSION = 8
-"""A session forgot a cancelled attempt that its worker had abandoned, unless that held a key."""
+"""Before this version, a session forgot a cancelled attempt that its worker had abandoned, unless that held a
+key.
+"""
 SLEEP_REASON_VERSION = 8
-"""A sleep did not keep its `AwaitStep.rejection`."""
+"""Before this version, a sleep did not keep its `AwaitStep.rejection`."""
 SAVED_EXCEPTION_VERSION = 8
-"""A dead letter had no row for its exception."""
+"""Before this version, a dead letter had no row for its exception."""
 NEWER_DEPENDENCY_VERSION = 8
-"""The child of a call could depend only on tasks that are older than its outermost caller."""
+"""Before this version, the child of a call could depend only on tasks that are older than its outermost
+caller.
+"""
 LARGE_RESULTS_VERSION = 8
-"""A passed result above 8 MiB failed its task or group, and its receiver could have 1 MiB of its own."""
+"""Before this version, a passed result above 8 MiB failed its task or group, and its receiver could have 1
+MiB of its own.
+"""
 FAILURE_COUNTS_VERSION = 8
-"""A new chain or group did not count its failed tasks."""
+"""Before this version, a new chain or group did not count its failed tasks."""
 TIMEOUT_GRACE_VERSION = 8
-"""A call that timed out cancelled a running child at once, even if the call had a compensation."""
+"""Before this version, a call that timed out cancelled a running child at once, even if the call had a
+compensation.
+"""
 OPEN_CALLS_VERSION = 8
-"""Continuing as new cancelled the child of an open call at once, and dropped its compensation."""
+"""Before this version, continuing as new cancelled the child of an open call at once, and dropped its
+compensation.
+"""
 MERGED_OVERRIDE_VERSION = 8
-"""`SetOverride` replaced the whole override, also the values that it did not name."""
+"""Before this version, `SetOverride` replaced the whole override, also the values that it did not name."""
 KEPT_TOKENS_VERSION = 8
-"""A key whose burst fell had to repay all the starts that its old burst had allowed."""
+"""Before this version, a key whose burst fell had to repay all the starts that its old burst had allowed."""

@@ -19,7 +19,7 @@ from tq.model.parameters import UNKNOWN, Parameters
 
 BUCKETS = 4_096
 BUCKET_TYPES_MAX = 8
-"""A full bucket drops the type whose periods changed longest ago."""
+"""The most task types in a bucket. A full one drops the type whose periods changed longest ago."""
 
 
 class ParameterPeriod(NamedTuple):

@@ -6,9 +6,9 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sorted_set import SortedSet
 
 Entry: TypeAlias = tuple[int, bytes]
-"""(seq, task id)"""
+"""A parked task, as (seq, task id)."""
 BacklogKey: TypeAlias = tuple[int, tuple[str, ...]]
-"""(queue type number, the codes that cannot replay the tasks, sorted)"""
+"""Identifies a backlog by its queue type number and the sorted codes that cannot replay its tasks."""
 
 
 class ListedTasks:
@@ -58,7 +58,7 @@ class ParkedTasks(ListedTasks):
         self.resumable[key] = None
 
     def leave_backlog(self, task: LiveTask, codes: tuple[str, ...]) -> None:
-        """Has no effect on a task that is in none."""
+        """Remove a task from its backlog, if it is in one."""
         key = backlog_key(task, codes)
         if (backlog := self.backlogs.get(key)) is not None:
             backlog.discard((task.seq, task.task_id))

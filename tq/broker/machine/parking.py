@@ -20,7 +20,7 @@ _DOUBLINGS_MAX = (BACKOFF_MS_MAX // BACKOFF_MS_MIN).bit_length()
 CODES_MAX = 8
 """The codes that a task remembers as unable to replay it."""
 CODE_CYCLE_MS = 60_000
-"""A task that exceeds CODES_MAX this soon after it was last parked waits out its backoff."""
+"""How soon after its last parking a task must exceed CODES_MAX to wait out its backoff."""
 PARKED_WEIGHT = 4
 """Parking a task, or ending its backoff, counts as this many tasks towards the bounds of an entry."""
 RESUMED_MAX = 500
@@ -83,7 +83,10 @@ def park(state: MachineState, task: LiveTask, lease: Lease, item: SettleItem) ->
 
 
 def _with_code(state: MachineState, earlier: Parking | None, code: str) -> tuple[str, ...]:
-    """Forgetting a code that is still connected could pass the task around for ever, at full speed."""
+    """Add a code to those that cannot replay a task.
+
+    Forgetting a code that is still connected could pass the task around for ever, at full speed.
+    """
     if earlier is None:
         return (code,)
     codes = (*[each for each in earlier.codes if each != code], code)
@@ -92,7 +95,10 @@ def _with_code(state: MachineState, earlier: Parking | None, code: str) -> tuple
 
 
 def _keep_progress(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
-    """A task that has reached a step has started, so it no longer expires. Any other gets its expiry back."""
+    """Decide whether a parked task still expires.
+
+    A task that has reached a step has started, so it no longer expires. Any other gets its expiry back.
+    """
     if extras.flow is not None:
         state.flow.keep_order(task)
     if extras.is_owner:
@@ -138,7 +144,10 @@ def clear(state: MachineState, task: LiveTask) -> None:
 
 
 def on_leased(state: MachineState, task: LiveTask, extras: TaskExtras, session: Session) -> None:
-    """Other code may run the task for hours, so operators stop seeing it as parked at once."""
+    """Stop showing a task as parked once it is leased.
+
+    Other code may run the task for hours, so operators stop seeing it as parked at once.
+    """
     parking = extras.parking
     assert parking is not None, "the task has been parked"
     if not parking.is_resumed and session.code not in (parking.code, *parking.codes):

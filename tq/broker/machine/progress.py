@@ -16,11 +16,11 @@ from tq.messages import SettleItem
 from tq.model.task import RETRYING
 
 Report: TypeAlias = tuple[int, str]
-"""(permille, text)"""
+"""A progress report, as (permille, text)."""
 
 
 def store_progress(state: MachineState, task: LiveTask, report: Report | None) -> None:
-    """An attempt that has reported nothing leaves the earlier report in place."""
+    """Store a task's progress. An attempt that has reported nothing leaves the earlier report in place."""
     if report is not None and state.version >= STORED_PROGRESS_VERSION:
         task.extras = _write(state, task.seq, task.extras, report)
         state.touched[task.seq] = task

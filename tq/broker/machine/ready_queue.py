@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tq.broker.machine.records import LiveTask
 
 STALE_MIN = 1_000
-"""Fewer stale entries than this are not worth a rebuild."""
+"""The fewest stale entries that are worth a rebuild."""
 ORDER_BITS = 56
 """The width of a turn or an order within a rank."""
 _PRIORITY_RANKS = [(PRIORITY_MAX - priority) << 2 * ORDER_BITS for priority in range(PRIORITY_MAX + 1)]

@@ -138,7 +138,7 @@ _decode_flow = row_decoder(FlowSpec)
 
 
 def _decode_parking(row: Sequence[Any]) -> Parking:
-    """Tasks with one cause share its text."""
+    """Decode why a task is parked. Tasks with one cause share its text."""
     return Parking(intern(row[0]), row[1], tuple(row[2]), *row[3:])
 
 
@@ -296,7 +296,7 @@ class Lease(NamedTuple):
     mode: int = STARTED
 
     def record(self) -> tuple[object, ...]:
-        """Version 1 has no mode."""
+        """Return the lease's row, which has no mode in version 1."""
         return self if self.mode else self[:-1]
 
 
@@ -459,7 +459,7 @@ class EndedRecord(NamedTuple):
 
     @property
     def has_parent(self) -> bool:
-        """Whether it is part of another task's workflow, with which it is kept and deleted."""
+        """Whether the task is part of another task's workflow, with which it is kept and deleted."""
         return (member := self.member) is not None and member.parent_seq != 0
 
     def expiry_key(self) -> tuple[int, int, int] | None:

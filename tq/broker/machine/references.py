@@ -57,7 +57,7 @@ def count_dependencies(
 
 
 def release_dependencies(state: MachineState, seq: int, dependencies: tuple[bytes, ...]) -> None:
-    """Call when a task ends."""
+    """Let go of the dependencies of a task that has ended."""
     state.count_dependencies(dependencies, -1)
     for position in range(len(dependencies)) if seq in state.kept else ():
         release_kept(state, seq, ~position)

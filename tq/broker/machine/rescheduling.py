@@ -45,7 +45,10 @@ def plan_move(state: MachineState, task: LiveTask, command: ChangeTask) -> int |
 
 
 def move(state: MachineState, task: LiveTask, due_ms: int) -> None:
-    """A task with dependencies still waits for them. Any other becomes ready if the time has passed."""
+    """Give a waiting task a new due time.
+
+    A task with dependencies still waits for them. Any other becomes ready if the time has passed.
+    """
     if task.extras is None:
         task.extras = TaskExtras()
     task.extras.schedule_at_ms = due_ms

@@ -263,7 +263,10 @@ def _serve_keyed(
 
 
 def _await_slot(state: MachineState, group: ConsumerGroup) -> None:
-    """Keep the group awake. Any free slot that it has was refused, so a tick would change nothing."""
+    """Let a group wait for a slot.
+
+    Keep the group awake. Any free slot that it has was refused, so a tick would change nothing.
+    """
     if not group.is_awake:
         state.awaiting_slot.append(group)
     group.wake()
@@ -337,7 +340,10 @@ def _dequeue_and_divert(state: MachineState, task: LiveTask, leased: dict[bytes,
 def _lease_alone(
     state: MachineState, task: LiveTask, session: Session, leased: dict[bytes, list[LiveTask]]
 ) -> None:
-    """A worker that has other tasks is only reserved, and gets this one later."""
+    """Lease a task that must run alone.
+
+    A worker that has other tasks is only reserved, and gets this one later.
+    """
     mark_suspect(task).awaits_turn = False
     if isolation.count_leases(state, session):
         _lease(state, task, session, RESERVED, {})
@@ -398,5 +404,8 @@ def _key(group: ConsumerGroup) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 
 def _redelivery_order(task: LiveTask) -> tuple[bool, int]:
-    """Prefetched tasks go last, so that they cannot take a slot that another was promised."""
+    """Return the sort key for delivering a task again.
+
+    Prefetched tasks go last, so that they cannot take a slot that another was promised.
+    """
     return task.lease is not None and task.lease.mode == PREFETCHED, task.order

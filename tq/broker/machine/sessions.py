@@ -119,7 +119,7 @@ class ConsumerGroup:
 
 
 def process_key(session_id: bytes, worker_id: str, host: str, pid: int) -> ProcessKey:
-    """A session that names no pid is a process of its own."""
+    """Return what identifies a session's process. A session that names no pid is a process of its own."""
     return (worker_id, host, pid) if pid else session_id
 
 
@@ -224,7 +224,7 @@ class Session:
 
     @property
     def slots(self) -> int:
-        """The capacity that it contributes to its group."""
+        """The capacity that the session contributes to its group."""
         return 0 if self.is_draining else self.capacity
 
     @property
@@ -234,11 +234,11 @@ class Session:
 
     @property
     def process(self) -> ProcessKey:
-        """Equal for the sessions of one worker process, which has one more for each batch handler."""
+        """A key that is equal for all sessions of a worker process. Each batch handler has one."""
         return process_key(self.session_id, self.worker_id, self.host, self.pid)
 
     def parks(self, task_type: str) -> bool:
-        """Whether its worker has declared `on_exhausted="park"` for this task type."""
+        """Whether the session's worker has declared `on_exhausted="park"` for this task type."""
         if OTHER_TYPES in self.parking_types:
             return task_type not in self.dead_letter_types
         return task_type in self.parking_types
@@ -259,7 +259,7 @@ class Session:
         return self.held_types[task_type] >= limit
 
     def has_free_slot(self) -> bool:
-        """Whether it is below capacity, ignoring credit."""
+        """Whether the session is below capacity, ignoring credit."""
         return self.capacity > len(self.held) + len(self.revoked)
 
     def can_lease(self) -> bool:
@@ -312,7 +312,10 @@ class Session:
         self.is_draining = True
 
     def record(self) -> tuple[object, ...]:
-        """Return its row. It ends with the last field that is set, so that earlier versions can read it."""
+        """Return the session's row.
+
+        It ends with the last field that is set, so that earlier versions can read it.
+        """
         row = (
             self.worker_id,
             self.queues,

@@ -19,7 +19,7 @@ class SortedSet[Item: str | tuple[Any, ...]]:
     __slots__ = ("_chunks",)
 
     def __init__(self, items: Iterable[Item] = ()) -> None:
-        """The items must be distinct."""
+        """Create a set from distinct items."""
         self._chunks: list[list[Item]] = []
         if items:
             ordered, size = sorted(items), CHUNK_ITEMS_MAX
@@ -50,12 +50,12 @@ class SortedSet[Item: str | tuple[Any, ...]]:
         return found[:limit]
 
     def ascending_from(self, start: Item) -> Iterator[Item]:
-        """The set must not change during the iteration."""
+        """Yield the items from `start` upwards. The set must not change meanwhile."""
         for chunk in self._chunks[bisect_left(self._chunks, start, key=_last) :]:
             yield from islice(chunk, bisect_left(chunk, start), None)
 
     def descending_below(self, end: Item) -> Iterator[Item]:
-        """The set must not change during the iteration."""
+        """Yield the items below `end`, downwards. The set must not change meanwhile."""
         for chunk in reversed(self._chunks[: bisect_left(self._chunks, end, key=_last) + 1]):
             yield from reversed(chunk[: bisect_left(chunk, end)])
 

@@ -89,7 +89,7 @@ class Archive(KvRows, Protocol):
         ...
 
     def result(self, seq: int) -> bytes | None:
-        """Return that of any completed task. Outside workflows, an empty result has no row."""
+        """Return the result of any completed task. Outside workflows, an empty result has no row."""
         ...
 
 
@@ -141,7 +141,10 @@ class DeferredDependents:
         return self.sequence, self.dependency, self.dependency_seq, self.end, self.first_order
 
     def covers(self, task: LiveTask) -> bool:
-        """A task with an earlier order is resolved. One that was retried since has a later order."""
+        """Whether a task still awaits this update.
+
+        A task with an earlier order is resolved. One that was retried since has a later order.
+        """
         return self.first_order <= task.order < self.sequence and self.dependency_seq < task.seq
 
 

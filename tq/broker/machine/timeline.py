@@ -23,7 +23,10 @@ _PREFIX = b"\xffj"
 
 SUSPENDED_RUN, RETRY, RESTART, DISCARDED_STEP, PARKED_RUN = range(5)
 _STEP_WIDTH = StepRecord._fields.index("position")
-"""That of a step in version 3. The timeline needs the later fields only for a cancel or a select."""
+"""The number of a step's fields in version 3.
+
+The timeline needs the later fields only for a cancel or a select.
+"""
 
 
 class TimelineRecord(NamedTuple):

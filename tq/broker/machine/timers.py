@@ -24,7 +24,10 @@ SECONDS_SPARE = 1_000
 
 
 class Timers:
-    """Code that changes a task must cancel the timers that no longer apply to it."""
+    """The due times, expiries and unique keys that wait for a time.
+
+    Code that changes a task must cancel the timers that no longer apply to it.
+    """
 
     def __init__(self, timers: Iterable[Timer] = ()) -> None:
         self.armed: SortedSet[Timer] = SortedSet(timers)

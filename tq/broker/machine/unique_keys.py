@@ -16,7 +16,10 @@ from tq.model.task import CANCELLED, EXPIRED, TaskSpec
 
 
 def is_held(state: MachineState, held: UniqueKeyOwner) -> bool:
-    """A task that was dropped before it started keeps its row, so that a retry still has the TTL."""
+    """Whether a unique key is still held.
+
+    A task that was dropped before it started keeps its row, so that a retry still has the TTL.
+    """
     if held.task_id in state.live_tasks:
         return True
     if held.until_ms <= state.clock_ms:
@@ -63,7 +66,10 @@ def type_of(state: MachineState, task: LiveTask | EndedRecord) -> str:
 
 
 def _is_same_type(state: MachineState, spec: TaskSpec, task_type: str) -> bool:
-    """A template of `unique` begins with its task's name, so only aliases declare the same one."""
+    """Whether a key's holder has the same task type as a send.
+
+    A template of `unique` begins with its task's name, so only aliases declare the same one.
+    """
     if task_type == spec.task_type or task_type in spec.metadata.get(ALIASES, "").split("\n"):
         return True
     own, other = state.declared.get(spec.task_type), state.declared.get(task_type)
@@ -82,7 +88,10 @@ def keeps_key(state: MachineState, rows: WorkflowRows, record: EndedRecord | Non
 
 
 def _was_dropped_unstarted(rows: WorkflowRows, record: EndedRecord) -> bool:
-    """A run that ends in a wait, or continues as new, leaves no attempt."""
+    """Whether a task has ended without ever starting.
+
+    A run that ends in a wait, or continues as new, leaves no attempt.
+    """
     if record.state not in (CANCELLED, EXPIRED) or record.attempts:
         return False
     extras = extras_from_record(record.extras)
@@ -92,7 +101,9 @@ def _was_dropped_unstarted(rows: WorkflowRows, record: EndedRecord) -> bool:
 
 
 def extend_expiry(state: MachineState, task: LiveTask, expires_at_ms: int) -> None:
-    """A task stands for all the sends that were merged into it, so it expires only when they all have.
+    """Extend a task's expiry for a merged send.
+
+    A task stands for all the sends that were merged into it, so it expires only when they all have.
 
     A task with a lease has no timer, but gets one again if the lease is undone.
     """

@@ -15,43 +15,61 @@ SUPPORTED_VERSION = CLUSTER_VERSION
 # ---------------------------------------------------------------- version 9
 
 TYPE_LIMITS_VERSION = 9
-"""`ChangeCapacity.type_limits` was ignored, so one task type could take all of a session's slots."""
+"""Before this version, `ChangeCapacity.type_limits` was ignored, so one task type could take all of a
+session's slots.
+"""
 LONE_QUEUE_VERSION = 9
-"""A session's turn among its queues moved even while only one of them had tasks."""
+"""Before this version, a session's turn among its queues moved even while only one of them had tasks."""
 AWAITED_RETRY_VERSION = 9
-"""`SettleItem.awaits_retry` was ignored."""
+"""Before this version, `SettleItem.awaits_retry` was ignored."""
 CLOSED_WAITS_VERSION = 9
-"""A sleep or call stayed among a run's open waits after the run had been told its outcome."""
+"""Before this version, a sleep or call stayed among a run's open waits after the run had been told its
+outcome.
+"""
 CANCELLED_WAIT_VERSION = 9
-"""A task that was cancelled in a warm wait was said to have been running."""
+"""Before this version, a task that was cancelled in a warm wait was said to have been running."""
 CALLED_OFF_VERSION = 9
-"""The retry of a task also revived a cancelled run around it, and the tasks that were cancelled beside it."""
+"""Before this version, the retry of a task also revived a cancelled run around it, and the tasks that were
+cancelled beside it.
+"""
 ATTEMPTED_CHILDREN_VERSION = 9
-"""A reason named an unfinished child only if its time to finish had run out, and nothing below that child."""
+"""Before this version, a reason named an unfinished child only if its time to finish had run out, and nothing
+below that child.
+"""
 HANDLED_FAILURES_VERSION = 9
-"""A dead letter stayed a root cause after its caller had gone on."""
+"""Before this version, a dead letter stayed a root cause after its caller had gone on."""
 KEPT_TASKS_VERSION = 9
-"""Retention deleted a task that a step named, or the run of a dependency, and a purge a result in use."""
+"""Before this version, retention deleted a task that a step named, or the run of a dependency, and a purge a
+result in use.
+"""
 REFUSED_STEP_VERSION = 9
-"""A task got an error when its history was full, or when the task that it waited for had been deleted."""
+"""Before this version, a task got an error when its history was full, or when the task that it waited for had
+been deleted.
+"""
 PARKED_RUNS_VERSION = 9
-"""The timeline forgot that a task had been parked, once it ran again."""
+"""Before this version, the timeline forgot that a task had been parked, once it ran again."""
 OLDEST_SIGNAL_VERSION = 9
-"""A wait kept its signal when new code added the name of an older one."""
+"""Before this version, a wait kept its signal when new code added the name of an older one."""
 HIDDEN_SECRETS_VERSION = 9
-"""A group's result had all of a failed member's saved exception, also the part that only workers get."""
+"""Before this version, a group's result had all of a failed member's saved exception, also the part that only
+workers get.
+"""
 HELD_WORKERS_VERSION = 9
-"""A worker got tasks and their retries however many it failed."""
+"""Before this version, a worker got tasks and their retries however many it failed."""
 OTHER_TYPES_KEY_VERSION = 9
-"""A send was merged into a task of another type that held its unique key."""
+"""Before this version, a send was merged into a task of another type that held its unique key."""
 ORDERED_DEBOUNCE_VERSION = 9
-"""A debounced task could run before the retry of an older one with its key, or beside that one."""
+"""Before this version, a debounced task could run before the retry of an older one with its key, or beside
+that one.
+"""
 LATE_OPTIONS_VERSION = 9
-"""A task that was waiting when its type was first declared got only the timeout and the retries."""
+"""Before this version, a task that was waiting when its type was first declared got only the timeout and the
+retries.
+"""
 SHARED_RESULTS_VERSION = 9
-"""Each task that waited for another's result stored a copy of it, however large."""
+"""Before this version, each task that waited for another's result stored a copy of it, however large."""
 DECLARED_DEFAULTS_VERSION = 9
-"""`Parameters.defaults` was not stored."""
+"""Before this version, `Parameters.defaults` was not stored."""
 
 
 def require_supported(version: int) -> None:

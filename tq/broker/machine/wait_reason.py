@@ -80,7 +80,10 @@ def _why_parked(state: MachineState, task: LiveTask, mark: Parking) -> str:
 
 
 def _describe_parked(mark: Parking | Exhaustion, following: str) -> str:
-    """The text before the last PARKED_SEPARATOR is the same for all tasks with one cause."""
+    """Return the state reason of a parked task.
+
+    The text before the last PARKED_SEPARATOR is the same for all tasks with one cause.
+    """
     code = f"release {mark.release}" if mark.release else f"code {mark.code or 'unknown'}"
     cause = mark.reason.removeprefix(FATAL_PREFIX)  # the code raised no Fatal, or the task would have ended
     return f"{PARKED_PREFIX} {cause} ({code}){PARKED_SEPARATOR}{following}"
@@ -233,7 +236,10 @@ def _reached_type_limit(state: MachineState, queue_type: ReadyQueue) -> int:
 
 
 def _why_no_slots(state: MachineState, queue_type: ReadyQueue) -> str:
-    """The leader takes the slots of a disconnected worker away, and a worker may also do that itself."""
+    """Explain why the workers of a queue type have no slots.
+
+    The leader takes the slots of a disconnected worker away, and a worker may also do that itself.
+    """
     groups = (group for group in state.groups.values() if group.serves(queue_type))
     if all(each.is_draining or each.is_exiting for group in groups for each in group.members.values()):
         return f"every worker that serves type {queue_type.task_type!r} is draining"
@@ -244,7 +250,10 @@ def _why_no_slots(state: MachineState, queue_type: ReadyQueue) -> str:
 
 
 def _served_under_other_module(state: MachineState, queue: str, task_type: str) -> str:
-    """A default name depends on how its module was imported: `tasks.f` in a script, or `pkg.tasks.f`."""
+    """Find a served task type that differs only in its module.
+
+    A default name depends on how its module was imported: `tasks.f` in a script, or `pkg.tasks.f`.
+    """
     for (queues, types), group in islice(state.groups.items(), GROUPS_COMPARED_MAX):
         if group.members and queue in queues and (other := _other_spelling(types, task_type)):
             return f"; a worker serves {other!r}, so import the module by one name, or set name="
@@ -267,7 +276,7 @@ def describe_lease_limit(state: MachineState) -> str:
 
 
 def _closure_rank(key: Key) -> tuple[bool, int]:
-    """A tripped breaker explains most, and then the longest pause."""
+    """Rank a closed key as a reason. A tripped breaker explains most, and then the longest pause."""
     closure = key.closure or NO_CLOSURE
     return closure.is_broken, closure.until_ms
 

@@ -41,7 +41,9 @@ class Exporter:
         certificates: Callable[[], Mapping[str, int]] = dict,
         alerts: Callable[[str], Iterable[Alert]] = lambda namespace: (),
     ) -> None:
-        """`stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise.
+        """Prepare to export.
+
+        `stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise.
 
         `namespaces` takes a name or ANY_NAMESPACE.
         `certificates` returns expiry times in Unix seconds, by setting.
@@ -58,7 +60,7 @@ class Exporter:
         self._alerts = alerts
         self._labels = SharedLabels()
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """By reach. Its scrapes run one at a time, so that those that wait hold no page."""
+        """A lock for each reach, whose scrapes run one at a time, so that those that wait hold no page."""
         self._process = ProcessCollector(registry=None)
 
     async def render_for(self, accept: str, reach: str) -> MetricsPage:
@@ -70,7 +72,7 @@ class Exporter:
             return await render_in_slices(await self._collect(reach), accept)
 
     def forget(self, namespace: str) -> None:
-        """Call it when a namespace has been deleted."""
+        """Drop the metrics of a namespace that has been deleted."""
         self._labels.forget(namespace)
         self._turns.pop(namespace, None)
 

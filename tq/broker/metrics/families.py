@@ -20,7 +20,7 @@ from tq.messages import Alert
 from tq.model.namespaces import DEFAULT_NAMESPACE
 
 NAMESPACE_LABEL = "tq_namespace"
-"""Not `namespace`, which Kubernetes service discovery sets."""
+"""The label of a namespace. It is not `namespace`, which Kubernetes service discovery sets."""
 MS = 1_000
 NS = 1_000_000_000
 """Units per second."""
@@ -29,7 +29,10 @@ NS = 1_000_000_000
 def add_namespace(
     merged: dict[str, Metric], namespace: str, measures: BackendSamples, alerts: Iterable[Alert]
 ) -> None:
-    """Add its series to the families, which are by name. Those outside `default` get NAMESPACE_LABEL."""
+    """Add a namespace's series to the families, which are by name.
+
+    Those outside `default` get NAMESPACE_LABEL.
+    """
     for family in (*_of_namespace(measures), _of_alerts(alerts)):
         if namespace != DEFAULT_NAMESPACE:
             for sample in family.samples:

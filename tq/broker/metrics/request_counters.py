@@ -8,7 +8,7 @@ from tq.telemetry.logs import get_logger
 DEPTH_WARNING = 10_000
 """The number of waiting tasks that triggers a warning, well before submits are rejected."""
 DEPTH_CALM = 8_000
-"""The warning is rearmed below this depth."""
+"""The depth below which the warning is rearmed."""
 
 _log = get_logger("broker")
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 LABELS_MAX = 100
-"""Bounds label cardinality, in case task types or queue names are generated from data."""
+"""The most values of a label, in case task types or queue names are generated from data."""
 OTHER = "other"
 """The label all further names share."""
 
@@ -16,13 +16,13 @@ _SECOND_MS = 1_000
 TASK_BOUNDS_MS = tuple(
     int(seconds * _SECOND_MS) for seconds in (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1800)
 )
-"""Few buckets, because each adds a time series per label."""
+"""The histogram bounds of task times. They are few, because each adds a time series per label."""
 _MICRO_NS = 1_000
 DISK_BOUNDS_NS = tuple(
     micros * _MICRO_NS
     for micros in (100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000)
 )
-"""From a good flash disk to one in trouble."""
+"""The histogram bounds of sync times, from a good flash disk to one in trouble."""
 
 
 class Histogram:
@@ -34,7 +34,7 @@ class Histogram:
     __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: tuple[int, ...]) -> None:
-        """bounds: rising, in the unit of the values."""
+        """Create an empty histogram. bounds: rising, in the unit of the values."""
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
         self.total = 0
@@ -171,11 +171,11 @@ class WriteProgress(NamedTuple):
     """The rows that wait for the store."""
     stored_bytes: int = 0
     behind_s: float = 0.0
-    """See `Backpressure`."""
+    """How long large writes have waited for the store; see `Backpressure`."""
     journal_stalled_s: float = 0.0
     store_stalled_s: float = 0.0
     store_job: int | None = None
-    """See `DiskThread.running_job`."""
+    """The store's job in progress; see `DiskThread.running_job`."""
 
 
 class HealthSamples(NamedTuple):

@@ -46,7 +46,7 @@ from tq.workflows.tree import Call, Composite, Node, plan
 
 CACHE_BYTES = 64 * 1024**2
 RESULT_TTL_MS_MIN = 24 * 3600 * 1000
-"""A recovered task's result is kept this long, so that a repeated recovery does not run it again."""
+"""How long a recovered task's result is kept, so that a repeated recovery does not run it again."""
 _LOST_INPUT = "it undoes a cancelled child, whose result cannot be passed to it again"
 
 
@@ -141,7 +141,7 @@ class _Reader:
         self._live_ids: set[bytes] = set()
         """The unfinished tasks so far. They come oldest first, and a dependency is older than its task."""
         self._unique_keys = 0
-        """How many finished tasks still held one."""
+        """How many finished tasks still held a unique key."""
 
     def items(self) -> Iterator[Item]:
         queues = sorted({queue_type[0] for queue_type in self._queue_types.values()})
@@ -160,7 +160,7 @@ class _Reader:
         return not self._queue or any(spec.queue == self._queue for spec in specs)
 
     def _item(self, kind: str, members: list[_Task], value: object = None, text: str = "") -> Item:
-        """`members` starts with the task itself."""
+        """Build an exported item. `members` starts with the task itself."""
         spec = members[0].spec
         queues = sorted({each.spec.queue for each in members if not _is_composite(each)}) or [spec.queue]
         dependencies = {one: None for each in members for one in self._awaited(each)}
@@ -328,7 +328,10 @@ class _Reader:
         return tuple(each for each in task.extras.dependencies if self._is_waiting_for(task, each))
 
     def _is_waiting_for(self, task: _Task, dependency: bytes) -> bool:
-        """A dependency that has completed or is gone is resolved, and the cluster need not have it."""
+        """Whether a task still waits for a dependency.
+
+        A dependency that has completed or is gone is resolved, and the cluster need not have it.
+        """
         if task.state != BLOCKED or dependency in self._live_ids:
             return task.state == BLOCKED
         row = self._tables.get(Table.ENDED, dependency)
@@ -346,7 +349,7 @@ class _Reader:
         return self._tables.get(Table.RESULT, keys.seq_key(seq)) or b""
 
     def _live_task(self, seq: int, row: Any) -> _Task:
-        """See `LiveTask.record`."""
+        """Decode an unfinished task's row; see `LiveTask.record`."""
         state, _, _, _, due_ms, attempts, _, extras_row = row[6:14]
         extras = extras_from_record(extras_row) or TaskExtras()
         if state not in (SCHEDULED, RETRYING) or self._is_suspended(seq, extras):
@@ -355,7 +358,10 @@ class _Reader:
         return _Task(spec, seq, state, due_ms, attempts, extras)
 
     def _is_suspended(self, seq: int, extras: TaskExtras) -> bool:
-        """A durable task that starts over does not wait for the end of its last sleep first."""
+        """Whether a task is suspended at a wait.
+
+        A durable task that starts over does not wait for the end of its last sleep first.
+        """
         owner = self._workflows.owner(seq) if extras.is_owner else None
         return isinstance(owner, workflow_rows.Durable) and owner.steps > 0
 
@@ -370,7 +376,10 @@ class _Reader:
         return TaskSpec(task_id, task_type, queue=queue, **options)
 
     def _schedules(self) -> Iterator[Item]:
-        """Workers declare the schedules in their code again."""
+        """Export the schedules that were set at run time.
+
+        Workers declare the schedules in their code again.
+        """
         for _, row in self._tables.decoded(Table.META, SCHEDULE_PREFIX):
             schedule = Schedule(spec := decode_schedule_spec(row[0]), *row[1:])
             if schedule.retired_ms or not self._is_selected(

@@ -6,7 +6,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 REQUESTS_MAX = 32
 BYTES_MAX = 64 * 1024**2
-"""Of the objects that are requested and not yet consumed. A larger object is read alone."""
+"""The total size of the objects that are requested and not yet consumed. A larger object is read alone."""
 
 
 def read_ahead(read: Callable[[str], bytes], objects: Iterable[tuple[str, int]]) -> Generator[bytes]:

@@ -24,24 +24,24 @@ from tq.errors import BrokerUnavailable, TqError
 from tq.model.namespaces import DEFAULT_NAMESPACE
 
 SMALL_BYTES = 4 * 1024
-"""Messages up to this size never wait for the account. Each connection may buffer this much."""
+"""The largest message that never waits for the account. Each connection may buffer this much."""
 LARGE_BYTES = 256 * 1024
 SLICE_BYTES = 4 * 1024 * 1024
-"""About 10 ms of encoding and writing."""
+"""The bytes that are sent in one turn, which is about 10 ms of encoding and writing."""
 SLICE_NS = 10_000_000
 SLICE_STARTS = 200
 """Waiting producers that are started per loop iteration."""
 POLL_S = 0.01
 RECOUNT_S = 0.005
-"""Counting visits every connection, so a count is reused for this long unless much has been charged since."""
+"""How long a count is reused, unless much has been charged since. Counting visits every connection."""
 CONGESTION_S = 1.0
-"""The account is congested for this long after something did not fit."""
+"""How long the account is congested after something did not fit."""
 CONGESTED_UNREAD_MS = 5_000
 """Replaces `Limits.unread_ms` during congestion."""
 WAIT_S_MAX = 20.0
-"""Below the clients' and the REST server's 30 s timeout."""
+"""The longest wait for room, which is below the clients' and the REST server's 30 s timeout."""
 WAITING_MAX = 50_000
-"""Per namespace."""
+"""The most producers that wait for room, per namespace."""
 RETRY_MS = 1_000
 
 Release: TypeAlias = Callable[[], None]
@@ -151,7 +151,10 @@ class OutputBudget:
         return self._has_room(size, peer) or self._is_within_share(namespace)
 
     def _is_within_share(self, namespace: str) -> bool:
-        """Goes by the last count, which is recent whenever something has not fitted."""
+        """Whether a namespace is within its share of the account.
+
+        Goes by the last count, which is recent whenever something has not fitted.
+        """
         return self._counted.is_within_share(namespace, -self._reserved_by[namespace])
 
     def _has_room(self, size: int, peer: Peer | None) -> bool:

@@ -7,7 +7,7 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 FIELD_BYTES = 4
-"""Counted per field, for a number or a length prefix."""
+"""The size that is counted per field, for a number or a length prefix."""
 
 type _Measure = Callable[[Any], int]
 
@@ -22,7 +22,10 @@ def _record_measure(record: type) -> _Measure:
 
 
 def _fields_measure(hints: tuple[Any, ...]) -> _Measure:
-    """This runs for every read, so it skips numbers and adds up the strings without a Python loop."""
+    """Return a function that measures a message's fields.
+
+    This runs for every read, so it skips numbers and adds up the strings without a Python loop.
+    """
     measures = [(position, _measure_of(hint)) for position, hint in enumerate(hints)]
     strings = [position for position, measure in measures if measure is len]
     if len(strings) < 2:  # itemgetter would not return a tuple

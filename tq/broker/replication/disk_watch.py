@@ -10,13 +10,16 @@ from enum import IntEnum
 from tq.broker.metrics.samples import WriteProgress
 
 SLOW_S, STALLED_S = 0.2, 2.0
-"""The defaults. A cluster derives both from its election timeout."""
+"""The default times after which a sync is slow, or stalled.
+
+A cluster derives both from its election timeout.
+"""
 SLOW_BYTES_PER_S = 10 * 1024**2
-"""A sync is allowed further time for its data, at this rate."""
+"""The rate at which a sync is allowed further time for its data."""
 SLOW_SYNCS = 3
 """The disk turns slow once this many more syncs were slow than fast, and recovers in the same way."""
 IDLE_S = 2.0
-"""A disk that has had no sync for this long needs a probe, or its condition would go unnoticed."""
+"""How long a disk may have no sync before it needs a probe, so that its condition is noticed."""
 STORE_WINDOW_S = 10.0
 SLOW_BEHIND_S, RECOVERED_BEHIND_S = 5.0, 1.0
 """The disk turns slow once large writes have waited this much of the window, at under SLOW_BYTES_PER_S."""
@@ -25,7 +28,7 @@ STORE_STALLED_S = 10.0
 
 
 class DiskCondition(IntEnum):
-    """Peers exchange these numbers."""
+    """The health of a node's disk. Peers exchange these numbers."""
 
     GOOD = 0
     SLOW = 1
@@ -60,7 +63,7 @@ class DiskWatch:
         self.store_waiting_s = 0.0
         """How long the store's job in progress has been seen to run."""
         self.is_corrupt = False
-        """Set by whoever has read a bad checksum."""
+        """Whether a bad checksum has been read. The reader sets it."""
         self.is_unreadable = False
         """Set while reads have lately failed with an I/O error."""
         self.on_change: Callable[[], None] = lambda: None

@@ -37,7 +37,10 @@ class LocalLog:
         relaxed_ms: int | None = None,
         watch: DiskWatch | None = None,
     ) -> None:
-        """relaxed_ms: longest time an acknowledged entry may stay unsynced; None = each is synced before."""
+        """Create the log of a single broker.
+
+        relaxed_ms: longest time an acknowledged entry may stay unsynced; None = each is synced before.
+        """
         self._journal = journal
         self._disk = disk
         self._on_fatal = on_fatal

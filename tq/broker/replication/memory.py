@@ -15,7 +15,7 @@ class MemoryLog:
     """
 
     def __init__(self, entries: list[bytes] | None = None) -> None:
-        """entries: what the log holds already, from index 1."""
+        """Create a log. entries: what it holds already, from index 1."""
         self.entries = entries if entries is not None else []
         self.released = 0
         self.fails_next = False

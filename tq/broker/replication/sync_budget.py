@@ -1,9 +1,9 @@
 """Decides whether the disk is fast enough for the event loop to wait for a sync."""
 
 SYNC_NS_MAX = 1_000_000
-"""The loop syncs while syncs take at most this long on average."""
+"""The longest average sync that is done on the event loop."""
 TOLERANCE_NS = 16_000_000
-"""How far recent syncs may exceed that in total, so that a rare slow one changes nothing."""
+"""How far recent syncs may exceed SYNC_NS_MAX in total, so that a rare slow one changes nothing."""
 DEBT_NS_MAX = 10_000_000_000
 
 

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tq.broker.rocksdb.database import Database
 
 type KeyRange = tuple[str, bytes, bytes]
-"""(column family, start, stop)"""
+"""A range of keys, as (column family, start, stop)."""
 
 
 class Compactor:

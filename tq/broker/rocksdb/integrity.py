@@ -24,7 +24,7 @@ from tq.host import paths
 from tq.panics import failures
 
 EAGER_BYTES_MAX = 16 * 1024**2
-"""A history column family up to this size is always verified before the database opens."""
+"""The largest history column family that is always verified before the database opens."""
 
 OnVerified = Callable[[str, int], None]
 """Progress callback: a column family's name and the number of its rows verified so far."""

@@ -30,7 +30,10 @@ _REMEDY = (
     "from its peers; otherwise restore a backup (tq-admin restore). 'tq-admin verify' lists all problems."
 )
 NO_SPACE_TRIES_MAX, NO_SPACE_PAUSE_S = 6, 0.5
-"""The node's other database may have just opened, and its first compaction holds space for a moment."""
+"""The tries to open a database on a full disk, and their pause.
+
+The node's other database may have just opened, and its first compaction holds space for a moment.
+"""
 
 
 def open_rdict(
@@ -63,7 +66,7 @@ def create_family(rdict: Rdict, path: str, family: Family, cache: Cache) -> Rdic
 
 
 def existing_families(path: str, families: Sequence[Family]) -> tuple[Family, ...]:
-    """Return those that the database has. If it is missing or corrupt, opening it will say so."""
+    """Return the column families that the database has. If it is missing or corrupt, opening will say so."""
     try:
         # RocksDB loops forever on some corrupt manifests.
         end_of_records(manifest_path(path, manifest_number(path)))

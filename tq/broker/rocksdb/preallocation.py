@@ -19,9 +19,9 @@ from tq.broker.rocksdb.wal_reader import HEAD_BYTES, has_later_record, is_intact
 from tq.errors import StoreDamaged
 
 PREALLOCATED_BYTES = 16 * 1024**2
-"""Roughly the size at which the journal's WAL is rotated."""
+"""The size that is preallocated, roughly that at which the journal's WAL is rotated."""
 FREE_BYTES_MIN = 512 * 1024**2
-"""With less free space, preallocating would take a noticeable part of the disk reserve."""
+"""The least free space for preallocating. With less, it would take a noticeable part of the reserve."""
 
 
 def preallocate_wal(directory: str) -> None:

@@ -13,7 +13,7 @@ from tq.broker.rocksdb.options import LEVEL_0_FILES_NEAR_STALL, MEMTABLES_NEAR_S
 
 POLL_S = 0.002
 WAIT_S_MAX = 0.5
-"""A write is tried again after this long, since only a write reports that the flush it awaits has failed."""
+"""The longest wait before a write is tried again. Only a write reports that the awaited flush has failed."""
 _REFUSAL = "Result incomplete: Write stall"
 
 
@@ -32,7 +32,7 @@ def is_refusal(error: Exception) -> bool:
 
 
 def is_stalled(database: Rdict) -> bool:
-    """Whether it stops or delays writes. A delayed write is refused too, so a delay counts as a stop."""
+    """Whether RocksDB stops or delays writes. A delayed write is refused too, so a delay counts as a stop."""
     number = database.property_int_value
     return bool(number("rocksdb.is-write-stopped") or number("rocksdb.actual-delayed-write-rate"))
 

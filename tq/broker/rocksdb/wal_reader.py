@@ -57,7 +57,7 @@ _TORN = -1
 _PADDING = 0
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 _RECYCLED_TYPES = range(5, 9)
-"""Written only with log recycling, which tq never enables."""
+"""The record types that are written only with log recycling, which tq never enables."""
 _METADATA_TYPES_MIN = 9
 """Types from here on (compression, timestamps, predecessor) hold metadata about the log."""
 

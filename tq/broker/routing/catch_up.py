@@ -13,7 +13,7 @@ from tq.messages import Cluster, GetCluster
 
 POLL_SECONDS = 0.02
 ROUND_SECONDS = 2.0
-"""A node has caught up if it reaches the end of the leader's log this soon after asking for it."""
+"""How soon a node must reach the end of the leader's log, after asking for it, to have caught up."""
 
 
 async def wait_until_caught_up(cluster: ClusterView, clients: PeerClients) -> None:

@@ -17,7 +17,7 @@ LEADER_POLL_SECONDS = 0.05
 LEADER_POLLS_MAX = 20
 UNREACHABLE = "unreachable"
 TASKS_MAX = 100
-"""Concurrent requests."""
+"""The most requests that are handled at once."""
 
 
 class ClusterAdmin:

@@ -8,7 +8,7 @@ from tq.messages import Cluster
 
 
 class ClusterView(Protocol):
-    """Implemented by `ClusterMember`."""
+    """What routing knows of the cluster. `ClusterMember` implements it."""
 
     @property
     def node_id(self) -> str: ...
@@ -52,7 +52,7 @@ class ClusterView(Protocol):
         ...
 
     async def add_node(self, node: str, address: str, *, votes: bool) -> None:
-        """Membership changes raise BadRequest, NotLeader, BrokerUnavailable or OutcomeUnknown."""
+        """Add a node. Membership changes raise BadRequest, NotLeader, BrokerUnavailable or OutcomeUnknown."""
         ...
 
     async def remove_node(self, node: str) -> None: ...

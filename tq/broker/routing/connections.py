@@ -15,7 +15,9 @@ class NamespaceConnections:
         limit: Callable[[], int] = lambda: 0,
         has_neighbours: Callable[[], bool] = lambda: False,
     ) -> None:
-        """limit: returns the current `max_connections`, or 0 for none. Lowering it closes no connection.
+        """Start without connections.
+
+        limit: returns the current `max_connections`, or 0 for none. Lowering it closes no connection.
         has_neighbours: returns whether the cluster has other namespaces.
         """
         self.has_neighbours = has_neighbours

@@ -77,7 +77,10 @@ class ForwardingBackend:
         *,
         timeout_s: float,
     ) -> None:
-        """own: the local backend, which may reply NotLeader. timeout_s: how long to wait for a leader."""
+        """Prepare to forward.
+
+        own: the local backend, which may reply NotLeader. timeout_s: how long to wait for a leader.
+        """
         self._own = own
         self._cluster = cluster
         self._clients = clients
@@ -87,7 +90,7 @@ class ForwardingBackend:
         self._timer: TimerHandle | None = None
         self._leader = ""
         self._latest_leader = cluster.leader
-        """Unlike `_leader`, it is kept during an election."""
+        """The last known leader. Unlike `_leader`, it is kept during an election."""
         self._dropping: TimerHandle | None = None
         self._is_stopped = False
         self._sessions = ForwardedSessions(own, cluster, clients)
@@ -127,7 +130,7 @@ class ForwardingBackend:
         self._own.disconnected(peer)
 
     async def stop(self) -> None:
-        """Idempotent."""
+        """Stop forwarding. Idempotent."""
         self._is_stopped = True
         self._watches.stop()
         for timer in (self._timer, self._dropping):
@@ -141,7 +144,7 @@ class ForwardingBackend:
         await self._own.stop()
 
     def leader_changed(self, leader: str) -> None:
-        """leader: the new leader's node id, or empty if unknown."""
+        """Follow a new leader. leader: its node id, or empty if unknown."""
         is_new = leader != self._leader
         self._leader = leader
         if leader and is_new and not self._is_stopped:

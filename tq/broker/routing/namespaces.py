@@ -131,7 +131,7 @@ class NamespaceRouter:
         await asyncio.gather(*self._stopping)
 
     def _build(self, engine: NamespaceBackend, own: Backend) -> Routes:
-        """own: what to send requests to on the leader."""
+        """Build a namespace's routes. own: what to send requests to on the leader."""
         name, backend, forwarding = engine.namespace.name, own, own
         if self._routing is not None and self.peers is not None:
             cluster, timeout_s, now_ms = self._routing

@@ -36,7 +36,10 @@ class PeerClient(asyncio.Protocol):
         on_ended: Callable[[PeerClient], None],
         namespace: str = "",
     ) -> None:
-        """name: this node's id. on_ended: called once, after all pending requests have failed."""
+        """Prepare a client of a peer.
+
+        name: this node's id. on_ended: called once, after all pending requests have failed.
+        """
         self._namespace = namespace
         self.peer = peer
         self._name = name
@@ -171,12 +174,15 @@ class PeerClient(asyncio.Protocol):
 
 
 def _ignore_reply(reply: Reply | TqError) -> None:
-    """For an abandoned request, and for a ping: receiving any data already resets the ping counter."""
+    """Discard a reply.
+
+    For an abandoned request, and for a ping: receiving any data already resets the ping counter.
+    """
 
 
 class PeerClients:
     def __init__(self, cluster: ClusterView, namespace: str = "") -> None:
-        """namespace: that of every request; empty for `default`."""
+        """Start without clients. namespace: that of every request; empty for `default`."""
         self._namespace = namespace
         self._cluster = cluster
         self._shared: dict[str, PeerClient] = {}

@@ -14,7 +14,7 @@ class ForwardedWatches:
     """Acts as a single `Peer` towards the leader, whether local or remote."""
 
     def __init__(self, *, send: Callable[[Peer, Watch, ReplyCallback], None]) -> None:
-        """send: forwards a Watch to the leader, with retries."""
+        """Start without watches. send: forwards a Watch to the leader, with retries."""
         self._send = send
         self._peers: dict[bytes, dict[Peer, None]] = {}
         self._tasks: dict[Peer, dict[bytes, None]] = {}
@@ -78,7 +78,10 @@ class ForwardedWatches:
     # ------------------------------------------------------------ internals
 
     def _followed(self, reply: Reply | TqError) -> None:
-        """A round that fails for lack of a leader is repeated when one is elected."""
+        """Handle the reply to a round of watches.
+
+        A round that fails for lack of a leader is repeated when one is elected.
+        """
         self._following -= 1
         if isinstance(reply, Watching):
             self._notify(reply.ended)

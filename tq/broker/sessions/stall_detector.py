@@ -13,7 +13,7 @@ from tq.broker.sessions.registry import HEARTBEAT_SLACK_MS, WorkerRegistry
 
 class StallDetector:
     def __init__(self, loop: AbstractEventLoop, registry: WorkerRegistry, now_ms: Callable[[], int]) -> None:
-        """now_ms: the clock that leases expire by."""
+        """Prepare to detect stalls. now_ms: the clock that leases expire by."""
         self._loop = loop
         self._registry = registry
         self._now_ms = now_ms

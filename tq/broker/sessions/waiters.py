@@ -12,7 +12,7 @@ class Waiters:
     """Watching peers, which get a push, and one-shot callbacks, by task id."""
 
     def __init__(self, on_wait: WaitCallback = lambda: None) -> None:
-        """on_wait: called whenever a client begins to wait."""
+        """Start without waiters. on_wait: called whenever a client begins to wait."""
         self._on_wait = on_wait
         self._peers: dict[bytes, dict[Peer, None]] = {}
         self._watched: dict[Peer, dict[bytes, None]] = {}
@@ -44,7 +44,10 @@ class Waiters:
         return task_id in self._peers or task_id in self._calls
 
     def is_any_awaited(self, task_ids: KeysView[bytes]) -> bool:
-        """Takes time in proportion to the ids or the waiters, whichever are fewer."""
+        """Whether anyone waits for one of these tasks.
+
+        Takes time in proportion to the ids or the waiters, whichever are fewer.
+        """
         return not (task_ids.isdisjoint(self._peers.keys()) and task_ids.isdisjoint(self._calls.keys()))
 
     def awaited(self, limit: int) -> list[bytes]:

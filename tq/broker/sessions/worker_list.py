@@ -63,11 +63,17 @@ def _merge(ordinary: WorkerView | None, handlers: list[SessionRow]) -> WorkerVie
 
 
 def _batch_size(row: SessionRow) -> int:
-    """Unknown until the worker has connected to this leader, so all its items then pass for one batch."""
+    """Return a batch handler's size.
+
+    Unknown until the worker has connected to this leader, so all its items then pass for one batch.
+    """
     return (row.presence.batch_size if row.presence else 0) or max(row.view.capacity, 1)
 
 
 def _count_slots(row: SessionRow) -> int:
-    """A handler registers with a batch's worth of capacity for each slot. Later its heartbeats tell."""
+    """Return a worker's number of slots.
+
+    A handler registers with a batch's worth of capacity for each slot. Later its heartbeats tell.
+    """
     reported = row.presence.heartbeat.slots if row.presence else 0
     return reported or -(-row.view.capacity // _batch_size(row))

@@ -18,7 +18,10 @@ Done = Callable[[Any], None]
 """Takes the job's result, or the exception it raised."""
 
 JOBS_MAX = 10_000
-"""Callers keep one entry, a few syncs or a bounded backlog in flight, so reaching this is a bug."""
+"""The most queued jobs.
+
+Callers keep one entry, a few syncs or a bounded backlog in flight, so reaching this is a bug.
+"""
 LATE_SECONDS = 1.5
 """A job that blocks the loop is reported after one to two of these intervals."""
 
@@ -36,7 +39,9 @@ class DiskThread:
         name: str = "tq-disk",
         beside: DiskThread | None = None,
     ) -> None:
-        """`on_fatal` gets any exception from a `run` job, on the loop, and should stop the process.
+        """Start the thread.
+
+        `on_fatal` gets any exception from a `run` job, on the loop, and should stop the process.
 
         beside: another thread on the same disk, whose jobs could make a sync on the loop slow.
         """

@@ -45,7 +45,7 @@ def attempt_key(seq: int, number: int) -> bytes:
 
 
 def index_of(key: bytes) -> tuple[int, int, int]:
-    """(state class, queue type, seq)"""
+    """Split an index key into (state class, queue type, seq)."""
     state_class, queue_type, seq = _INDEX.unpack(key)
     return state_class, queue_type, seq
 

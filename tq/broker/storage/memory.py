@@ -19,11 +19,14 @@ class MemoryStore:
     """Implements `NodeStore`, and adds fault injection: `crash`, `fail_next` and a size limit."""
 
     def __init__(self, *, disk_bytes_max: int | None = None) -> None:
-        """A write that would exceed `disk_bytes_max` fails with ENOSPC."""
+        """Create an empty store. A write that would exceed `disk_bytes_max` fails with ENOSPC."""
         self._disk_bytes_max = disk_bytes_max
         self._visible: _Content = {table: {} for table in (*Table, *SharedTable)}
         self._sorted: dict[AnyTable, Callable[[], list[bytes]]] = {}
-        """Removed after a write, so that keys sorted by another thread during the write are not kept."""
+        """The sorted keys of each table.
+
+        Removed after a write, so that keys sorted by another thread during the write are not kept.
+        """
         self._synced: _Content = {table: {} for table in (*Table, *SharedTable)}
         self._unsynced: list[Batch] = []
         self._size_bytes = 0

@@ -11,7 +11,7 @@ from tq.broker.tables import SHARED_TABLE_OF, SharedTable, Table
 
 
 class NamespaceStore:
-    """Implements `Store`."""
+    """One namespace's rows, as a `Store`."""
 
     def __init__(self, store: NodeStore, number: int) -> None:
         self._store = store

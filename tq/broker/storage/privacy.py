@@ -6,7 +6,10 @@ from pathlib import Path
 from stat import S_IRWXO
 
 _WITH_TASKS = ("store", "journal", "damaged-*", "discard", "backup-staging", "backup-uploads")
-"""The directory itself stays as it is, because it may hold other things."""
+"""The entries of a data directory that hold tasks.
+
+The directory itself stays as it is, because it may hold other things.
+"""
 
 
 def close_to_others(data_dir: str, umask: int) -> None:

@@ -25,9 +25,9 @@ from tq.model.ids import new_id, to_text
 
 QUARANTINE_PREFIX = "damaged-"
 QUARANTINES_MAX = 2
-"""Older quarantines are deleted, so that repeated failures cannot fill the disk."""
+"""The most quarantines that are kept, so that repeated failures cannot fill the disk."""
 DISCARD_NAME = "discard"
-"""An empty file, so that it can be created on a full disk."""
+"""The file that asks to discard the data. It is empty, so that it can be created on a full disk."""
 REPLICA_NAMES = (STORE_NAME, JOURNAL_NAME, "snapshots")
 
 

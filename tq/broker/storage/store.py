@@ -35,7 +35,7 @@ class Store(Protocol):
     def get(self, table: Table, key: bytes) -> bytes | None: ...
 
     def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Values in the order of keys."""
+        """Return the values in the order of the keys."""
         ...
 
     def scan(

@@ -23,14 +23,17 @@ CONGESTED_BYTES_PER_MS = 1_000
 
 
 class Acceptor:
-    """Call `serve`, `listen` and `stop`, in that order, on the event loop."""
+    """Accepts gRPC calls, within the broker's limits.
+
+    Call `serve`, `listen` and `stop`, in that order, on the event loop.
+    """
 
     _listener: Listener
 
     def __init__(
         self, runtime: Runtime, calls: GrpcDispatcher, *, calls_max: int, now_s: Callable[[], float]
     ) -> None:
-        """`calls_max` limits concurrent calls, and `now_s` returns wall time."""
+        """Prepare to accept. `calls_max` limits concurrent calls, and `now_s` returns wall time."""
         self.runtime = runtime
         self._shared = calls
         self.output = calls.default_service.output
@@ -42,7 +45,7 @@ class Acceptor:
         self.now_s = now_s
         self._handlers: dict[bytes, Handler] = {}
         self._calls: dict[Call, bool] = {}
-        """In arrival order: whether the call is charged to a namespace."""
+        """The calls in arrival order, with whether each is charged to a namespace."""
         self._responses = ResponseLimit(
             calls.limits.out_max_bytes, take=calls.reserve_bytes, give_back=calls.release_bytes
         )
@@ -56,7 +59,7 @@ class Acceptor:
         self._stopped: asyncio.Future[None] | None = None
 
     def serve(self, service: str, handlers: Mapping[str, Handler]) -> None:
-        """handlers: method name -> handler."""
+        """Add a service, with a handler for each method's name."""
         for name, handler in handlers.items():
             self._handlers[f"/{service}/{name}".encode()] = handler
 
@@ -183,7 +186,10 @@ class Acceptor:
             call.begin()
 
     def _may_decide_later(self) -> bool:
-        """With several namespaces, `charge` decides once the call's is known."""
+        """Whether a call's admission can wait.
+
+        With several namespaces, `charge` decides once the call's is known.
+        """
         held_max = max(self._slots.limit, self._slots.total) + self._shared.limits.refusals_max
         return self._has_neighbours() and len(self._calls) < held_max
 

@@ -69,7 +69,7 @@ def read_id(text: str, field: str) -> bytes:
 
 
 NUMBER_MAX = 2.0**53
-"""Floats lose integer precision here, far beyond every limit."""
+"""The largest number that is accepted. Floats lose integer precision there, far beyond every limit."""
 
 
 def bounded[Item](items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
@@ -151,7 +151,10 @@ _LEVELS: dict[int, int] = {
 
 
 def submit_of(tasks: Sequence[pb.TaskSpec], *, new_id: Callable[[], bytes], batch: bool) -> Submit:
-    """With `batch`, errors include the task's position. Raises BadRequest or PayloadTooLarge."""
+    """Convert gRPC tasks to a Submit.
+
+    With `batch`, errors include the task's position. Raises BadRequest or PayloadTooLarge.
+    """
     problems = FieldErrors()
     specs = []
     for position, task in enumerate(bounded(tasks, "tasks", BATCH_ITEMS_MAX)):
@@ -346,7 +349,7 @@ def _policy_of(option: TaskOption, policy: pb.RetryPolicy, field: str, problems:
 
 
 type _Converter = Callable[[TaskOption, Any, str, FieldErrors], object]
-"""Takes the option, its value, its name in errors and the errors so far."""
+"""Converts an option. It takes the option, its value, its name in errors and the errors so far."""
 _CONVERTERS: dict[OptionKind, _Converter] = {
     OptionKind.DURATION: _duration_of,
     OptionKind.TIMESTAMP: _timestamp_of,

@@ -53,7 +53,7 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("grpc")
 
 MESSAGE_BYTES_MAX = FRAME_BYTES_MAX
-"""The same limit as for a TCP frame."""
+"""The largest message, which is as large as a TCP frame."""
 DETAILS_CHARS_MAX = 1_000
 """The status text is sent in a header, so it must be short."""
 REPORTED_IDS_MAX = 100
@@ -81,7 +81,7 @@ class GrpcDispatcher:
     """The state shared by the server's services. Use it only on the event loop."""
 
     def __init__(self, service: Service, admission: Admission, counters: RequestCounters) -> None:
-        """service: that of `default`. Handlers send requests to their call's own, `Call.service`."""
+        """Take the service of `default`. Handlers send requests to their call's own, `Call.service`."""
         self.default_service = service
         self.limits = admission.limits
         self.counters = counters
@@ -384,7 +384,7 @@ class CompoundOperation(NamedTuple):
 
 type Decoded[R] = R | Message
 type DecodedOrError[R] = Decoded[R] | TqError
-"""Errors are returned, because a raised one would keep the task and the call alive until collected."""
+"""A decoded request or its error. A raised one would keep the task and the call alive until collected."""
 type DecodeResult[R] = Decoded[R] | asyncio.Future[DecodedOrError[R]]
 type Decoder[M, R] = Callable[[M, Mapping[str, str]], DecodeResult[R]]
 type Encoder[R] = Callable[[R, Any], Message]
@@ -476,7 +476,7 @@ class _UnaryCall[M: Message, R: Request | CompoundOperation]:
             self._call.service.handle_in_turn(caller, request, self._size, self._replied)
 
     def _replied(self, reply: Reply | Exception) -> None:
-        """Must not raise, because the engine treats an exception here as fatal."""
+        """Send the reply. Must not raise, because the engine treats an exception here as fatal."""
         try:
             if not isinstance(reply, Exception):
                 self._respond(self._encode(self._request, reply))

@@ -139,7 +139,7 @@ def stamp(ms: int) -> Timestamp:
 
 
 def optional_stamp(ms: int) -> Timestamp | None:
-    """A time of 0 leaves its field unset."""
+    """Convert a time to a Timestamp, or 0 to None, which leaves its field unset."""
     return stamp(ms) if ms else None
 
 

@@ -28,7 +28,10 @@ class Health:
     name = NAME
 
     def __init__(self, calls: GrpcDispatcher, limit: AnonymousStreamLimit, services: Collection[str]) -> None:
-        """services: the names that follow readiness. "" stands for the whole broker."""
+        """Prepare the health service.
+
+        services: the names that follow readiness. "" stands for the whole broker.
+        """
         self._calls = calls
         self._limit = limit
         self._services = services
@@ -39,7 +42,7 @@ class Health:
         self._watchers: set[asyncio.Event] = set()
 
     def handlers(self) -> dict[str, Handler]:
-        """method name -> handler"""
+        """Return the handler for each method's name."""
         methods = {"Check": self._check, "Watch": self._watch}
         return {name: self._calls.streaming(method, needs_key=False) for name, method in methods.items()}
 

@@ -16,9 +16,9 @@ from tq.proto.workflows_pb2 import SubmitWorkflowRequest, WorkflowMembers, Workf
 from tq.workflows.tree import too_deep_error, too_large_error, too_wide_error
 
 CHECKED_BYTES_MIN = 128 * 1024
-"""A shorter request takes little memory, whatever it holds."""
+"""The shortest request that is checked. A shorter one takes little memory, whatever it holds."""
 NESTED_BYTES_MIN = 16 * 1024
-"""A shorter nested message cannot have too many items."""
+"""The shortest nested message that is checked. A shorter one cannot have too many items."""
 FIELDS_MAX = 100_000
 """Fields after which no further nested message is scanned, because this runs on the event loop."""
 

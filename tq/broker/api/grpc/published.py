@@ -62,7 +62,7 @@ async def _read(calls: GrpcDispatcher, context: Context, data: bytes) -> pb.Read
 
 
 async def _wait(calls: GrpcDispatcher, context: Context, caller: Caller, read: ReadPublished) -> Reply:
-    """A waiting reader counts as a connection of its namespace."""
+    """Wait for a published value. A waiting reader counts as a connection of its namespace."""
     peer = WaitingPeer()
     read = read._replace(wait_ms=max(0, round(seconds_to_wait(context, read.wait_ms) * 1000)))
     with calls.connected(context, peer, caller):

@@ -23,7 +23,7 @@ class Reflection:
         self._servicer = reflection.aio.ReflectionServicer((*services, self.name))
 
     def handlers(self) -> dict[str, Handler]:
-        """method name -> handler"""
+        """Return the handler for each method's name."""
         return {"ServerReflectionInfo": self._calls.bidirectional(self._serve)}
 
     async def _serve(self, context: Context) -> None:

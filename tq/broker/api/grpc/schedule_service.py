@@ -38,7 +38,7 @@ class Schedules:
         self._new_id = new_id
 
     def handlers(self) -> dict[str, Handler]:
-        """method name -> handler"""
+        """Return the handler for each method's name."""
         calls, named = self._calls, pb.ScheduleName
         return {
             "SetSchedule": unary_handler(

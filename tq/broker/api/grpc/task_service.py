@@ -47,7 +47,7 @@ from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import check_request
 
 DEADLINE_MARGIN_S = 0.1
-"""A long poll ends this long before the caller's deadline, so that the response arrives in time."""
+"""How long before the caller's deadline a long poll ends, so that the response arrives in time."""
 
 
 class TaskQueue:
@@ -58,7 +58,7 @@ class TaskQueue:
         self._new_id = new_id
 
     def handlers(self) -> dict[str, Handler]:
-        """method name -> handler"""
+        """Return the handler for each method's name."""
         calls = self._calls
         return {
             "SubmitTask": unary_handler(
@@ -268,7 +268,7 @@ class Updates:
         self._calls = calls
 
     def handlers(self) -> dict[str, Handler]:
-        """method name -> handler"""
+        """Return the handler for each method's name."""
         return {"StreamTaskUpdates": self._calls.streaming(self.stream)}
 
     async def stream(self, context: Context, data: bytes) -> None:

@@ -94,7 +94,7 @@ class PendingAnswer:
             self._answer.error.retry_after_ms = error.retry_after_ms
 
     def close(self) -> None:
-        """One part, or the message itself, is done."""
+        """Note that one part, or the message itself, is done."""
         self._open -= 1
         if not self._open:
             self._on_done(self._answer if self._must_send else None)
@@ -222,7 +222,7 @@ class Work:
         )
 
     def handlers(self) -> dict[str, Handler]:
-        """method name -> handler"""
+        """Return the handler for each method's name."""
         return {"Work": self._calls.bidirectional(self.serve)}
 
     async def serve(self, context: Context) -> None:

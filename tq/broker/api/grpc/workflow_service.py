@@ -46,7 +46,7 @@ from tq.schedules.templates import too_many_nodes_error
 from tq.workflows.tree import NAME_OF_ROLE, Call, Composite, Node
 
 SIGNAL_JSON_CHARS_MAX = 64 * 1024
-"""Larger JSON could hold up the event loop."""
+"""The longest JSON of a signal. More could hold up the event loop."""
 _INPUT_MODES: dict[int, int] = {
     pb.INPUT_MODE_ARGUMENT: AS_ARGUMENT,
     pb.INPUT_MODE_PAYLOAD: AS_PAYLOAD,
@@ -63,7 +63,7 @@ class Workflows:
         self._offload = ParserProcess()
 
     def handlers(self) -> dict[str, Handler]:
-        """method name -> handler"""
+        """Return the handler for each method's name."""
         calls = self._calls
         return {
             "SubmitWorkflow": calls.unary(self._submit),
@@ -158,7 +158,10 @@ def _timeout_ms_of(message: pb.AskRequest) -> int:
 
 
 def read_workflow(data: bytes, spare_id: bytes, headers: Mapping[str, str]) -> PlannedWorkflow:
-    """`spare_id` is used if the root has no id. Raises BadRequest or PayloadTooLarge."""
+    """Decode and plan a workflow.
+
+    `spare_id` is used if the root has no id. Raises BadRequest or PayloadTooLarge.
+    """
     check_workflow_size(data)
     sent = parse_checked(pb.SubmitWorkflowRequest, data).workflow
     kind = _kind_of(sent, "workflow")
@@ -169,7 +172,7 @@ def read_workflow(data: bytes, spare_id: bytes, headers: Mapping[str, str]) -> P
 
 
 def read_scheduled_workflow(sent: pb.WorkflowSpec, new_id: Callable[[], bytes]) -> Node:
-    """Raises BadRequest or PayloadTooLarge."""
+    """Decode a schedule's workflow. Raises BadRequest or PayloadTooLarge."""
     nodes = [sent]
     for node in nodes:  # it grows, breadth first
         members = node.chain.members or node.group.members

@@ -14,7 +14,7 @@ from tq.errors import BrokerUnavailable, PayloadTooLarge
 from tq.model.limits import FRAME_BYTES_MAX
 
 SUBMIT_BODY_BYTES_MAX = FRAME_BYTES_MAX
-"""16 MiB, like a TCP frame: enough for the largest payload in base64."""
+"""The largest body of a submit: 16 MiB, like a TCP frame, which fits the largest payload in base64."""
 BODY_BYTES_MAX = 64 * 1024
 """Limit on every other request body."""
 BODIES_BYTES_MAX = 128 * 1024 * 1024

@@ -88,7 +88,10 @@ class HttpConnection(HttpToolsProtocol):
         # A request's scope must not form a cycle with its connection.
         self._charge_weakly = partial(_charge_if_open, weakref.ref(self))
         self.refusal: TqError | None = None
-        """Set if the server is full. Sent in response to anything but a health probe or a scrape."""
+        """The error to send, if the server is full.
+
+        Sent in response to anything but a health probe or a scrape.
+        """
         self._is_rejected = False
         self._is_last_request = False
         self._is_in_body = False

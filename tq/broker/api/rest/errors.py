@@ -23,7 +23,7 @@ from tq.errors import (
 from tq.telemetry.logs import get_logger
 
 RETRY_AFTER_MS = 1_000
-"""Default for a retryable error that gives no delay."""
+"""The delay that is suggested for a retryable error that gives none."""
 FIELD_ERRORS_MAX = 50
 """Invalid fields named in one error."""
 JSON = "application/json"
@@ -130,7 +130,7 @@ class ErrorResponder:
 
 
 def json_response(document: object, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    """Strings must be valid Unicode, which input validation guarantees."""
+    """Return a JSON response. Strings must be valid Unicode, which input validation guarantees."""
     return Response(to_json(document), status, headers, JSON)
 
 

@@ -21,7 +21,7 @@ from tq.errors import PermissionDenied
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 _PRIVATE_DOMAINS = (".internal", ".local", ".localdomain", ".lan", ".corp", ".home", ".home.arpa", ".svc")
-"""Nobody can register a name in these."""
+"""The domains in which nobody can register a name."""
 _PAGE_HEADERS = (b"origin", b"accept-language")
 
 

@@ -16,7 +16,7 @@ HEADER = b"x-forwarded-prefix"
 VARY = {"Vary": "X-Forwarded-Prefix"}
 PREFIX_CHARS_MAX = 200
 _PREFIX = re.compile(r"(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
-"""Needs no escaping in HTML, JSON or a header, and cannot name another host or a parent directory."""
+"""Matches a prefix that needs no escaping, and cannot name another host or a parent directory."""
 
 NAMESPACES = "/ns/"
 _NAMESPACE = "tq.namespace"

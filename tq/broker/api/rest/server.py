@@ -35,11 +35,11 @@ MESSAGE_BYTES_MAX = 64 * 1024
 PING_S = 20.0
 """WebSocket ping interval and pong timeout."""
 EVICTABLE_MS = 250
-"""On a full server, a connection may be evicted after this long without a request."""
+"""How long a connection must have no request before a full server may evict it."""
 EVICTION_CANDIDATES_MAX = 8
 """Connections examined per eviction. Uploads, and those of a namespace within its share, are skipped."""
 ABORT_TIMEOUT_S = 1.0
-"""An aborted socket closes on the next loop iteration; this is only a backstop."""
+"""How long to wait for an aborted socket, which normally closes on the next loop iteration."""
 
 
 class RestServer:
@@ -55,7 +55,7 @@ class RestServer:
         self.has_neighbours = context.service.has_neighbours
         self._slots = Shares(self.limits.connections_max)
         self._charged: dict[asyncio.Transport, str] = {}
-        """By transport, which a connection keeps when it becomes a WebSocket."""
+        """The charged connections, by their transport, which stays when one becomes a WebSocket."""
         self._rejected: dict[HttpConnection, None] = {}
         self.config = Config(
             make_app(context, self.errors),

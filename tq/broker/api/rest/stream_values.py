@@ -14,9 +14,9 @@ from tq.json_views.streams import DECODED_BYTES_MAX, STREAM_ITEMS, VALUE, first_
 from tq.messages import StreamPage
 
 SHARED_BYTES_MIN = 8 * 1024
-"""Each reader converts smaller values itself."""
+"""The smallest value whose conversion readers share. Each converts smaller ones itself."""
 INLINE_BYTES_MAX = 32 * 1024
-"""A list of this many empty maps takes about 25 ms."""
+"""The largest value that is converted on the event loop. A list of this many empty maps takes about 25 ms."""
 CACHE_BYTES_MAX = 16 * 1024 * 1024
 WOKEN_MAX = 100
 """Readers that resume in one turn of the event loop when a conversion ends."""
@@ -28,7 +28,7 @@ Pace: TypeAlias = Callable[[Callable[[], bytes]], Awaitable[bytes]]
 
 
 def event(name: str, data: object) -> bytes:
-    """ASCII JSON contains nothing that any client takes for a line break."""
+    """Encode a server-sent event. ASCII JSON contains nothing that any client takes for a line break."""
     line = f"data: {json.dumps(data, separators=(',', ':'))}\n\n"
     return (f"event: {name}\n{line}" if name else line).encode()
 
@@ -49,10 +49,10 @@ class Conversions:
         self._parser = parser
         self._results: dict[Hashable, asyncio.Future[bytes]] = {}
         self._sizes: dict[Hashable, int] = {}
-        """Of the finished ones, oldest first."""
+        """The sizes of the finished conversions, oldest first."""
         self._size = 0
         self._readers: Counter[Hashable] = Counter()
-        """Of the unfinished ones."""
+        """The readers of the unfinished conversions."""
 
     async def large_events(self, page: StreamPage, namespace: str, pace: Pace) -> dict[bytes, bytes]:
         """Return the `value_event` of each large value."""

@@ -7,7 +7,10 @@ from asyncio import AbstractEventLoop, TimerHandle
 from typing import Protocol
 
 PING_SECONDS = 0.5
-"""A client asks other nodes about a leader that has been silent for 0.8 s, and leaves it after 3 s."""
+"""The time between the pings of a busy broker.
+
+A client asks other nodes about a leader that has been silent for 0.8 s, and leaves it after 3 s.
+"""
 
 
 class Pinged(Protocol):

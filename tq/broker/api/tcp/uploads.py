@@ -14,7 +14,10 @@ from collections import OrderedDict
 from typing import Protocol
 
 IDLE_SWEEPS_MAX = 5
-"""A program that starts a hundred large sends is busy for seconds, and uploads little meanwhile."""
+"""How many sweeps an upload may be idle and keep its turn.
+
+A program that starts a hundred large sends is busy for seconds, and uploads little meanwhile.
+"""
 
 
 class Uploader(Protocol):
@@ -22,7 +25,7 @@ class Uploader(Protocol):
 
     @property
     def is_held(self) -> bool:
-        """Whether its upload is complete, and waits at the gate."""
+        """Whether the connection's upload is complete, and waits at the gate."""
         ...
 
     def update_flow_control(self) -> None: ...
@@ -60,7 +63,7 @@ class UploadTurns:
             uploader.update_flow_control()
 
     def on_end(self, uploader: Uploader) -> None:
-        """Its frame has passed the gate, or its connection has closed."""
+        """End an uploader's turn, because its frame has passed the gate or its connection has closed."""
         self._buffered_bytes -= self._buffered.pop(uploader)
         self._free_bytes = min(self._free_bytes, self._buffered_bytes + self._window_bytes)
         self._waiting.pop(uploader, None)
@@ -70,7 +73,7 @@ class UploadTurns:
             self._give_turns()
 
     def sweep(self) -> None:
-        """Call it about once a second."""
+        """End the turns of idle uploaders. Call it about once a second."""
         is_idle = self._waiting and not any(each.is_held for each in self._buffered)
         self._idle_sweeps = self._idle_sweeps + 1 if is_idle else 0
         if self._idle_sweeps >= IDLE_SWEEPS_MAX:

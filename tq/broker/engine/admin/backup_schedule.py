@@ -26,7 +26,7 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("broker")
 
 POLL_S = 60.0
-"""Also the time that a starting node gets to catch up before its first backup."""
+"""How often a backup may be due, which is also the time that a starting node gets to catch up."""
 RETRY_MS = 10 * 60_000
 MIB = 1024 * 1024
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -68,7 +68,7 @@ class BackupSchedule:
         return BackupSamples(self._newest_ms, self._interval_ms, self._failures)
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Take backups when they are due, until cancelled."""
         with suppress(OSError):  # the first poll reports it
             await self._find_newest()
         while True:

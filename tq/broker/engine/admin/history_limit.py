@@ -18,7 +18,7 @@ from tq.broker.storage.store import HISTORY_TABLES, Store
 from tq.broker.tables import Table
 
 REUSE_MS = 60_000
-"""Each namespace acts on a measurement once, and only within this time."""
+"""How long a measurement is valid. Each namespace acts on it once."""
 SAMPLE_ROWS, SAMPLE_BYTES = 32, 256 * 1024
 """What is read from the start of a range of keys, before the rest is split."""
 SAMPLE_RANGES = 16

@@ -10,7 +10,7 @@ from tq.broker.tables import Table
 
 
 class ExpiredResults:
-    """Used only on the disk thread."""
+    """Finds the completed tasks whose result TTL has passed. Used only on the disk thread."""
 
     def __init__(self, store: Store, needed: Container[bytes]) -> None:
         """needed: the ids of the tasks that another task depends on or refers to."""

@@ -8,7 +8,7 @@ forward only while no task is leased, and never go back.
 from tq.clock import Clock
 
 JUMP_MS = 1_000
-"""A smaller difference is drift, not a step."""
+"""The smallest difference that counts as a step of the clock, and not as drift."""
 DRIFT_DIVISOR = 10
 ANCHOR_MS = DRIFT_DIVISOR
 """The minimum interval between corrections; a shorter one would round to zero."""
@@ -16,7 +16,7 @@ ANCHOR_MS = DRIFT_DIVISOR
 
 class EntryClock:
     def __init__(self, clock: Clock, floor_ms: int = 0) -> None:
-        """floor_ms: the last timestamp in the log."""
+        """Start the clock at `floor_ms` or later, which is the last timestamp in the log."""
         self._clock = clock
         self._stamp_ms = max(clock.now_ms(), floor_ms)
         self._monotonic_ms = clock.monotonic_ms()

@@ -37,7 +37,7 @@ class Proposer:
 
     @property
     def unapplied_cluster_tasks(self) -> int:
-        """The same, in all namespaces."""
+        """The submitted tasks of all namespaces that are not applied yet."""
         return self._commit.unapplied_tasks
 
     def add(

@@ -111,21 +111,21 @@ class WriteBuffer:
         return found
 
     def kv_row(self, row_key: bytes) -> bytes | None:
-        """Implements `KvRows`."""
+        """Return a row of the key-value store, including buffered writes."""
         for batch in reversed(self._batches):
             if row_key in batch.kv_rows:
                 return batch.kv_rows[row_key]
         return self._store.get(KV_TABLE, row_key)
 
     def member_result(self, seq: int) -> bytes:
-        """Implements `Archive.member_result`."""
+        """Return a member's result, including buffered writes."""
         result = self.result(seq)
         if result is None:
             raise StoreDamaged(f"the result of task number {seq} is missing; run `tq-admin verify`")
         return result
 
     def result(self, seq: int) -> bytes | None:
-        """Implements `Archive.result`."""
+        """Return a task's result, including buffered writes."""
         for batch in self._batches:
             if seq in batch.member_results:
                 return batch.member_results[seq]

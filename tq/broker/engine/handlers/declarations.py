@@ -42,7 +42,10 @@ class OptionDeclarations(Component):
         self._is_stale = False
 
     def register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
-        """The options are logged first, so that they apply to the tasks that the new session is given."""
+        """Register a worker with its declared options.
+
+        The options are logged first, so that they apply to the tasks that the new session is given.
+        """
         session_id = request.session_id
         is_open = session_id in self._state.sessions
         if not request.task_options or (is_open and session_id in self._known):

@@ -27,7 +27,7 @@ class BatchStager(Component):
         self._proposed: set[str] = set()
 
     def submit(self, tasks: tuple[TaskSpec, ...], size: int, on_reply: ReplyCallback) -> None:
-        """`size` is the payload bytes of the tasks."""
+        """Submit a batch in parts. `size` is the payload bytes of the tasks."""
         batch = new_id().hex()
         starts = range(0, len(tasks), KEYED_TASKS_MAX)
         parts = tuple(StagedPart(f"{batch}/{at:05}", tasks[at : at + KEYED_TASKS_MAX]) for at in starts)

@@ -28,7 +28,7 @@ from tq.model.limits import EMIT_BYTES_MAX
 from tq.model.task import COMPLETED
 
 VALUES_PER_TASK = 100
-"""Appending this many values takes about as long as changing one task."""
+"""How many appended values count as one task in a log entry, since they take about as long."""
 
 
 class Streams(Component):
@@ -43,7 +43,7 @@ class Streams(Component):
     ) -> None:
         """pace: runs a job once the event loop has time for it."""
         self._last_read: tuple[tuple[int, int, int], Segment] | None = None
-        """((log index, task's seq, after), items)"""
+        """The last read and its items, as ((log index, task's seq, after), items)."""
         self._state = state
         self._rows = state.workflows.stored
         self._proposer = proposer

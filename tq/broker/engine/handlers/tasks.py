@@ -21,9 +21,9 @@ from tq.messages import Cancel, FindTask, KeyHolder, Reply, Retry, Submit, Updat
 from tq.model.task import PENDING
 
 PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
-"""Long enough for a worker to return a prefetched task or report that it has started."""
+"""Bound the wait for a worker to return a prefetched task, or to report that it has started."""
 WARM_POLLS_MAX = 200
-"""Long enough for a warm run to end."""
+"""The polls in which a warm run must end."""
 
 
 class TaskHandlers(Component):

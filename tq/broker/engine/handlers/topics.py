@@ -24,7 +24,7 @@ BROKER_TOPICS_MAX = 100_000
 SUBSCRIBER_BYTES_MAX = 4 * 1024 * 1024
 """Messages held for one slow subscriber. Further ones are dropped."""
 BROKER_BYTES_MAX = 64 * 1024 * 1024
-"""The same, over all subscribers."""
+"""The most bytes of messages that are held for all slow subscribers."""
 PENDING_BYTES_MAX = 8 * 1024 * 1024
 """Messages that wait for their turn. They count as requests in flight, and must not use up that limit."""
 MESSAGE_OVERHEAD_BYTES = 200

@@ -73,9 +73,9 @@ from tq.messages import (
 from tq.model.task import BLOCKED, OTHER_TYPES, PENDING, Cause
 
 RELEASE_TASKS_MAX = 1_000
-"""A session with more leases is closed over several entries."""
+"""The most leases that one entry releases. A larger session is closed over several entries."""
 PART_ITEMS_MAX = 1_000
-"""A larger settle or extension takes several entries. Its items are independent."""
+"""The most items of a settle or extension in one entry. The items are independent."""
 _park_reason = attrgetter("park_reason")
 _cause = attrgetter("cause")
 _SNOOZED = Cause.SNOOZED
@@ -256,7 +256,10 @@ class WorkerHandlers(Component):
         return any(map(_park_reason, items))
 
     def _has_many_durable(self, items: tuple[SettleItem, ...]) -> bool:
-        """Ending a durable task's run costs about as much as parking it, and a rollback ends many at once."""
+        """Whether these results end many durable runs.
+
+        Ending a durable task's run costs about as much as parking it, and a rollback ends many at once.
+        """
         fitting = PART_ITEMS_MAX // PARKED_WEIGHT
         if len(items) <= fitting:
             return False

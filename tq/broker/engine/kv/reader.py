@@ -16,7 +16,7 @@ KEY_BYTES_MAX = 128 * 1024
 
 
 def read_page(store: Store, request: KvGet) -> KvPage:
-    """Raises StoreDamaged if a field has no value."""
+    """Read a page of fields. Raises StoreDamaged if a field has no value."""
     items: list[KvItem] = []
     counts: list[int] = []
     size = 0
@@ -40,7 +40,7 @@ def read_page(store: Store, request: KvGet) -> KvPage:
 
 
 def list_keys(store: Store, request: KvList) -> KvKeys:
-    """Scans only the rows that it returns, and one more."""
+    """Read a page of keys. It scans only the rows that it returns, and one more."""
     keys: list[KvKey] = []
     size = 0
     start, stop = kv_rows.key_range(request.prefix, request.start)

@@ -20,7 +20,7 @@ from tq.model.limits import KV_ITEMS_MAX
 CONNECTION_KEYS_MAX = 100_000
 BROKER_KEYS_MAX = 250_000
 PUSHED_VALUE_BYTES_MAX = 64 * 1024
-"""A larger value is read by its watchers, within the reply budget."""
+"""The largest value that is pushed. Watchers read a larger one, within the reply budget."""
 SLICE_NOTICES = 10_000
 """Pairs of a watcher and a change that are handled at once."""
 POLL_SECONDS = 0.01

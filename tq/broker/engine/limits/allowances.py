@@ -31,7 +31,7 @@ class _Allowance:
     """What one task has used."""
 
     token: int
-    """That of the attempt which got it."""
+    """The token of the attempt that got the allowance."""
     failures: int
     """The task's count at that time."""
     used: int = 0
@@ -44,7 +44,7 @@ class SendAllowances(Component):
         self._state = state
         self._limits = limits
         self._allowances: dict[bytes, _Allowance] = {}
-        """By the id of the sender, until it ends."""
+        """The allowances by the id of their sender, until that ends."""
 
     def admit(self, request: Submit, on_reply: ReplyCallback) -> ReplyCallback | TqError:
         """`DepthLimits.admit` for a submit that names its sender, or that may exceed the threshold."""

@@ -73,7 +73,7 @@ class Headroom(Component):
         self._unfinished = QueueDepths(state, tuple(LIVE_STATES))
         self._claims: dict[bytes, Claim] = {}
         self._held: Counter[Tenant | str] = Counter()
-        """By tenant and by queue."""
+        """The tasks that the headroom holds, by tenant and by queue."""
         self._answered: list[bytes] = []
         self._refused: dict[Tenant, None] = {}
 
@@ -120,7 +120,10 @@ class Headroom(Component):
                 self._release(task.task_id)
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        """A follower sees no refusals, so it notes a heavy tenant whose tasks change in a full broker."""
+        """Note the heavy tenants of an applied entry.
+
+        A follower sees no refusals, so it notes a heavy tenant whose tasks change in a full broker.
+        """
         self._unfinished.update()
         if self._cluster.waiting >= self._limits.threshold:
             for task in outcome.changed[-1:]:

@@ -21,7 +21,7 @@ RESULT_BYTES_MIN = 16 * 1024
 DECAY = 0.99
 """The expected size jumps to that of a larger result, and falls by this factor with each finished task."""
 LEASES_MAX = 16_384
-"""With space for this many results, there is no limit."""
+"""The number of results that must fit on the disk for leases to have no limit."""
 
 
 class DiskSpace(Protocol):
@@ -78,7 +78,7 @@ class LeaseLimiter(Component):
         return (describe_lease_limit(self._state),) if is_holding else ()
 
     def _wanted_limit(self) -> int:
-        """A power of two, which changes rarely."""
+        """Return the limit on leases that the disk needs. It is a power of two, so it changes rarely."""
         disk = self._disk()
         room_bytes = None if disk is None else disk.result_room_bytes()
         if room_bytes is None:

@@ -9,7 +9,7 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import MachineState
 
 SUMMED_QUEUE_TYPES_MAX = 20
-"""A queue with more queue types gets a running total."""
+"""The most queue types of a queue that are summed on demand. With more, it gets a running total."""
 
 
 class QueueDepths:

@@ -12,7 +12,7 @@ from tq.model.parsing import format_rate
 
 class SubmitRate:
     def __init__(self, namespace: str, settings: NamespaceSettings, monotonic_ms: Callable[[], int]) -> None:
-        """`settings.submit_limit` must not be 0."""
+        """Create a namespace's limit. `settings.submit_limit` must not be 0."""
         limit, period_ms = settings.submit_limit, settings.submit_period_ms
         self._monotonic_ms = monotonic_ms
         self._bucket = Bucket(limit * 1000 / period_ms, monotonic_ms(), burst=limit)
@@ -36,7 +36,10 @@ class SubmitRate:
 
 
 def _cost(request: Submit | SubmitWorkflow) -> int:
-    """A workflow's first part pays for all. A running task's calls are free, so that it can finish."""
+    """Return what a request counts against the limit.
+
+    A workflow's first part pays for all. A running task's calls are free, so that it can finish.
+    """
     if isinstance(request, Submit):
         return len(request.tasks)
     return 0 if request.offset or request.caller is not None else request.total

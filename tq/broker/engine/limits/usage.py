@@ -29,7 +29,7 @@ class ClusterUsage:
         self.quota_room: dict[int, int] = {}
         """By the number of a namespace with a quota: how many more of its tasks would count."""
         self.excess: dict[int, int] = {}
-        """By the same number: its waiting tasks beyond the quota, which the sums leave out."""
+        """By the number of a namespace with a quota: its waiting tasks beyond that, which the sums omit."""
 
     def forget_quota(self, number: int) -> None:
         self.quota_room.pop(number, None)

@@ -12,7 +12,10 @@ from tq.model.task import CANCELLED, DEAD_LETTER, Activity
 
 
 def live_activity(stored: WorkflowRows, task: LiveTask, *, is_warm: bool) -> str:
-    """is_warm: the leader holds the task's wait, so that it keeps its lease."""
+    """Return what an unfinished task is doing.
+
+    is_warm: the leader holds the task's wait, so that it keeps its lease.
+    """
     if (extras := task.extras) is None:
         return ""
     if parking.is_parked(task) or extras.exhaustion is not None:
@@ -31,7 +34,10 @@ def live_activity(stored: WorkflowRows, task: LiveTask, *, is_warm: bool) -> str
 def ended_activity(
     stored: WorkflowRows, sessions: Mapping[bytes, Session], task_id: bytes, record: EndedRecord
 ) -> str:
-    """The disk thread may call this, since it copies the sessions in one step."""
+    """Return what a finished task is still doing.
+
+    The disk thread may call this, since it copies the sessions in one step.
+    """
     is_cancelled, lease = record.state == CANCELLED, (task_id, record.token)
     holders = list(sessions.values()) if is_cancelled and record.token else []
     if any(lease in each.revoked or lease in each.abandoned for each in holders):
@@ -46,5 +52,5 @@ def ended_activity(
 
 
 def _is_plain_sleep(step: StepRecord) -> bool:
-    """A sleep with an error is part of a wait for a signal."""
+    """Whether a step is an ordinary sleep. A sleep with an error is part of a wait for a signal."""
     return step.kind == SLEEP and not step.error

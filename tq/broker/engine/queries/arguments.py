@@ -30,7 +30,10 @@ RAW_BYTES_MAX = 256 * 1024
 """How much of a payload that is not decoded is searched as UTF-8 text."""
 PAGE_READ_BYTES_MAX = 16 * 1024 * 1024
 PAGE_DECODED_BYTES_MAX = 256 * 1024
-"""Decoding takes up to 0.3 s per megabyte, and commits wait for it."""
+"""The most bytes of arguments that are decoded per page.
+
+Decoding takes up to 0.3 s per megabyte, and commits wait for it.
+"""
 
 
 def read_payload(store: Store, seq: int) -> bytes:
@@ -48,7 +51,7 @@ class DeclaredParameters:
         self._periods: dict[str, list[ParameterPeriod]] = {}
 
     def of_view(self, task: TaskView) -> tuple[Parameters, ...]:
-        """Return those that apply to the view's payload, or to the stored one if it has none."""
+        """Return the parameters of the view's payload, or of the stored one if it has none."""
         found = in_force(self._periods_of(task.task_type), task.created_ms, task.ended_ms)
         member = self._find_member(task.task_id)[0] if found and task.run_id else None
         shown = tuple(dict.fromkeys(each.without_defaults() for each in found))
@@ -82,7 +85,10 @@ class DeclaredParameters:
 def _without_input(
     found: tuple[Parameters, ...], member: Member | None, *, is_delivered: bool
 ) -> tuple[Parameters, ...]:
-    """A stored payload never has the previous result, and a delivered one has it once there is one."""
+    """Leave out the parameter that a previous result fills.
+
+    A stored payload never has the previous result, and a delivered one has it once there is one.
+    """
     if member is None or member.input_mode != AS_ARGUMENT:
         return found
     lacks_input = not is_delivered if member.input_seq else not member.is_started
@@ -181,7 +187,7 @@ class PageArguments:
         return self.of(read_payload(store, seq), parameters) if self._read_left > 0 else "…"
 
     def of(self, payload: bytes, parameters: Sequence[Parameters] = ()) -> str:
-        """Past the budget, return only the payload's size."""
+        """Summarize a payload or, past the budget, return only its size."""
         self._read_left -= len(payload)
         if encryption_key_id(payload) is not None:
             return summarize(payload)

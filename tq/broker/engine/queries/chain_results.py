@@ -11,11 +11,11 @@ from tq.model.metadata import is_call
 from tq.model.payloads import is_ambiguous, readable_payload
 
 AMBIGUOUS_BYTES_MAX = 32
-"""Longer results are not examined, which would cost every read of a chain two decodings."""
+"""The longest result that is examined. A longer one would cost every read of a chain two decodings."""
 
 
 def is_packed_chain_result(store: Store, record: EndedRecord, result: bytes) -> bool:
-    """See `TaskView.is_result_packed`. Runs on the disk thread."""
+    """Whether a chain's result is packed; see `TaskView.is_result_packed`. Runs on the disk thread."""
     if not _is_chain(record) or len(result) > AMBIGUOUS_BYTES_MAX or not is_ambiguous(result):
         return False
     rows = workflow_rows(store)

@@ -32,7 +32,10 @@ def excerpt(text: str, folded: str) -> str:
 
 
 def complete_reason(reason: str, error: str) -> str:
-    """A stored reason quotes the start of `error` without marking the cut. Put in its summary line."""
+    """Complete a reason that quotes a cut error.
+
+    A stored reason quotes the start of `error` without marking the cut. Put in its summary line.
+    """
     if not error:
         return reason
     quoted, line = error_summary(error), summary_line(error)

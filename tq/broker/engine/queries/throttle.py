@@ -11,11 +11,14 @@ from contextlib import asynccontextmanager
 from tq.broker.engine.queries.batcher import ReadBatcher
 
 PAUSE_FACTOR_MAX = 19
-"""On a busy broker, searches get at most 5 % of the time."""
+"""The longest pause, as a multiple of a search's time. On a busy broker, searches get at most 5 %."""
 BUSY_CHANGES_PER_SECOND = 1_000
 """Task state changes at which the pause is longest. Below this it is proportional."""
 PAUSE_FACTOR_MIN = 4
-"""While tasks are being sent, searches and bulk changes get at most a fifth, so that most sends meet none."""
+"""The shortest pause while tasks are being sent, as a multiple of a step's time.
+
+While tasks are being sent, searches and bulk changes get at most a fifth, so that most sends meet none.
+"""
 PAUSE_SECONDS_MAX = 2.0
 
 

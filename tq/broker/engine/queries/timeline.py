@@ -148,7 +148,10 @@ def _attempt_anchor(attempt: Attempt) -> _Anchor:
 
 
 def _ready_ms(anchor: _Anchor, until_ms: int) -> int:
-    """A wait whose end is unknown takes the whole gap, including any time in the queue."""
+    """Return when a task became ready.
+
+    A wait whose end is unknown takes the whole gap, including any time in the queue.
+    """
     from_ms = anchor.event.ended_ms
     return max(from_ms, min(anchor.due_ms or until_ms, until_ms)) if anchor.wait else from_ms
 
@@ -188,7 +191,7 @@ def _step_events(history: TaskHistory, now_ms: int) -> Iterator[TimelineEvent]:
 
 
 def _step_event(step: StepRecord, abandoned_ms: int, now_ms: int) -> TimelineEvent:
-    """abandoned_ms: when the task stopped waiting for anything, or 0."""
+    """Convert a step to an event. abandoned_ms: when the task stopped waiting for anything, or 0."""
     state, ended_ms = step.state, step.ended_ms
     if state == WAITING and step.kind in (SLEEP, SIGNAL) and 0 < step.due_ms <= (abandoned_ms or now_ms):
         # The machine applies a deadline only when the task asks again.
@@ -219,7 +222,10 @@ def _step_event(step: StepRecord, abandoned_ms: int, now_ms: int) -> TimelineEve
 
 
 def _merged(events: list[TimelineEvent], steps: list[TimelineEvent]) -> Iterator[TimelineEvent]:
-    """Within one millisecond, a step follows the run that began it and precedes what came after that run."""
+    """Merge a task's events and steps by time.
+
+    Within one millisecond, a step follows the run that began it and precedes what came after that run.
+    """
     at, is_after_run = 0, False
     for event in events:
         while at < len(steps) and steps[at].started_ms < event.started_ms + is_after_run:

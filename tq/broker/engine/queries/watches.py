@@ -149,7 +149,7 @@ class FinishedTaskSender:
             self._enqueue(peer, {view.task_id: None for view in views})
 
     def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], on_reply: ReplyCallback) -> None:
-        """task_ids: the watched ids that are not live."""
+        """Reply to a Watch. task_ids: the watched ids that are not live."""
 
         def found(result: _FirstChunk | Exception) -> None:
             if isinstance(result, Exception):
@@ -188,7 +188,10 @@ class FinishedTaskSender:
         self._read_next(peer)
 
     def _read_next(self, peer: Peer, release: Release | None = None) -> None:
-        """release: frees the room that the output budget has reserved for the chunk."""
+        """Read the next chunk for a peer.
+
+        release: frees the room that the output budget has reserved for the chunk.
+        """
         task_ids = list(islice(self._unsent.get(peer, ()), CHUNK_TASKS))
         self._reads.call(lambda: self._read_chunk(task_ids), partial(self._push_chunk, peer, release), peer)
 

@@ -36,12 +36,15 @@ SUBMITTED = "submitted"
 SLOW_MS = 10_000
 """Tasks that run longer are logged as slow."""
 QUEUE_TYPES_ON_DEMAND_MAX = 5_000
-"""With more queue types, a survey would block the loop too long. Scrapes then use the last background one."""
+"""The most queue types that are surveyed on demand.
+
+With more queue types, a survey would block the loop too long. Scrapes then use the last background one.
+"""
 SURVEY_INTERVAL_MS = 5_000
 RECENT_QUEUE_TYPES_MAX = 500
 """Queue types per flush, which bounds its time."""
 INTERRUPTED = frozenset({Cause.RELEASED, Cause.CANCELLED, Cause.CRASH, Cause.LEASE_LOST})
-"""The length of such a run says when something else happened, not how long the task takes."""
+"""The causes of runs whose length says when something else happened, not how long the task takes."""
 _LIVE = slice(1, COMPLETED)
 
 
@@ -148,7 +151,7 @@ class TaskCounters:
         self._activity = activity
 
     def activity(self) -> Activity:
-        """Bring the one that `count_into` was given up to date, and return it."""
+        """Bring the activity that `count_into` was given up to date, and return it."""
         self._flush()
         return self._activity
 
@@ -331,7 +334,10 @@ class TaskCounters:
                 survey.startable_ms[queue] = max(survey.startable_ms.get(queue, 0), age_ms)
 
         def add_served(queues: list[str]) -> None:
-            """An autoscaler does not scale down while its metric is missing. These take no label for good."""
+            """Add the queues that workers serve.
+
+            An autoscaler does not scale down while its metric is missing. These take no label for good.
+            """
             for queue in queues:
                 if self._queue_labels.has_room_for(queue) and len(survey.pending) < LABELS_MAX:
                     for gauge in (survey.pending, survey.demand, survey.oldest_ms, survey.startable_ms):

@@ -100,7 +100,7 @@ class RecentFailures:
         details: tuple[int, str, int, str, int],
         release: str = "",
     ) -> None:
-        """details: (attempt number, worker id, cause, error, timestamp)"""
+        """Record a failure. details: (attempt number, worker id, cause, error, timestamp)"""
         number, worker_id, cause, error, at_ms = details
         line = summary_line(error)
         queue, task_type = queue_type.queue, queue_type.task_type

@@ -63,7 +63,10 @@ def build_stats(
     durability: str,
     rates: Mapping[str, tuple[int, int]],
 ) -> Job[Stats]:
-    """now_ms: the entry clock. rates: queue -> (submitted, finished) per minute."""
+    """Build the broker's statistics.
+
+    now_ms: the entry clock. rates: queue -> (submitted, finished) per minute.
+    """
     queues: list[QueueStats] = []
     omitted = yield from _summarize(
         state, holds, "", now_ms, lambda one: queues.append(one.stats(state, rates))
@@ -143,7 +146,10 @@ def _with_warm_waits(counts: Sequence[int], warm_states: Iterable[int]) -> list[
 
 
 def _find_longest_running(state: MachineState, holds: Holds, now_ms: int) -> Job[RunningTask | None]:
-    """A session holds its leases oldest first, so each worker is read only up to a run that never waited."""
+    """Find the task that has run longest.
+
+    A session holds its leases oldest first, so each worker is read only up to a run that never waited.
+    """
     found: list[RunningTask] = []
 
     def runs_of(session: Session) -> Iterator[tuple[int, int, LiveTask]]:

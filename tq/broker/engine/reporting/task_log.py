@@ -46,7 +46,7 @@ class TaskLogger:
         self._limiter = LogThrottle(log, clock.monotonic_ms())
 
     def log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
-        """notable: the entry's dead-lettered and slow tasks."""
+        """Log an entry's tasks. notable: its dead-lettered and slow ones."""
         last: dict[int, Attempt] = {}
         for task, attempt in outcome.attempts:
             if task.state == DEAD_LETTER:
@@ -62,7 +62,7 @@ class TaskLogger:
                 self._slow(task, outcome)
 
     def log_worker(self, session: Session, change: str) -> None:
-        """change: as in a worker_update event."""
+        """Log a change of a worker, named as in a worker_update event."""
         if change == CAPACITY:
             return
         event = f"worker_{change}"

@@ -26,7 +26,7 @@ SETTLE_MS = 2_000
 _log = get_logger("broker")
 type _Commands = dict[str, PutSchedule | RetireSchedule]
 type _Errors = dict[str, TqError]
-"""Both are by schedule name."""
+"""The errors of declared schedules, in two maps by schedule name."""
 
 
 class _Declaration(NamedTuple):

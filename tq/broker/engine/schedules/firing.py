@@ -46,7 +46,10 @@ class ScheduleTimers:
         headroom: Headroom,
         is_disk_low: Callable[[], bool],
     ) -> None:
-        """Runs are postponed while their queue or the broker is full, or disk space is below the reserve."""
+        """Start without timers.
+
+        Runs are postponed while their queue or the broker is full, or disk space is below the reserve.
+        """
         self._records = table.records
         self._proposer = proposer
         self._now_ms = now_ms

@@ -12,13 +12,13 @@ from tq.schedules.timing import Cron, Interval
 from tq.workflows.tree import node_bytes
 
 LATE_MS = 60_000
-"""With `missed="skip"`, a run expires this long after its due time, or at the next one if that is sooner."""
+"""How long after its due time a run with `missed="skip"` expires, unless the next is due sooner."""
 COMMAND_NODES_MAX = 500
 """The tasks, chains and groups that one command adds for a scheduled workflow."""
 
 
 def next_due_ms(schedule: Schedule) -> int:
-    """Raises BadRequest if this node lacks the time zone."""
+    """Return a schedule's next due time. Raises BadRequest if this node lacks the time zone."""
     return timing_of(schedule.spec, schedule.cursor_ms).after(schedule.cursor_ms)
 
 

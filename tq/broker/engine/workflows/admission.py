@@ -23,7 +23,7 @@ from tq.messages import Reply, SubmitWorkflow
 from tq.messages.workflows import TASK
 
 CALL_LEVELS_MAX = 8
-"""Deeper calls share the last allowance, so that endless recursion cannot exhaust memory."""
+"""The levels of calls with their own allowance. Deeper ones share the last, which bounds memory."""
 RESERVED_MS = 60_000
 """How long space is kept for the next part of a workflow."""
 
@@ -57,7 +57,7 @@ class WorkflowAdmission(Component):
         self._allowances: Counter[tuple[int, str]] = Counter()
         """(level, queue) -> the tasks that use this allowance."""
         self._borrowed: dict[bytes, Counter[tuple[int, str]]] = {}
-        """The same, by the id of the child."""
+        """The allowance that each child uses, by its id."""
 
     def admit(self, request: SubmitWorkflow, on_reply: ReplyCallback) -> ReplyCallback | TqError:
         """Reserve space for this part and, with the first, for the rest. Return the callback to propose."""
@@ -108,7 +108,10 @@ class WorkflowAdmission(Component):
             self._end(workflow_id)
 
     def _refuse(self, request: SubmitWorkflow, new: Counter[str], whole: Counter[str]) -> TqError | None:
-        """new: what is not reserved yet. whole: everything known of the workflow."""
+        """Return the error if a workflow does not fit.
+
+        new: what is not reserved yet. whole: everything known of the workflow.
+        """
         limits = self._limits
         for queue, count in whole.items():
             if count > limits.limit(queue):

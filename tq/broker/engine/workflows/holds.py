@@ -60,7 +60,7 @@ class _Hold:
     is_asking: bool = False
     """A `ResumeRun` is in flight, and only its reply may end the hold."""
     is_over: bool = False
-    """That reply ends the hold even if it has no outcome."""
+    """The reply to the `ResumeRun` ends the hold even if it has no outcome."""
 
 
 class Holds(Component):
@@ -75,12 +75,15 @@ class Holds(Component):
         self._now_ms = now_ms
         self._holds: dict[bytes, _Hold] = {}
         self.waits: dict[bytes, WarmWait] = {}
-        """By task id. The disk thread may look one up."""
+        """The held waits, by task id. The disk thread may look one up."""
         self._by_child: dict[bytes, _Hold] = {}
         self._limited: dict[_Hold, list[Key]] = {}
         """The holds that keep places under concurrency limits."""
         self._by_slots: dict[tuple[bytes, str], dict[_Hold, None]] = {}
-        """Oldest first. A session may limit the slots of each task type."""
+        """The holds by the slots that they use.
+
+        Oldest first. A session may limit the slots of each task type.
+        """
         self._leaving: dict[tuple[bytes, str], StepRef] = {}
         """The run that was last told to free such a slot."""
         self._ending: set[tuple[bytes, int]] = set()
@@ -89,7 +92,7 @@ class Holds(Component):
         self.completed_waits_ms: Counter[int] = Counter()
         """By minute of the last hour, the time that the runs which completed then had spent in holds."""
         self._waited_ms: Counter[tuple[bytes, int]] = Counter()
-        """By task id and token, until the first sweep after that lease has ended."""
+        """The time spent in holds, by task id and token, until the first sweep after that lease has ended."""
 
     def waited_ms(self, task_id: bytes, token: int) -> int:
         """Return how long this leader has held the waits of a run."""

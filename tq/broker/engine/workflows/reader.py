@@ -74,7 +74,7 @@ class WorkflowReader(Component):
     def _replay_page(
         self, task: LiveTask | EndedRecord, offset: int, code: str = "", *, replays_failures: bool
     ) -> StepPage:
-        """code: that of the worker that will replay the steps."""
+        """Read a page of steps for a replay. code: that of the worker that will replay the steps."""
         owner = self._owner(task)
         if not isinstance(owner, Durable):
             return StepPage((), 0)

@@ -21,7 +21,7 @@ from tq.workflows.results import reference_in
 from tq.workflows.values import array_header, as_value
 
 PAGE_BYTES_MAX = 2 * 1024 * 1024
-"""A larger value gets a page to itself."""
+"""The largest page of results. A larger value gets a page to itself."""
 PAGE_VALUES_MAX = 1_000
 _CURSOR = re.compile(r"([0-9]+(\.[0-9]+)*)?")
 
@@ -45,7 +45,10 @@ class ResultReader(Component):
         on_reply(task if isinstance(task, TqError) else self._page(read, is_for_worker=True))
 
     def _page(self, request: ReadResults, *, is_for_worker: bool) -> ResultPage | TqError:
-        """is_for_worker: it may read only what a reference can stand for in a task that runs."""
+        """Read a page of a result.
+
+        is_for_worker: it may read only what a reference can stand for in a task that runs.
+        """
         task_id, cursor, is_input = request
         stored = self._input(task_id) if is_input else self._result(task_id)
         if isinstance(stored, TqError):

@@ -11,7 +11,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import stopping_key
 
 STOPPING_MS_MAX = 60_000
-"""It starts again under a new leader."""
+"""How long a cancelled attempt may take to stop. The time starts again under a new leader."""
 SWEEP_LEASES_MAX = 1_000
 
 
@@ -21,7 +21,7 @@ class StoppingDeadlines(Component):
         self._proposer = proposer
         self._now_ms = now_ms
         self._due_ms: dict[tuple[bytes, int], int] | None = None
-        """By revoked lease, oldest first. None unless this node leads."""
+        """The deadlines by revoked lease, oldest first. None unless this node leads."""
 
     def on_elected(self) -> None:
         leases = [lease for session in self._state.sessions.values() for lease in session.revoked]

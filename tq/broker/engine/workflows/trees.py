@@ -40,7 +40,7 @@ class _Node(NamedTuple):
 
 
 class _Counts(NamedTuple):
-    """See `NodeView`. failing: the positions of the members that have a failed task."""
+    """The counts of a `NodeView`. failing: the positions of the members that have a failed task."""
 
     done: int
     total: int
@@ -98,7 +98,10 @@ class _Walk:
         return WorkflowTree(tuple(views), member.parent_id or None if member is not None else None)
 
     def _order(self, view: NodeView, failing: Sequence[int]) -> Iterable[int]:
-        """A chain keeps its order, and so do calls if all are listed."""
+        """Return the order in which to list members.
+
+        A chain keeps its order, and so do calls if all are listed.
+        """
         request = self._request
         if request.failed_only:
             return failing

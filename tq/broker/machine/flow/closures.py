@@ -58,7 +58,10 @@ def _limits(task: LiveTask) -> list[Key]:
 
 
 def _named(task: LiveTask, name: str) -> list[Key]:
-    """Limits of different roles may share a name. The rate is picked, and the others if their key is its."""
+    """Return the task's keys that a pause of this name closes.
+
+    Limits of different roles may share a name. The rate is picked, and the others if their key is its.
+    """
     keys = [key for key in _limits(task) if key.id[1] == name]
     keys.sort(key=lambda key: (RATE, CONCURRENCY, BREAKER).index(key.id[0]))
     return [key for key in keys if key.id[2] == keys[0].id[2]]
@@ -75,7 +78,10 @@ def _close(state: MachineState, key: Key, closure: Closure, delay_ms: int, *, le
 
 
 def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
-    """A breaker recovers only by its probe. Any other attempt began before it tripped."""
+    """Count a success for the task's breaker.
+
+    A breaker recovers only by its probe. Any other attempt began before it tripped.
+    """
     key, _ = _breaker_of(task)
     closure = key.closure
     if closure is not None and (not closure.is_broken or closure.probe_token == lease.token):

@@ -256,7 +256,10 @@ class FlowControl:
             extras.flow = None
 
     def _end_debounce(self, task: LiveTask) -> None:
-        """Later sends create a new task, even if this one is requeued or retried."""
+        """Free a task's debounce key.
+
+        Later sends create a new task, even if this one is requeued or retried.
+        """
         extras, flow = flow_of(task)
         del self.debounced[task.policy.queue_type.number, flow.debounce_key]
         extras.flow = flow.without_debounce()
@@ -342,14 +345,20 @@ class FlowControl:
             self._resize(key)
 
     def _share_burst(self, task_type: str) -> None:
-        """The cap of a type must not take away the burst of the type's own rate."""
+        """Give a type's cap the burst of its rate.
+
+        The cap of a type must not take away the burst of the type's own rate.
+        """
         cap, own = self.caps.get((TYPE, task_type)), self.keys.get((RATE, task_type, ""))
         if cap is not None and own is not None and self._state.version >= MERGED_OVERRIDE_VERSION:
             cap.declared = own.declared
             self._resize(cap)
 
     def get_or_create_cap(self, scope: str, name: str) -> Key:
-        """A cap lasts while it has an override or a pause, one of which the caller must give a new one."""
+        """Return the cap of a queue or task type.
+
+        A cap lasts while it has an override or a pause, one of which the caller must give a new one.
+        """
         cap = self.caps.get((scope, name))
         if cap is None:
             cap = self.caps[scope, name] = self.register(Key((scope, name, "")))
@@ -544,7 +553,7 @@ class FlowControl:
             self._update(key)
 
     def write_rows(self) -> None:
-        """Sorted, because a restored node visits keys in a different order."""
+        """Write the changed keys' rows, sorted, because a restored node visits keys in a different order."""
         for key_id in sorted(self.changed):
             key = self.keys.get(key_id)
             # A row that has a size keeps it right, since every change of size rewrites the row.

@@ -63,7 +63,10 @@ def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | 
 
 
 def _take_costs(state: MachineState, task: LiveTask, latest: FlowSpec) -> None:
-    """Costs depend on the arguments, so the latest send sets them too."""
+    """Give a debounced task the costs of its latest send.
+
+    Costs depend on the arguments, so the latest send sets them too.
+    """
     extras, flow = flow_of(task)
     rates = list(flow.rates)
     for position, (old, new) in enumerate(zip(flow.rates, latest.rates, strict=False)):

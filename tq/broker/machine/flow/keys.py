@@ -20,20 +20,20 @@ QUEUE, TYPE, LIMIT = "queue", "type", "limit"
 """The scopes of overrides. The first two are also the roles of caps: keys that count a whole scope."""
 
 KeyId: TypeAlias = tuple[str, str, str]
-"""(role, name, key). The name is that of the limit, or the queue for a fairness key."""
+"""Identifies a key as (role, name, key). The name is that of the limit, or the queue for a fairness key."""
 OverrideId: TypeAlias = tuple[str, ...]
-"""(scope, name), or (scope, name, key) for the override of one key."""
+"""Identifies an override as (scope, name), or as (scope, name, key) for that of one key."""
 
 KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX = "quota/", "override/", "resize/"
 """Prefixes of META keys. They sort after the row that holds the version."""
 ENDED_OWNER = b"ended:"
-"""Keeps a new task with the same id from taking over the key."""
+"""Stands for a key's holder that has ended, so that a new task with the same id cannot take over."""
 CATCH_UP_US = 10_000
 """How late a start may be without lowering a fast rate. Ticks are a few milliseconds apart."""
 FAST_INTERVAL_US = 100_000
-"""Rates with a shorter interval catch up."""
+"""The interval below which a rate catches up on late starts."""
 DEBT_US_MAX = 2**62
-"""Keeps times within 64 bits, whatever the cost. Without costs, no rate gets this far ahead."""
+"""The furthest that a rate gets ahead, which keeps times within 64 bits whatever the cost."""
 
 
 class Size(NamedTuple):
@@ -111,11 +111,11 @@ class Closure(NamedTuple):
 
     @property
     def label(self) -> str:
-        """BROKEN, PAUSED, or empty if it only counts failures."""
+        """BROKEN, PAUSED, or empty if the closure only counts failures."""
         return BROKEN if self.is_broken else PAUSED if self.until_ms else ""
 
     def record(self) -> tuple[object, ...]:
-        """Return its fields, without those of versions 4 and 9 unless one is set."""
+        """Return the closure's fields, without those of versions 4 and 9 unless one is set."""
         if self.reason:
             return self
         return self[:-1] if any(self[_RELEASED_CLOSURE_FIELDS:]) else self[:_RELEASED_CLOSURE_FIELDS]
@@ -261,7 +261,10 @@ class Key:
             self.reservation = self.reservation._replace(cost=0)
 
     def record(self, *, with_size: bool = False) -> tuple[object, ...] | None:
-        """Return its row. A fairness key has none until it is served, and a breaker none until a failure."""
+        """Return the key's row.
+
+        A fairness key has none until it is served, and a breaker none until a failure.
+        """
         if self.closure is None and (self.id[0] == BREAKER or (self.id[0] == FAIRNESS and not self.turn)):
             return None
         row = *self.id, self.declared, self.owner, self.arrival_us, self.is_throttled, self.turn
@@ -289,7 +292,10 @@ def key_from_record(record: Any) -> Key:
 
 
 def row_name(key_id: KeyId) -> str:
-    """Names and keys are single lines, so a newline separates them unambiguously."""
+    """Return the name of a key's row.
+
+    Names and keys are single lines, so a newline separates them unambiguously.
+    """
     return KEY_PREFIX + "\n".join(key_id)
 
 
@@ -315,7 +321,10 @@ def declared_keys(flow: FlowSpec, queue: str, task_type: str) -> list[tuple[KeyI
 
 
 def _unused_id(found: list[tuple[KeyId, Size]], role: str, name: str, key: str) -> KeyId:
-    """A task's second limit without a name is `TYPE#2`, so that its keys are not those of the first."""
+    """Return a key id that the task does not have yet.
+
+    A task's second limit without a name is `TYPE#2`, so that its keys are not those of the first.
+    """
     taken = [key_id[1] for key_id, _ in found if key_id[0] == role]
     unused, number = name, 1
     while unused in taken:

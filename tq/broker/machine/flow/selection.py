@@ -33,9 +33,9 @@ class Selector:
         self._has_fair = False
         self._top_priority = -1
         self._top_queues: set[str] = set()
-        """Those that had a task of `_top_priority` when they were listed."""
+        """The queues that had a task of `_top_priority` when they were listed."""
         self._position = 0
-        """That of the chosen queue among its session's."""
+        """The position of the chosen queue among its session's."""
 
     def choose(self, session: Session) -> Source | None:
         """Pick the session's next task among the sources that it may take from. None also updates `full`."""

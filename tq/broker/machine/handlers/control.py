@@ -78,7 +78,7 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
 
 
 def _has_work_under_way(state: MachineState, task: LiveTask) -> bool:
-    """Whether it runs, has steps or members, or is a descendant or compensation of a durable task."""
+    """Whether a task runs, has steps or members, or is a descendant or compensation of a durable task."""
     extras = task.extras
     if task.lease is not None or (extras is not None and (extras.is_owner or extras.parking is not None)):
         return True
@@ -144,7 +144,10 @@ def _reschedule(state: MachineState, task: LiveTask | None, command: ChangeTask)
 
 
 def replay_task(state: MachineState, command: ReplayTask) -> TaskRef | TqError:
-    """The task asks for its waits again, and those that the new code still has keep their deadlines."""
+    """Make a waiting task due for a replay.
+
+    The task asks for its waits again, and those that the new code still has keep their deadlines.
+    """
     task_id = command.task_id
     task = state.live_tasks.get(task_id)
     if task is None:

@@ -15,7 +15,7 @@ from tq.model.task import CRASH_LIMIT
 
 
 def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | LeaseLost:
-    """Stale leases are skipped, so a duplicate has no effect."""
+    """Apply a worker's prefetch report. Stale leases are skipped, so a duplicate has no effect."""
     session = state.sessions.get(command.session_id)
     if session is None:
         return LeaseLost(NO_SESSION)
@@ -45,7 +45,7 @@ def confirm_started(state: MachineState, session: Session, leases: Iterable[tupl
 
 
 def _set_mode(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]], mode: int) -> None:
-    """The modes of a last attempt stay as they are."""
+    """Set the mode of these leases. The modes of a last attempt stay as they are."""
     for task_id, token in leases:
         task = state.live_tasks[task_id] if session.held.get(task_id) == token else None
         if task is not None and task.lease is not None and mode != task.lease.mode <= ISOLATED:

@@ -44,7 +44,7 @@ from tq.model.ids import to_text
 from tq.model.task import Cause
 
 LAST_ATTEMPT_SUSPECTS_MAX = 32
-"""A larger session's tasks are not isolated for their last attempt, since that would stall their queue.
+"""The largest session whose tasks are isolated for their last attempt. More would stall their queue.
 
 From version 3 this matters only to sessions that claim tasks. In others, a last attempt runs alone.
 """
@@ -173,7 +173,10 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
 
 
 def release_leases(state: MachineState, command: ReleaseLeases) -> Done | LeaseLost:
-    """Unconfirmed leases go last, so that every step sees them and makes its tasks suspects."""
+    """Requeue some tasks of a closing session.
+
+    Unconfirmed leases go last, so that every step sees them and makes its tasks suspects.
+    """
     session = state.sessions.get(command.session_id)
     if session is None:
         return Done()

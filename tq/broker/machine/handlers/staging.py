@@ -41,7 +41,10 @@ def stage_tasks(state: MachineState, command: StageTasks) -> Done | BadRequest:
 
 
 def add_staged_tasks(state: MachineState, command: AddStagedTasks) -> Submitted | BadRequest | Done:
-    """A dependency that was purged since the batch was accepted counts as resolved."""
+    """Create the tasks of a staged part.
+
+    A dependency that was purged since the batch was accepted counts as resolved.
+    """
     row = state.staged.pop(command.name, None)
     if row is None:
         return Done()

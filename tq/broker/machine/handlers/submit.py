@@ -41,7 +41,7 @@ from tq.model.task import (
 )
 
 _PAYLOAD = Table.PAYLOAD
-"""Cached because Enum member access is slow."""
+"""The table of payloads, cached because Enum member access is slow."""
 _DEPENDENCIES_OF = attrgetter("dependencies")
 _UNIQUE_KEY_OF = attrgetter("unique_key")
 _STATE_BYTES = {each: bytes([each]) for each in (PENDING, SCHEDULED)}

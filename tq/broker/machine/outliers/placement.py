@@ -20,7 +20,7 @@ from tq.model.task import PENDING
 PASSED_MAX = 64
 """The last attempts that a group looks behind, for a task that shows whether a failing worker is broken."""
 USUAL_FAILURES_MAX = 2
-"""A worker that fails now and then is no better than one that has just failed as often, up to this many."""
+"""The most failures that count as usual for a worker when workers are compared."""
 
 _Rank: TypeAlias = tuple[int, int, bool]
 """(failures that no attempt has outlasted, failures, whether a worker on its host fails). Lower is better."""
@@ -73,7 +73,10 @@ class Placement:
         self._passed: list[LiveTask] = []
 
     def wake_groups(self) -> None:
-        """Revisit what was refused, since the answers change with time and with other groups."""
+        """Wake the groups that were refused a task.
+
+        Revisit what was refused, since the answers change with time and with other groups.
+        """
         for number in self._table.failing:
             queue_type = self._state.queue_types_by_number[number]
             if queue_type.counts[PENDING]:
@@ -160,5 +163,8 @@ class Placement:
 
 
 def _may_be_resent(task: LiveTask) -> bool:
-    """A framework that retries by sending a new task links it to the first in its metadata."""
+    """Whether a task may be a framework's retry of another.
+
+    A framework that retries by sending a new task links it to the first in its metadata.
+    """
     return task.extras is not None and task.extras.has_metadata

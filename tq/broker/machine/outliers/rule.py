@@ -16,7 +16,7 @@ from typing import NamedTuple
 FAILURES_MIN = 5
 SUCCESSES_MIN = 2
 USUAL_FAILURES_MAX = 20
-"""A longer run of failures was an outage, and says nothing more about the input."""
+"""The longest run of failures that counts as usual. A longer one was an outage, not bad input."""
 FORGOTTEN_SUCCESSES = 100
 """After this many successes in a row a record is dropped, and successes cost nothing again."""
 PROBE_MS_MIN, PROBE_MS_MAX = 1_000, 60_000
@@ -34,12 +34,12 @@ class Record(NamedTuple):
     """The recent outcomes of one session for one queue type."""
 
     failures: int = 0
-    """In a row. While the worker is held, a single success does not end the run."""
+    """The number of failures in a row. While the worker is held, a single success does not end the run."""
     successes: int = 0
     usual_failures: int = 0
     """The longest run of failures that has ended in a success."""
     retrier: int = NEVER
-    """The highest among the failures of this run."""
+    """Who retries: the highest value among the failures of this run."""
     failed_ms: int = 0
     failed_after_ms: int = 0
     """How long the last failed attempt ran."""

@@ -34,7 +34,7 @@ def retrier_of(task: LiveTask, item: SettleItem) -> int | None:
 
 
 def note_failure(state: MachineState, task: LiveTask, lease: Lease, retrier: int, error: str) -> None:
-    """error: one line."""
+    """Count a failed attempt against its worker. error: one line."""
     table, number, session_id = state.outliers, task.policy.queue_type.number, lease.session_id
     record = table.get(number, session_id)
     is_full = record is CLEAN and len(table.by_session.get(session_id, ())) >= RECORDS_MAX
@@ -130,7 +130,7 @@ def _thresholds(state: MachineState, queue_type: ReadyQueue) -> Iterator[tuple[i
 
 
 def offering_sessions(state: MachineState, queue_type: ReadyQueue) -> Iterator[Session]:
-    """Yield them in an order that differs between nodes, as do a queue type's own links."""
+    """Yield the sessions that serve a queue type, in an order that differs between nodes."""
     for group in state.groups.values():
         if group.serves(queue_type):
             yield from (each for each in group.members.values() if each.offers_slots)

@@ -21,7 +21,7 @@ IGNORED_TEXT = "it is ignored, because the message already has an answer"
 
 
 def record_answer(state: MachineState, command: RecordAnswer) -> Step | TqError:
-    """A resend finds its step saved, and so gets the first reply."""
+    """Save a task's answer to a message. A resend finds its step saved, and so gets the first reply."""
     owner = find_saver(state, command.step.step)
     if isinstance(owner, TqError):
         return owner

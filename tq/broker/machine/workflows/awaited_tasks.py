@@ -19,7 +19,7 @@ from tq.model.task import COMPLETED, DEAD_LETTER
 from tq.workflows.results import Reference, reference_in
 
 COPIED_BYTES_MAX = 256 * 1024
-"""A larger result is not copied. The chain's result is then a reference to the chain itself."""
+"""The largest awaited result that is copied. For a larger one, the chain refers to itself."""
 
 
 def check_awaited(state: MachineState, caller: Durable, task_id: bytes) -> TqError | None:
@@ -82,7 +82,10 @@ def take_result(state: MachineState, chain: LiveTask) -> int:
 
 
 def _may_share(state: MachineState, task_id: bytes, record: EndedRecord, chain: LiveTask) -> bool:
-    """A reference keeps the task, which cannot be done for a member: its caller may discard it."""
+    """Whether a result may be shared by reference.
+
+    A reference keeps the task, which cannot be done for a member: its caller may discard it.
+    """
     run = state.workflows.run_of(membership(chain)[1])
     is_own_run = run is not None and run.task_id == task_id
     return state.version >= SHARED_RESULTS_VERSION and not (record.has_parent or is_own_run)

@@ -60,7 +60,10 @@ def call_outcome(state: MachineState, owner: Durable, number: int, ref: StepRef)
 
 
 def _is_retried(state: MachineState, owner: Durable, step: StepRecord, child: EndedRecord | None) -> bool:
-    """The retry of a parked task does not reach a child whose failure was intended."""
+    """Whether a task's retry also retries this child.
+
+    The retry of a parked task does not reach a child whose failure was intended.
+    """
     if step.retries >= owner.retries:
         return False
     has_ended_since = step.retries < owner.retries - owner.parked_retries
@@ -96,7 +99,10 @@ def time_out_calls(state: MachineState, owner: Durable) -> None:
 
 
 def _cancel_if_overdue(state: MachineState, owner: Durable, number: int, step: StepRecord) -> StepRecord:
-    """A running child with a compensation first gets FINISH_MS, because only its result can be undone."""
+    """Cancel the child of a call that has timed out.
+
+    A running child with a compensation first gets FINISH_MS, because only its result can be undone.
+    """
     if not 0 < step.due_ms <= state.clock_ms:
         return step
     if step.has_compensation and state.version >= TIMEOUT_GRACE_VERSION and step.child_id in state.live_tasks:

@@ -58,7 +58,10 @@ def _add(
 
 
 def _replace(state: MachineState, owner: Durable, number: int, command: SaveCompensation) -> TqError | None:
-    """The nodes are stored as if they had been saved with the step, from which `_send` counts expiry."""
+    """Replace a saved compensation.
+
+    The nodes are stored as if they had been saved with the step, from which `_send` counts expiry.
+    """
     table = state.workflows
     step = table.step(owner.seq, number)
     nodes = tuple(
@@ -119,7 +122,7 @@ def compensate(state: MachineState, owner: Durable) -> int:
 
 
 def _is_undone(state: MachineState, owner: Durable, compensation: StepRecord) -> bool:
-    """Whether `stopped_calls` has sent it."""
+    """Whether `stopped_calls` has sent a compensation already."""
     return compensation.call is not None and bool(state.workflows.step(owner.seq, compensation.call).undo_id)
 
 

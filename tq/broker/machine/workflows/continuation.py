@@ -48,7 +48,10 @@ def continue_as_new(state: MachineState, task: LiveTask, lease: Lease) -> bool:
 
 
 def _close_waits(state: MachineState, owner: Durable) -> None:
-    """A wait that the run left open may have received a signal, or have a child, that no code will see."""
+    """Close the waits that a run has left open.
+
+    A wait that the run left open may have received a signal, or have a child, that no code will see.
+    """
     for number in owner.waits:
         step = state.workflows.step(owner.seq, number)
         if (step.kind, step.state) == (SIGNAL, DONE):
@@ -58,7 +61,7 @@ def _close_waits(state: MachineState, owner: Durable) -> None:
 
 
 def begin_rewind(state: MachineState, owner: Durable, rewind: Rewind) -> None:
-    """The caller holds the task."""
+    """Begin to discard some of a task's steps. The caller holds the task."""
     owner.rewind, owner.continuation = rewind, None
     owner.waits, owner.failed_steps = (), ()
     if owner.closing_wait is not None and owner.discards(owner.closing_wait):

@@ -60,7 +60,10 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
 
 
 def _phase_at_rest(state: MachineState, owner: Owner) -> int:
-    """A group that has completed despite failures has handled them."""
+    """Return the phase of an owner that has nothing left to do.
+
+    A group that has completed despite failures has handled them.
+    """
     has_failures = isinstance(owner, Composite) and owner.tolerates_failures and owner.done < owner.total
     return MARKING if has_failures and state.version >= HANDLED_FAILURES_VERSION else IDLE
 

@@ -12,7 +12,7 @@ from tq.broker.machine.workflows.rows import DRAINING, FINISHING, Child, Durable
 from tq.messages.workflows import CHAIN, TASK
 
 FINISH_MS = 5_000
-"""As long as a worker gives the steps of a cancelled task."""
+"""How long a running child may take to finish: as long as a worker gives the steps of a cancelled task."""
 SEARCHED_MAX = 25
 """The tasks of a chain or group among which a running one is sought. A larger one counts as running."""
 

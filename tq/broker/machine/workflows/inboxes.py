@@ -265,7 +265,10 @@ def apply_deadline(state: MachineState, owner: Durable, number: int, step: StepR
 
 
 def _take_late_signal(state: MachineState, owner: Durable, number: int, wait: StepRecord) -> bool:
-    """The task has accepted the signals that came after the deadline, so it must not close before them."""
+    """Take a signal that came after a wait's deadline.
+
+    The task has accepted the signals that came after the deadline, so it must not close before them.
+    """
     found = {name: load(state, owner, name) for name in names_of(wait)}
     if (oldest := _find_oldest(state, owner, found)) is not None:
         _take_unread(state, owner, number, found, *oldest)
@@ -317,7 +320,10 @@ def _age(numbered: tuple[StepRecord, int]) -> tuple[int, int, int]:
 
 
 def _add_unread(state: MachineState, owner: Durable, inbox: Inbox, signal: Arrival) -> tuple[int, StepRecord]:
-    """A signal that a cancelled wait passes on goes ahead of those that arrived after it."""
+    """Add an unread signal to an inbox.
+
+    A signal that a cancelled wait passes on goes ahead of those that arrived after it.
+    """
     number, occurrence = owner.steps, inbox.last_occurrence + 1
     owner.steps += 1
     step = StepRecord(SIGNAL, signal.name, occurrence, signal.at_ms, is_awaited=False)

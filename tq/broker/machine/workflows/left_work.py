@@ -69,7 +69,9 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
 
 
 def _register(state: MachineState, caller: Durable, number: int, call: StepRecord) -> None:
-    """The task never asks for this step, so it has no name to be found by, and is not progress.
+    """Register the compensation of a call.
+
+    The task never asks for this step, so it has no name to be found by, and is not progress.
 
     Its nodes stay in the call's row, since one entry may complete many children.
     """
@@ -107,7 +109,9 @@ def on_call_received(owner: Durable, number: int, *, is_cancelled: bool) -> None
 
 
 def on_compensation_saved(owner: Durable) -> None:
-    """The compensation is for the task's last step, unless that may be another branch's call.
+    """Note that a task has saved a compensation.
+
+    The compensation is for the task's last step, unless that may be another branch's call.
 
     A cancelled attempt cannot say which call it has received.
     """
@@ -207,7 +211,10 @@ def _is_left_open(caller: EndedRecord, call: StepRecord, child: EndedRecord, own
 
 
 def _count_attempted(record: EndedRecord, own: Owner | None) -> int:
-    """Two runs are no attempts: one that ends in a wait, and a prefetched one whose worker was lost."""
+    """Count a task's attempts.
+
+    Two runs are no attempts: one that ends in a wait, and a prefetched one whose worker was lost.
+    """
     if isinstance(own, Composite):
         return own.attempted
     extras = extras_from_record(record.extras)
@@ -287,7 +294,10 @@ def _describe_work(noun: str, names: Sequence[str], count: int) -> str:
 
 
 def _describe_step(state: MachineState, owner: Durable, record: EndedRecord) -> str:
-    """A new step resets the count of crashes, so a task that has one was interrupted after its last step."""
+    """Describe the step in which a task was interrupted.
+
+    A new step resets the count of crashes, so a task that has one was interrupted after its last step.
+    """
     if record.state == DEAD_LETTER or not (owner.reached and record.lost_workers):
         return ""
     step = state.workflows.step(owner.seq, owner.last_reached)

@@ -6,9 +6,9 @@ from tq.broker.machine.workflows.rows import Durable
 from tq.messages.workflows import SIGNAL
 
 NAMES_MAX = 16
-"""The latest names of such signals that a task remembers."""
+"""How many names of missed signals a task remembers."""
 STEPS_READ_MAX = 200
-"""How far back it looks for the last wait that accepted one of them."""
+"""How many steps back the last wait that accepted a missed signal is sought."""
 
 
 def note_starting_signal(owner: Durable, name: str) -> None:

@@ -16,7 +16,7 @@ from tq.model.ids import to_text
 from tq.model.task import COMPLETED
 
 KEY_CHARS_KEPT = 200
-"""Leaves room for the holder's id within the limit of a name."""
+"""How much of an ordered key is kept, which leaves room for the holder's id in a name."""
 
 
 def retain_ordered_key(state: MachineState, task: LiveTask) -> None:

@@ -19,7 +19,10 @@ def find_leased(state: MachineState, task_id: bytes, token: int) -> LiveTask | L
 
 
 def find_saver(state: MachineState, ref: StepRef) -> Durable | LeaseLost:
-    """A cancelled attempt may save until it is settled, so that what it has done can be compensated."""
+    """Find the task that saves a step.
+
+    A cancelled attempt may save until it is settled, so that what it has done can be compensated.
+    """
     task = find_leased(state, ref.task_id, ref.token)
     if isinstance(task, LiveTask):
         return durable_of(state, task)

@@ -156,7 +156,10 @@ def _collect(state: MachineState, owner: Composite) -> int:
 
 
 def _is_next_winding_down(state: MachineState, group: Composite) -> bool:
-    """A failure is passed on only after its compensations. The member then continues the pass."""
+    """Whether a group's next member is still winding down.
+
+    A failure is passed on only after its compensations. The member then continues the pass.
+    """
     child = state.workflows.child(group.seq, group.cursor)
     return state.workflows.is_winding_down(ended_member(state, child.task_id))
 
@@ -186,4 +189,4 @@ _PASSES: dict[int, Callable[[MachineState, Any], int]] = {
     rows.RESETTING: cleanup.reset,
     rows.DELETING: cleanup.delete,
 }
-"""Each does one slice and returns how much work that was."""
+"""The function of each phase. It does one slice, and returns how much work that was."""

@@ -15,7 +15,7 @@ from tq.workflows.values import as_value, failure_value
 
 
 class MemberResults(NamedTuple):
-    """Reads them for the pass that collects them, and for a reader of a result that is too large for that."""
+    """Reads a group's member results, to collect them or to serve a result that is too large to collect."""
 
     rows: WorkflowRows
     find_ended: Callable[[bytes], EndedRecord | None]

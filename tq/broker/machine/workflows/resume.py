@@ -161,7 +161,7 @@ def _moved_on_error(task_id: bytes, caller: Owner) -> InvalidStatus:
 
 
 def _has_moved_on(ancestor: _Ancestor) -> bool:
-    """Whether it will never use the result of the task below it."""
+    """Whether an ancestor will never use the result of the task below it."""
     owner, record, step = ancestor
     if isinstance(owner, Durable) and (step is None or step.is_final_failure(owner)):
         return True
@@ -293,7 +293,10 @@ def _resume_compensation(state: MachineState, record: EndedRecord) -> None:
 
 
 def reopen_failed_calls(state: MachineState, owner: Durable) -> None:
-    """Otherwise a step that a deploy has added before the call would make its failure final."""
+    """Reopen the failed calls of a retried task.
+
+    Otherwise a step that a deploy has added before the call would make its failure final.
+    """
     for number in owner.failed_calls:
         step = state.workflows.step(owner.seq, number)
         if owner.keeps_cancels and step.state == FAILED and _is_cancelled(state, step.child_id):

@@ -75,7 +75,10 @@ def _note_step(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rew
 
 
 def _delete_member(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rewind, int] | None:
-    """Members go last to first and depth first, so that no task outlives its input."""
+    """Delete one of the members that a rewind discards.
+
+    Members go last to first and depth first, so that no task outlives its input.
+    """
     if owner.members == rewind.members:
         return None
     owner.members -= 1
@@ -86,7 +89,10 @@ def _delete_member(state: MachineState, owner: Durable, rewind: Rewind) -> tuple
 
 
 def _upgrade_inbox(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rewind, int] | None:
-    """Earlier versions refer to unread signals by number, so those cannot move yet."""
+    """Convert an inbox of an earlier version.
+
+    Earlier versions refer to unread signals by number, so those cannot move yet.
+    """
     if owner.has_queues or rewind.cursor == owner.steps:
         owner.has_inboxes = owner.has_queues = True
         return None
@@ -132,7 +138,7 @@ def _visit_row(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rew
 
 
 def _remove(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
-    """Return the work that it took to remember a signal."""
+    """Remove a step, and return the work that it took to remember a signal."""
     table, seq = state.workflows, owner.seq
     release_value(state, owner, number, step)
     table.rows[rows.step_key(seq, number)] = None
@@ -141,7 +147,7 @@ def _remove(state: MachineState, owner: Durable, number: int, step: StepRecord) 
 
 
 def _release_name(state: MachineState, owner: Durable, number: int, step: StepRecord) -> None:
-    """Another step may have the name of a void row."""
+    """Free a step's name. Another step may have the name of a void row."""
     name_key = rows.name_key(owner.seq, step.kind, step.name, step.occurrence)
     if not owner.void_steps or state.workflows.number(name_key) == number:
         state.workflows.rows[name_key] = None
@@ -195,4 +201,4 @@ _STAGES: tuple[Callable[[MachineState, Durable, Rewind], tuple[Rewind, int] | No
     _upgrade_inbox,
     _visit_row,
 )
-"""Each makes one visit, and returns the progress and the work done, or None if it has nothing left."""
+"""The stages of a rewind. Each makes one visit and returns its progress and work, or None if it is done."""

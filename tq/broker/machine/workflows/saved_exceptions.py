@@ -11,7 +11,7 @@ from tq.model.task import DEAD_LETTER
 def saved_exception(
     rows: WorkflowRows, find_ended: Callable[[bytes], EndedRecord | None], record: EndedRecord | None
 ) -> bytes:
-    """Return that of a dead letter, of the member that failed it, or of the task whose result it awaited."""
+    """Return the exception of a dead letter, or of the member or awaited task that failed it."""
     depth = 0
     while record is not None and record.state == DEAD_LETTER and depth < ANCESTORS_MAX:
         depth += 1

@@ -52,7 +52,7 @@ def is_run(state: MachineState, task: LiveTask) -> bool:
 
 
 def has_started(state: MachineState, task: LiveTask) -> bool:
-    """Reads at most one row per node of the run."""
+    """Whether a scheduled run has started. Reads at most one row per node of the run."""
     extras, member = membership(task)
     if member.role == TASK:
         return bool(task.attempts or extras.is_owner)  # a task that waits in a step shows no attempt

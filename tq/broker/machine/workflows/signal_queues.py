@@ -69,7 +69,10 @@ def _insert_listed(state: MachineState, owner: Durable, inbox: Inbox, number: in
 def _find_last_older(
     state: MachineState, owner: Durable, inbox: Inbox, step: StepRecord
 ) -> tuple[int, StepRecord] | None:
-    """Signals of version 3 can have the same age. They are returned in their order, so the later follows."""
+    """Find the signal after which a new one belongs.
+
+    Signals of version 3 can have the same age. They are returned in their order, so the later follows.
+    """
     older = _find(state, owner, inbox.returned) if inbox.returned else None
     if older is not None and _age(older[1]) > _age(step):
         older = None

@@ -61,7 +61,10 @@ def _find_closed(state: MachineState, task: LiveTask | EndedRecord) -> Durable |
 
 
 def _redirect(state: MachineState, closed: Durable, is_forwarded: bool) -> TaskRef | TqError:
-    """A forwarded signal waits until the task has handed on the older ones, so that the order holds."""
+    """Find where a signal for a closed task goes.
+
+    A forwarded signal waits until the task has handed on the older ones, so that the order holds.
+    """
     task = f"task {to_text(closed.task_id)}"
     if is_forwarded and closed.successor_id:
         successor = state.live_tasks.get(closed.successor_id) or state.find_ended(closed.successor_id)

@@ -34,7 +34,7 @@ from tq.model.task import CANCELLED
 from tq.workflows.tree import cycle_error, too_deep_error, too_wide_error
 
 STAGING_MS = 600_000
-"""A workflow is deleted if its next part does not arrive within this time."""
+"""How long a workflow waits for its next part before it is deleted."""
 
 
 class Parent(NamedTuple):
@@ -231,7 +231,10 @@ def _check_shape(parent: Composite, node: WorkflowNode) -> BadRequest | None:
 def _check_dependencies(
     state: MachineState, node: WorkflowNode, origin_seq: int, root_seq: int
 ) -> BadRequest | None:
-    """Nothing older than the origin can wait for it, so such dependencies cannot form a cycle."""
+    """Check the dependencies of a workflow's node.
+
+    Nothing older than the origin can wait for it, so such dependencies cannot form a cycle.
+    """
     for dependency in node.task.dependencies:
         found = state.live_tasks.get(dependency) or state.find_ended(dependency)
         if found is None:

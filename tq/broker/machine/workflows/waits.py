@@ -45,7 +45,7 @@ def _add_to_full_list(state: MachineState, owner: Durable, number: int) -> None:
 
 
 def deadline_ms(step: StepRecord) -> int:
-    """No deadline applies to a call whose child has failed and is winding down."""
+    """Return a wait's deadline. No deadline applies to a call whose child has failed and is winding down."""
     return 0 if step.kind == CALL and step.ended_ms else step.due_ms
 
 
@@ -96,7 +96,10 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
 
 
 def is_suspended(task: LiveTask, owner: Durable) -> bool:
-    """A snoozed task can have waits left from an earlier attempt, but not their deadline."""
+    """Whether a task is suspended at a wait.
+
+    A snoozed task can have waits left from an earlier attempt, but not their deadline.
+    """
     return bool(owner.waits) and task.state in (BLOCKED, SCHEDULED) and task.due_ms == owner.due_ms
 
 

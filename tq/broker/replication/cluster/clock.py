@@ -13,10 +13,13 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("raft")
 
 TOLERANCE_MS = 1_000
-"""A node within this distance of the median uses its own clock, since reports arrive with a delay."""
+"""How close to the median a node's clock must be for the node to use it. Reports arrive with a delay."""
 REPORT_SECONDS = 2.0
 SILENT_ROUNDS_MAX = 5
-"""A peer that misses more reports is ignored. Unlike seconds, no rounds pass while this node is paused."""
+"""How many time reports a peer may miss before it is ignored.
+
+Unlike seconds, no rounds pass while this node is paused.
+"""
 CONFIRM_MS = 3_000
 """How long a peer must keep reporting an earlier time before it is accepted. Exceeds REPORT_SECONDS."""
 

@@ -14,9 +14,15 @@ from tq.broker.replication.cluster.raft_log import RaftLog
 from tq.broker.replication.transport.peers import PeerTransport
 
 ATTEMPTS = 2
-"""Per address. A reload on either node also resets a probe that is in progress."""
+"""The probes of each of the leader's addresses.
+
+A reload on either node also resets a probe that is in progress.
+"""
 VERDICT_SECONDS = 2.5
-"""Counted from the leader's last message. The transport's timeouts are longer, so none leads to a verdict."""
+"""How long after the leader's last message a probe may still declare it gone.
+
+The transport's timeouts are longer, so none leads to a verdict.
+"""
 
 
 class LeaderProbe:

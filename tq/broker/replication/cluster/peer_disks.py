@@ -21,7 +21,10 @@ PEERS_MAX = 1_000
 
 class PeerDisks:
     def __init__(self, directory: Path, *, is_spare: bool = False) -> None:
-        """Raises StoreDamaged for a corrupt file, unless `is_spare` says that the log has the same data."""
+        """Load the peers' disk ids.
+
+        Raises StoreDamaged for a corrupt file, unless `is_spare` says that the log has the same data.
+        """
         self._path = directory / NAME
         self._known: dict[str, str] = {}
         try:
@@ -71,7 +74,10 @@ class PeerDisks:
 
 
 def disk_mismatch_error(node_id: str) -> AuthenticationFailed:
-    """The message lists three causes, which cannot be told apart here."""
+    """Return the error for a node with an unknown disk.
+
+    The message lists three causes, which cannot be told apart here.
+    """
     return AuthenticationFailed(
         f"{node_id} connected with another data directory than before. If its data was lost, the leader will"
         " resync it as an observer, provided that a majority has kept its data. If it was not lost, start it"

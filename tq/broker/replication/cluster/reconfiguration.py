@@ -25,11 +25,11 @@ CHANGE_SECONDS = 10.0
 """How long a change may wait for the previous one and for a quorum."""
 RETRY_SECONDS = 0.1
 STALL_SECONDS = 30.0
-"""A connected, lagging node that makes no progress for this long is logged."""
+"""How long a connected, lagging node may make no progress before that is logged."""
 CATCHING_UP_MS = 500
 """The retry delay suggested when a transfer's target is still catching up."""
 SETTLED_SECONDS = 60.0
-"""A node that connected more recently may have a new IP address, which DNS caches do not know yet."""
+"""How long a node must be connected before DNS caches are assumed to know its IP address."""
 
 
 class Reconfigurator:
@@ -46,9 +46,10 @@ class Reconfigurator:
         missing_at: Callable[[str, str], Awaitable[str]],
         unfit: Container[str] = (),
     ) -> None:
-        """is_connected: whether a node is connected with its recognised disk.
-        disk_of: that disk's id, or empty if unknown.
-        missing_at(node, address): why the node cannot be reached there, or empty if it can.
+        """Prepare to change the members.
+
+        is_connected: whether a node is connected with its recognised disk. disk_of: that disk's id, or empty
+        if unknown. missing_at(node, address): why the node cannot be reached there, or empty if it can.
         unfit: the nodes that should not lead.
         """
         self._node_id = node_id
@@ -81,7 +82,9 @@ class Reconfigurator:
     # ------------------------------------------------------------ operator requests
 
     async def add_node(self, node: str, address: str, *, votes: bool) -> None:
-        """See `AddNode`. Returns when the change commits, which may be before the node has caught up.
+        """Add a node; see `AddNode`.
+
+        Returns when the change commits, which may be before the node has caught up.
 
         Raises BadRequest, NotLeader, BrokerUnavailable or OutcomeUnknown.
         """
@@ -118,7 +121,10 @@ class Reconfigurator:
             )
 
     async def remove_node(self, node: str) -> None:
-        """See `RemoveNode`. Asked to remove itself, the leader transfers leadership and raises NotLeader."""
+        """Remove a node; see `RemoveNode`.
+
+        Asked to remove itself, the leader transfers leadership and raises NotLeader.
+        """
         if node not in self._log.configuration.nodes:
             raise BadRequest(f"{node!r} is not a cluster member")
         if self._log.configuration.voters == (node,):
@@ -159,7 +165,10 @@ class Reconfigurator:
         await self._log.transfer(target or max(others, key=rank))
 
     def _is_reachable(self, node: str) -> bool:
-        """A connection is not enough, because a hung process keeps it open."""
+        """Whether a node is connected and replies.
+
+        A connection is not enough, because a hung process keeps it open.
+        """
         return self._is_connected(node) and self._log.is_responsive(node)
 
     def _check_successor(self, node: str) -> None:
@@ -267,7 +276,10 @@ class Reconfigurator:
 
 
 def _no_change(known: dict[str, MemberSpec]) -> None:
-    """The first leader logs its initial configuration, after which files no longer decide membership."""
+    """Handle a change that is not needed.
+
+    The first leader logs its initial configuration, after which files no longer decide membership.
+    """
 
 
 def _demote(node: str, disk: str, known: dict[str, MemberSpec]) -> None:

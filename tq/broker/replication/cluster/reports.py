@@ -33,7 +33,10 @@ class DiskReports:
         return self._conditions.get(self._node_id, DiskCondition.GOOD)
 
     def on_report(self, peer: str, report: NodeReport) -> None:
-        """A later release may have further conditions, which count as the worst one here."""
+        """Record a peer's report on its disk.
+
+        A later release may have further conditions, which count as the worst one here.
+        """
         is_known = report.disk_condition <= max(DiskCondition)
         self.note(peer, DiskCondition(report.disk_condition) if is_known else DiskCondition.CORRUPT)
 
@@ -42,7 +45,7 @@ class DiskReports:
         (self.unfit.add if condition else self.unfit.discard)(node)
 
     def note_silent(self, peer: str) -> None:
-        """Its last report no longer holds, and it cannot take over."""
+        """Forget the report of a peer that is silent, and so cannot take over."""
         self._conditions.pop(peer, None)
         self.unfit.add(peer)
 

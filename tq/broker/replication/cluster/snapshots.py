@@ -207,7 +207,7 @@ class StoreSnapshots:
     # ------------------------------------------------------------ receiving
 
     def begin(self, info: SnapshotInfo) -> int:
-        """See `Snapshots.begin`."""
+        """Begin to receive a snapshot; see `Snapshots.begin`."""
         incoming = self._root / "incoming"
         if _read_info(incoming / "info.json") != info:
             shutil.rmtree(incoming, ignore_errors=True)
@@ -432,7 +432,7 @@ def _pack_info(info: SnapshotInfo) -> bytes:
 
 
 def _read_info(path: Path) -> SnapshotInfo | None:
-    """None when there is no such file. Raises StoreDamaged."""
+    """Read a snapshot's description, or None if there is no such file. Raises StoreDamaged."""
     try:
         document = json.loads(path.read_bytes())
         fields = document["snapshot"]

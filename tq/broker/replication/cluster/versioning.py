@@ -12,7 +12,7 @@ from tq.version import FLOOR_VERSION
 
 POLL_SECONDS = 0.25
 DIGEST_POLLS = 8
-"""A digest is sent at every eighth poll."""
+"""The number of polls between two digests."""
 
 _log = get_logger("raft")
 

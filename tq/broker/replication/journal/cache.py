@@ -7,19 +7,22 @@ from tq.broker.replication.journal.records import EntryId
 
 TAIL_ENTRIES_MAX = 1_024
 TAIL_BYTES_MAX = 4 * 1024**2
-"""Kept after they are synced, for followers that are a few entries behind."""
+"""The bytes of entries that stay cached after their sync, for followers that are a little behind."""
 TAIL_ENTRIES_MIN = 3
-"""Kept whatever their size, until `shrink`. Followers would otherwise cause a read of every large entry."""
+"""The entries that stay cached whatever their size, until `shrink`.
+
+Followers would otherwise cause a read of every large entry.
+"""
 
 TRAILING_ENTRIES = 20_000
 TRAILING_BYTES = 64 * 1024**2
-"""Trimming retains the smaller of these, for lagging followers and for a store that lost recent writes."""
+"""The bytes that trimming retains at most, for lagging followers and a store that lost recent writes."""
 KEPT_ENTRIES_MAX = 1_000_000
 KEPT_BYTES_MAX = 1024**3
-"""It retains up to the smaller of these for a continuous backup that is behind. A start verifies them all."""
+"""The most bytes that are retained for a continuous backup that is behind. A start verifies them all."""
 TRIM_ENTRIES_MIN = 10_000
 TRIM_BYTES_MIN = 16 * 1024**2
-"""Trimming less than both is not worth a range tombstone."""
+"""The fewest bytes that are worth the range tombstone of a trim."""
 SMALL_DISK_WEIGHT = 8
 """On a small disk each byte counts this many times, so the log is trimmed sooner and further."""
 MARK_ENTRIES = 1_000
@@ -32,7 +35,7 @@ class EntryCache:
 
     def __init__(self) -> None:
         self._held: OrderedDict[int, tuple[EntryId, bytes]] = OrderedDict()
-        """A plain dict would scan past its deleted items to find the oldest."""
+        """The cached entries. A plain dict would scan past its deleted items to find the oldest."""
         self._bytes = 0
 
     def get(self, index: int) -> tuple[EntryId, bytes] | None:
@@ -80,7 +83,7 @@ class TrimMarks:
         self._last = self._base.entry_id
         self._bytes_total = 0
         self.kept_after: int | None = None
-        """The entries after this index are still to be backed up."""
+        """The index after which entries are still to be backed up."""
 
     def note(self, entry_id: EntryId, data_bytes: int) -> None:
         """Record an appended entry."""

@@ -78,7 +78,7 @@ class SyncPoint(NamedTuple):
 
 
 def is_command_entry(data: bytes) -> bool:
-    """Whether it is for the state machine: neither a new leader's empty entry nor a configuration."""
+    """Whether an entry is for the state machine: neither a new leader's empty entry nor a configuration."""
     return data[:1] not in (b"", CONTROL)
 
 
@@ -91,7 +91,10 @@ def pack_entry(previous: EntryId, term: int, data: bytes) -> tuple[EntryId, byte
 
 
 def unpack_entry(record: bytes, previous: EntryId | None, index: int) -> tuple[EntryId, Entry]:
-    """Raises StoreDamaged unless the record is intact, has this index and follows `previous`, if given."""
+    """Decode a journal entry.
+
+    Raises StoreDamaged unless the record is intact, has this index and follows `previous`, if given.
+    """
     if len(record) < _CRC.size + _ENTRY.size:
         raise StoreDamaged(f"entry {index} is {len(record)} bytes long, too short")
     (crc,) = _CRC.unpack_from(record)
@@ -129,7 +132,7 @@ def pack_state(state: HardState) -> bytes:
 
 
 def unpack_state(record: bytes) -> HardState:
-    """Raises StoreDamaged."""
+    """Decode the journal's state. Raises StoreDamaged."""
     body = record[_CRC.size :]
     if len(body) < _STATE.size or _CRC.unpack_from(record)[0] != zlib.crc32(body):
         raise StoreDamaged("the record of term, vote and commit index does not match its checksum")
@@ -143,7 +146,7 @@ def pack_members(members: bytes) -> bytes:
 
 
 def unpack_members(record: bytes) -> bytes:
-    """Raises StoreDamaged."""
+    """Decode the stored membership. Raises StoreDamaged."""
     members = record[_CRC.size :]
     if len(record) < _CRC.size or _CRC.unpack_from(record)[0] != zlib.crc32(members):
         raise StoreDamaged("the membership record does not match its checksum")
@@ -169,7 +172,7 @@ def check_sync_point(note: SyncPoint, state: HardState, found: EntryId, last: En
 
 
 def unpack_sync_point(record: bytes) -> SyncPoint:
-    """An empty record means that the journal was never synced."""
+    """Decode the journal's sync point. An empty record means that the journal was never synced."""
     if not record:
         return SyncPoint(LOG_START, 0)
     index, term, crc, version = _NOTE.unpack(record)

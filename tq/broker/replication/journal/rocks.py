@@ -163,7 +163,7 @@ class Journal:
 
     @property
     def commit_index(self) -> int:
-        """Capped at last_index, since the log may have been truncated after it was stored."""
+        """The commit index, capped at `last_index`, since the log may have been truncated since."""
         return min(self._state.commit_index, self._last.index)
 
     @property
@@ -232,7 +232,10 @@ class Journal:
         self._change(self._state._replace(base=base), _Delete(0, stop, base, self._cuts))
 
     def set_term(self, term: int, voted_for: str) -> None:
-        """Term and vote change together. No vote may leave this node before the next sync has returned."""
+        """Store the term and the vote together.
+
+        No vote may leave this node before the next sync has returned.
+        """
         self._change(self._state._replace(term=term, voted_for=voted_for))
 
     def set_commit_index(self, index: int) -> None:
@@ -264,7 +267,7 @@ class Journal:
         return self._look_up(index)[1]
 
     def entry_id(self, index: int) -> EntryId:
-        """Accepts a retained index or that of `base`. Raises StoreDamaged."""
+        """Return the id of a retained entry or of `base`. Raises StoreDamaged."""
         return self._last if index == self._last.index else self._read_entry_id(index)
 
     def is_cached(self, index: int) -> bool:
@@ -272,7 +275,10 @@ class Journal:
         return self._tail.get(index) is not None
 
     def read_after(self, previous: int, *, entries_max: int, bytes_max: int) -> LogSlice | None:
-        """See `RaftJournal`. Call on the disk thread, where a concurrent trim cannot delete the rows."""
+        """Read the entries after `previous`.
+
+        Call on the disk thread, where a concurrent trim cannot delete the rows.
+        """
         base = self._state.base
         if previous < base.index:
             return None

@@ -21,7 +21,7 @@ from tq.broker.replication.raft.replicator import Replicator
 from tq.errors import BadRequest, BrokerUnavailable, NotLeader, OutcomeUnknown, TqError
 
 PROPOSALS_MAX = 64
-"""The engine has one in flight; the rest is for membership changes and tests."""
+"""The most pending proposals. The engine has one; the rest is for membership changes and tests."""
 NEW_LEADER_RETRY_MS = 20
 """The pause to suggest while leadership is changing hands, which takes a few syncs."""
 
@@ -96,7 +96,7 @@ class PendingProposals:
 
 
 CAUGHT_UP_ENTRIES = 256
-"""An observer within one append of the leader may be promoted. Under load it never has the last entry."""
+"""How far an observer may lag and still be promoted: one append. Under load it never has the last entry."""
 RESIGN_ELECTIONS = 4
 """Maximum election timeouts between two attempts to resign, since each pauses writes."""
 
@@ -116,7 +116,10 @@ class LeaderRequests:
         clock: Monotonic,
         times: RaftTimeouts,
     ) -> None:
-        """append: adds an entry to the log. applied: returns the listener's applied index."""
+        """Prepare to lead.
+
+        append: adds an entry to the log. applied: returns the listener's applied index.
+        """
         self._node_id = node_id
         self._raft = raft
         self._journal = journal
@@ -138,7 +141,7 @@ class LeaderRequests:
 
     @property
     def is_ready(self) -> bool:
-        """Whether it leads and has applied all entries of earlier terms."""
+        """Whether the node leads and has applied all entries of earlier terms."""
         return self._raft.is_leader and self._applied() >= self._raft.first_of_term
 
     def next_due(self) -> float:
@@ -233,7 +236,7 @@ class LeaderRequests:
         self.proposals.add(self._journal.last.index, self._raft.term, data, deadline, done)
 
     def _end_transfer(self, error: TqError | None) -> None:
-        """error: why the transfer failed, or None if this node stepped down."""
+        """End a transfer of leadership. error: why it failed, or None if this node stepped down."""
         done, self._transfer_done, self._transfer_target = self._transfer_done, None, ""
         if done is not None:
             done(self._raft.term if error is None else error)
@@ -295,7 +298,7 @@ class LeaderRequests:
         return node == self._node_id or (progress is not None and progress.is_connected)
 
     def is_responsive(self, node: str) -> bool:
-        """Whether it replied within the minimum election timeout. A hung process stays connected."""
+        """Whether a node replied within the minimum election timeout. A hung process stays connected."""
         progress = self._sender.peers.get(node)
         since = self._clock() - self._times.election_min
         return node == self._node_id or (progress is not None and progress.heard_at >= since)

@@ -30,7 +30,9 @@ class MemberSpec(NamedTuple):
 
 
 class Configuration(NamedTuple):
-    """Sorted node ids. `addresses` and `disks` are in the order of voters + observers.
+    """The members of a cluster.
+
+    Sorted node ids. `addresses` and `disks` are in the order of voters + observers.
 
     joining: the observers to promote once they have caught up.
     """
@@ -52,7 +54,7 @@ class Configuration(NamedTuple):
         return [each for each in self.nodes if each != node]
 
     def address(self, node: str) -> str:
-        """Empty when it is not known."""
+        """Return a node's address, or an empty string if it is not known."""
         return dict(zip(self.nodes, self.addresses, strict=False)).get(node, "")
 
     def disk(self, node: str) -> str:
@@ -86,7 +88,7 @@ class Configuration(NamedTuple):
 
     @classmethod
     def of(cls, voters: Mapping[str, str], observers: Mapping[str, str]) -> Configuration:
-        """From maps of node id to address."""
+        """Build a configuration from maps of node id to address."""
         watching = {node: MemberSpec(address, votes=False) for node, address in observers.items()}
         return cls.from_specs({node: MemberSpec(address) for node, address in voters.items()} | watching)
 
@@ -114,7 +116,7 @@ def unpack_configuration(data: bytes) -> Configuration | None:
 
 class Membership:
     def __init__(self, base: Configuration) -> None:
-        """base: the configuration as of the log's base."""
+        """Start from `base`, the configuration as of the log's base."""
         self._base = base
         self._changes: list[tuple[int, Configuration]] = []
 

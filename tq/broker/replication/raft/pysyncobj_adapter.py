@@ -116,11 +116,11 @@ class LogView:
         """Whether term or vote were changed and are not on the disk yet."""
 
     def __len__(self) -> int:
-        """At least 1: the library would otherwise begin the log with an entry of its own."""
+        """Return at least 1, since the library would otherwise begin the log with an entry of its own."""
         return self._journal.last.index - self._journal.base.index + 1
 
     def __getitem__(self, place: int) -> Item:
-        """The first (0) or the last (-1)."""
+        """Return the first entry (0) or the last (-1)."""
         entry_id = (self._journal.base, self._journal.last)[place]
         return NO_OP, entry_id.index, entry_id.term
 
@@ -133,7 +133,7 @@ class LogView:
         return [(NO_OP, index, journal.entry_id(index).term) for index in range(start, stop)]
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        """The library adds one entry: a new leader's first."""
+        """Append an entry. The library adds one entry: a new leader's first."""
         assert index == self._journal.last.index + 1, f"entry {index} added behind {self._journal.last.index}"
         self.append(term, NO_OP)
 
@@ -168,7 +168,7 @@ class LogView:
             self._journal.set_commit_index(index)
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
-        """The library's own journal would write its commit index now."""
+        """Do nothing. The library's own journal would write its commit index now."""
 
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
@@ -196,7 +196,7 @@ class LibraryCallbacks(Protocol):
 
 
 class SyncObjOverrides:
-    """Mixed in before the library's class."""
+    """Overrides methods of pysyncobj's class, before which it is mixed in."""
 
     callbacks: LibraryCallbacks
     view: LogView
@@ -232,10 +232,10 @@ class SyncObjOverrides:
         return self.view.slice(fromIDx, min(count or APPLY_ENTRIES_MAX, APPLY_ENTRIES_MAX))
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Only saves time, since nothing is queued through the library."""
+        """Do nothing, which saves time, since nothing is queued through the library."""
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """Only saves time, since the thresholds are NEVER."""
+        """Do nothing, which saves time, since the thresholds are NEVER."""
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         """O9. Replaced by `Replicator`.
@@ -261,7 +261,7 @@ class _Transport:
         self.receive = receive
 
     def _ignore(self, *_: object) -> None:
-        """The library does not manage connections, read-only nodes or admin commands."""
+        """Do nothing. The library does not manage connections, read-only nodes or admin commands."""
 
     setOnNodeConnectedCallback = setOnNodeDisconnectedCallback = _ignore  # noqa: N815
     setOnReadonlyNodeConnectedCallback = setOnReadonlyNodeDisconnectedCallback = _ignore  # noqa: N815
@@ -283,7 +283,10 @@ class SyncObjAdapter:
         times: RaftTimeouts,
         applied: int,
     ) -> None:
-        """applied: the state's applied index, which is committed and durable here."""
+        """Start the library's node.
+
+        applied: the state's applied index, which is committed and durable here.
+        """
         library = load_library(clock, rng, view)
         self._clock = clock
         self._callbacks = callbacks

@@ -30,7 +30,9 @@ class Replica:
         installed_members: bytes,
         on_members: Callable[[], None],
     ) -> None:
-        """configuration: used if the journal has none. on_members: called when it may have changed.
+        """Load the membership.
+
+        configuration: used if the journal has none. on_members: called when it may have changed.
 
         Raises StoreDamaged if the state and journal disagree, or Unsupported for a standalone broker's
         journal.

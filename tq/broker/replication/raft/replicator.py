@@ -102,24 +102,24 @@ class PeerProgress:
         self.pending = 0
         """The seq of the append or chunk in flight, or 0."""
         self.fence = 0
-        """Rejections with a lower seq are stale (M5)."""
+        """The lowest seq of a rejection that is not stale (M5)."""
         self.acked_seq = 0
         self.sent_at = NEVER
         self.heard_at = NEVER
-        """When it last replied, in this term and since our last stall."""
+        """When the peer last replied, in this term and since our last stall."""
         self.is_connected = is_connected
         self.pace = CatchUpThrottle()
         self.fetched: LogSlice | None = None
-        """Its next entries, read from the disk."""
+        """The peer's next entries, read from the disk."""
         self.is_fetching = False
         self.has_lost_entries = False
-        """It lost entries that it acknowledged in this term, so it is sent no more (ID3)."""
+        """The peer has lost entries that it acknowledged in this term, so it is sent no more (ID3)."""
         self.is_sent_all = False
-        """Whether its last append reached the end of the log, so that it is not catching up."""
+        """Whether the peer's last append reached the end of the log, so that it is not catching up."""
         self.spare_until = NEVER
-        """It is sent no entries before this time."""
+        """The peer is sent no entries before this time."""
         self.needs_append = False
-        """It is sent an append even without entries, since heartbeats commit only what one has matched."""
+        """The peer needs an append even without entries, since heartbeats commit only what one matched."""
 
 
 class Replicator:
@@ -133,8 +133,10 @@ class Replicator:
         send_snapshot: Callable[[str, PeerProgress, int], bool],
         fetch: Fetch,
     ) -> None:
-        """fetch: see `Fetch`; its callback runs within a step.
-        send_snapshot: sends a chunk to a peer whose next entry was trimmed, and returns whether it did.
+        """Prepare to replicate.
+
+        fetch: see `Fetch`; its callback runs within a step. send_snapshot: sends a chunk to a peer whose next
+        entry was trimmed, and returns whether it did.
         """
         self._journal = journal
         self._send = send
@@ -146,7 +148,7 @@ class Replicator:
         self.peers: dict[str, PeerProgress] = {}
         self.seq = 0
         self._fresh_seq = 0
-        """Acks with a lower seq predate our last stall and do not prove that the peer is alive."""
+        """The lowest seq of an ack that follows our last stall, and so proves that the peer is alive."""
         self._commit = 0
         self._committed_at = NEVER
         """When the commit index last advanced."""

@@ -151,7 +151,9 @@ class SnapshotReceiver:
         term: Callable[[], int],
         on_whole: Callable[[str, SnapshotInfo, bool], None],
     ) -> None:
-        """on_whole(peer, info, is_installed): called when a complete snapshot is installed or rejected."""
+        """Prepare to receive. on_whole(peer, info, is_installed): called when a complete snapshot is
+        installed or rejected.
+        """
         self._snapshots = snapshots
         self._outbox = outbox
         self._term = term

@@ -41,7 +41,7 @@ class VoterIdentities:
     """Tracks the peers' disk ids and the vouchers received."""
 
     def __init__(self, membership: Membership, node_id: str, disk: str) -> None:
-        """node_id, disk: this node's own."""
+        """Prepare to check disks. node_id, disk: this node's own."""
         self._membership = membership
         self._node_id = node_id
         self._disk = disk

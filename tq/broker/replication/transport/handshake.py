@@ -82,7 +82,7 @@ def pack_hello(hello: PeerHello) -> bytes:
 
 
 def unpack_hello(frame: bytes) -> PeerHello:
-    """Raises ProtocolError."""
+    """Decode a peer's greeting. Raises ProtocolError."""
     try:
         magic, version, *fields = msgpack.unpackb(frame, max_str_len=TEXT_CHARS_MAX, max_bin_len=NONCE_BYTES)
         hello = PeerHello(*fields[:-1])._replace(purpose=ConnectionPurpose(fields[-1]))

@@ -35,7 +35,10 @@ class PeerSecurity:
 
 
 def load_peer_security(raft: RaftSection) -> PeerSecurity:
-    """Raises Unsupported if no authentication is configured, or OSError for unreadable files."""
+    """Load the credentials for peers.
+
+    Raises Unsupported if no authentication is configured, or OSError for unreadable files.
+    """
     secret, second_secret = raft.secret or "", raft.second_secret or ""
     if not raft.tls_cert or not raft.tls_key or not raft.tls_ca:
         if not secret:

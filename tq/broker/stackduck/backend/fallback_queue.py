@@ -9,7 +9,10 @@ from tq.broker.stackduck.model.stored import StoredJob, score_of
 from tq.broker.stackduck.stores.batching import PAGE, weight_of
 
 JOBS_MAX = 100_000
-"""Further jobs stay only in PostgreSQL, and are requeued as orphans once Redis recovers."""
+"""The most jobs in memory.
+
+Further jobs stay only in PostgreSQL, and are requeued as orphans once Redis recovers.
+"""
 
 _Entry: TypeAlias = tuple[float, int, bytes]
 """Score, sequence number and job id."""
@@ -27,7 +30,7 @@ class FallbackQueue:
         return len(self._jobs)
 
     def add(self, jobs: Iterable[StoredJob], now_us: int) -> None:
-        """A job that is already here is replaced."""
+        """Queue jobs. A job that is already here is replaced."""
         for job in jobs:
             if len(self._jobs) >= JOBS_MAX:
                 continue

@@ -60,7 +60,7 @@ class Deployment:
         self.bad: list[str] = []
 
     async def open(self) -> None:
-        """Raises StoreUnavailable."""
+        """Connect to both stores. Raises StoreUnavailable."""
         await self.rows.probe(may_migrate=False)
         await self.redis.reach()
 
@@ -69,7 +69,7 @@ class Deployment:
         await self.redis.close(leaves_leases=True)  # there is no liveness key to delete
 
     async def all_rows(self) -> AsyncIterator[StoredJob]:
-        """Oldest first."""
+        """Yield every job, oldest first."""
         after, last = OLDEST, None
         while after != last:
             last = after

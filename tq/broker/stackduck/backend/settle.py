@@ -48,7 +48,7 @@ class Settler:
         )
         self._late: list[Finish] = []
         self._settled: OrderedDict[tuple[bytes, int], int] = OrderedDict()
-        """(job id, token) -> cause"""
+        """The cause of each recent settle, by job id and token."""
         self.last_heartbeat_ms = context.clock.monotonic_ms()
         """Time of this broker's last heartbeat, maintained by the monitor."""
 

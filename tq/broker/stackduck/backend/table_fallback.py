@@ -24,9 +24,12 @@ _log = get_logger("stackduck")
 
 SLOW_SCAN_MS = 100
 SLOW_SCAN_BACKOFF_FACTOR = 10
-"""StackDuck's indexes make a scan read every queued row. A slow scan is reused for this many durations."""
+"""For how many times its own duration a slow scan is reused.
+
+StackDuck's indexes make a scan read every queued row. A slow scan is reused for this many durations.
+"""
 FULL_SCAN_REUSE_MS = 1_000
-"""A scan that found a backlog is reused for this long, which bounds the delay of a more urgent job."""
+"""How long a scan that found a backlog is reused, which bounds the delay of a more urgent job."""
 HANDLED_MAX = 200_000
 """Jobs whose Redis entries are corrected after an outage. The dispatcher's check covers any more."""
 PRUNED_MAX = 10_000
@@ -41,7 +44,7 @@ class _Scan:
 
 
 class TableFallback:
-    """Async methods raise TqError."""
+    """Queues jobs through PostgreSQL while Redis is down. Async methods raise TqError."""
 
     def __init__(self, context: BackendContext) -> None:
         self._context = context

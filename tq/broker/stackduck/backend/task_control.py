@@ -99,7 +99,7 @@ class TaskControl:
         return state != IN_PROGRESS
 
     async def _end(self, job: StoredJob, location: QueueLocation, item: SettleItem) -> bool:
-        """Raises TqError."""
+        """End a job. Raises TqError."""
         transition = apply_outcome(
             job, cause=item.cause, now_us=self._context.now_us, error=item.error, delay_ms=item.delay_ms
         )
@@ -130,7 +130,7 @@ class TaskControl:
     # ------------------------------------------------------------ by operators
 
     async def cancel(self, job_id: bytes, force: bool) -> TaskRef:
-        """Raises TaskNotFound, InvalidStatus, StoreUnavailable."""
+        """Cancel a job. Raises TaskNotFound, InvalidStatus or StoreUnavailable."""
         while True:
             job = await self.known(job_id)
             if job.has_ended:

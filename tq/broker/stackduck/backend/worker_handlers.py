@@ -161,7 +161,7 @@ class WorkerHandlers:
                 context.sessions.add(held)
 
     def _take_over(self, session: Session, runs: Sequence[tuple[Lease, bytes]]) -> None:
-        """`runs` pairs each lease with its running-set member."""
+        """Move leases to a session. `runs` pairs each lease with its running-set member."""
         sessions, now_ms = self._context.sessions, self._context.clock.now_ms()
         if sessions.get(session.session_id) is not session:
             return  # closed meanwhile, so nothing would settle them

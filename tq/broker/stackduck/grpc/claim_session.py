@@ -60,7 +60,10 @@ class ClaimSession:
     _registration: Register
 
     def __init__(self, service: Service, on_lost: Callable[[bytes, int], None]) -> None:
-        """`on_lost(task_id, token)` is called when the lease of a job sent to the client is revoked."""
+        """Prepare a session.
+
+        `on_lost(task_id, token)` is called when the lease of a job sent to the client is revoked.
+        """
         self._service = service
         self._on_lost = on_lost
         self.task_types: tuple[str, ...] = ()

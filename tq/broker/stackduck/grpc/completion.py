@@ -64,7 +64,7 @@ class JobFinisher:
         self._service = service
         self._leases = leases
         self._fallbacks: set[asyncio.Task[bool]] = set()
-        """At most one per call in flight."""
+        """The fallbacks in progress, at most one per call in flight."""
 
     def complete(self, caller: Caller, job_id: bytes, error: str, done: Done) -> None:
         """Complete a job. A requeued job is cancelled instead if the backend cannot settle it by id.

@@ -33,13 +33,13 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("grpc")
 
 DENIALS = (AuthenticationFailed, PermissionDenied, NamespaceNotFound)
-"""Reported as a gRPC status, because StackDuck has neither keys nor namespaces."""
+"""The errors that are reported as a gRPC status, because StackDuck has neither keys nor namespaces."""
 CLAIM_JOBS = 200
 """Maximum jobs per claim: enough to amortize a commit, few enough to release when a consumer leaves."""
 CLAIM_JOBS_FIRST = 4
 """Size of the first claim, when payload sizes are unknown. Later claims double, up to BUFFER_BYTES_MAX."""
 CLAIM_AGAIN_AT = 50
-"""Claim again at this many buffered jobs, so that the commit overlaps with sending."""
+"""The number of buffered jobs at which to claim again, so that the commit overlaps with sending."""
 CLAIM_WAIT_MS = 30_000
 POLL_S_MIN, POLL_S_MAX = 0.1, 2.0
 """Backoff for checking whether the jobs of a full window were finished at another server."""
@@ -139,7 +139,7 @@ class _PreparedJob(NamedTuple):
 
 
 class Consumer:
-    """One stream."""
+    """One consumer's stream of jobs."""
 
     def __init__(
         self,
@@ -278,7 +278,10 @@ class Consumer:
         self._leases.add(ready.task.task_id, ready.lease, self._worker_id)
 
     def _stream_error(self, error: TqError) -> TqError:
-        """StackDuck has a fixed message for failures while it sends a new consumer's first jobs."""
+        """Return the error that ends the stream.
+
+        StackDuck has a fixed message for failures while it sends a new consumer's first jobs.
+        """
         if self._is_starting and not isinstance(error, DENIALS):
             return TqError(UNCHECKED)
         return error

@@ -17,7 +17,7 @@ from tq.proto import stackduck_dead_letters_pb2 as pb
 LETTERS_BYTES_MAX = 4 * 1024 * 1024 - 16 * 1024
 """Letters per response. gRPC clients refuse a message over 4 MiB by default; the rest is for framing."""
 _REQUESTS = frozenset({ListTasks, GetTask, ForgetMany})
-"""Made on behalf of any caller allowed to work on jobs, and only for this queue's dead letters."""
+"""The requests that are made for any caller allowed to work on jobs, for this queue's dead letters."""
 
 
 class DeadLetterAccess:
@@ -84,7 +84,10 @@ class DeadLetterAccess:
         return bool(changed.done)
 
     async def _exists(self, job_id: bytes, failed_ms: int) -> bool:
-        """Raises InvalidStatus if the job exists but is not that dead letter."""
+        """Whether a dead letter exists.
+
+        Raises InvalidStatus if the job exists but is not that dead letter.
+        """
         view = await self._find(GetTask(job_id, with_result=False))
         if view is None:
             return False

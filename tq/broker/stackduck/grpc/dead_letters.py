@@ -25,16 +25,16 @@ from tq.model.task import NAME_CHARS_MAX
 from tq.proto import stackduck_dead_letters_pb2 as pb
 
 JOB_TYPES_MAX = 100
-"""Per call. Each type costs a query."""
+"""The most job types per call. Each type costs a query."""
 POLL_LETTERS_DEFAULT = 100
 STREAM_LETTERS_MAX = 10_000
 """Unmarked letters per stream. Its types have equal shares, of at most PAGE_TASKS_MAX each."""
 REDELIVER_S = 30.0
 SCAN_INTERVAL_S = 1.0
 SCAN_BACKOFF_FACTOR = 10
-"""A stream's scans for new letters start this many times their own duration apart."""
+"""How many times their own duration a stream's scans for new letters start apart."""
 SCAN_PAUSE_S_MAX = 3.0
-"""A scan that the store has stalled delays the next one by no more than this."""
+"""The longest delay that a stalled scan causes to the next."""
 _CURSOR = re.compile(r"(\d{1,2})\.(\d{1,18})", re.ASCII)
 """The position in the job types, and the backend's cursor within that type."""
 
@@ -89,7 +89,7 @@ class DeadLetters:
                 self._streams.discard(stream)
 
     async def mark(self, context: Context, data: bytes) -> pb.MarkDeadLetterHandledResponse:
-        """Like finishing a job, this is never rate limited."""
+        """Mark a dead letter. Like finishing a job, this is never rate limited."""
         caller = await self._calls.permit(context, Claim)
         request = parse(pb.MarkDeadLetterHandledRequest, data)
         job_id = read_id(request.job_id, "job_id")
@@ -202,7 +202,7 @@ def _task_types_of(job_types: Sequence[str]) -> tuple[str, ...]:
 
 
 def _read_cursor(text: str, type_count: int) -> tuple[int, int]:
-    """Raises BadRequest."""
+    """Parse a cursor. Raises BadRequest."""
     found = _CURSOR.fullmatch(text or "0.0")
     if found is None or int(found[1]) >= type_count:
         raise BadRequest(f"cursor: {text[:40]!r} is not a next_cursor of a call with these job_types")

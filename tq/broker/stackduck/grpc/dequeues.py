@@ -24,7 +24,7 @@ from tq.model.limits import CLAIM_TASKS_MAX
 SESSIONS_MAX = 32
 """Pool size, and so how many job types are dequeued at once. Calls for others wait for a commit or two."""
 IDLE_S = 30.0
-"""An unused session stays open this long, so that polling callers reuse it."""
+"""How long an unused session stays open, so that polling callers reuse it."""
 WORKER_NAME = "stackduck-dequeue"
 
 
@@ -72,9 +72,9 @@ class Dequeues:
         self._idle_s = idle_s
         self._loop = asyncio.get_running_loop()
         self._capacity = asyncio.Semaphore(SESSIONS_MAX)
-        """Held once for each session that has users."""
+        """A semaphore that is held once for each session that has users."""
         self._pool: OrderedDict[str, _PooledSession] = OrderedDict()
-        """Keyed by current task type, least recently used first."""
+        """The sessions by their current task type, least recently used first."""
         self._timer: asyncio.TimerHandle | None = None
 
     async def take(self, caller: Caller, job_type: str, worker_id: str) -> Job | None:
@@ -166,7 +166,10 @@ class Dequeues:
     # ------------------------------------------------------------ the sessions
 
     async def _join(self, task_type: str) -> _PooledSession:
-        """When the pool is full, every call queues, so that busy job types cannot keep the others out."""
+        """Get a session for a task type.
+
+        When the pool is full, every call queues, so that busy job types cannot keep the others out.
+        """
         pooled = self._pool.get(task_type)
         if pooled is None or not pooled.users or self._capacity.locked():
             await self._capacity.acquire()

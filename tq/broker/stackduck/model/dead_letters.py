@@ -52,7 +52,7 @@ class Redelivery:
     def __init__(self, after_s: float) -> None:
         self._after_s = after_s
         self._due_s: dict[Failure, float] = {}
-        """In the order sent."""
+        """When each letter is due again, in the order sent."""
 
     def due(self, unmarked: Sequence[Failure], now_s: float) -> list[Failure]:
         """Return the letters to send now. Those missing from `unmarked` are forgotten."""

@@ -12,9 +12,9 @@ DEPTH_MAX = 127
 """serde_json's nesting limit."""
 _INTEGER_MIN, _INTEGER_MAX = -(2**63), 2**64 - 1
 _encode = json.JSONEncoder(ensure_ascii=False, sort_keys=True, separators=(",", ":")).encode
-"""Shared, because creating an encoder costs more than using it."""
+"""The shared JSON encoder. Creating one costs more than using it."""
 _DIGITS_MAX = 20
-"""Longer integers cannot fit 64 bits and need not be converted."""
+"""The most digits that are converted. Longer integers cannot fit 64 bits."""
 _PLAIN_DIGITS_MAX = 18
 """Integers up to this length always fit 64 bits."""
 _PLAIN_MIN, _PLAIN_MAX = 1e-4, 1e16
@@ -122,7 +122,7 @@ def _plain_integer(text: str) -> int:
 
 
 _plain_decode = json.JSONDecoder(parse_float=_stop, parse_int=_plain_integer, parse_constant=_refuse).decode
-"""The fast path. Shared, because creating a decoder costs more than using it."""
+"""The fast JSON decoder, which is shared because creating one costs more than using it."""
 
 
 def _write(value: object) -> str:
@@ -150,7 +150,10 @@ def write_double(number: float) -> str:
 
 
 def _lay_out(digits: str, point: int) -> str:
-    """`point` is the number of digits before the decimal point or, if negative, of zeros after it."""
+    """Format a number's digits.
+
+    `point` is the number of digits before the decimal point or, if negative, of zeros after it.
+    """
     if len(digits) <= point <= 16:
         return digits.ljust(point, "0") + ".0"
     if 0 < point <= 16:

@@ -20,7 +20,7 @@ class Rate(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The form in which it is stored."""
+        """The rate in the form in which it is stored."""
         return f"{self.starts} {self.period_ms} {self.burst}"
 
 

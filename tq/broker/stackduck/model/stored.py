@@ -22,16 +22,16 @@ QUEUE_PREFIX, CACHE_PREFIX, DLQ_PREFIX = "Stackduck:queue:", "Stackduck:job:", "
 RUNNING_KEY = "Stackduck:running"
 CACHE_S, CACHE_RETRY_S = 3_600, 1_800
 RUNNING_S = 1_800
-"""A running job's score is its dequeue time plus this."""
+"""What is added to a running job's dequeue time to give its score."""
 DEFAULT_PRIORITY, DEFAULT_DELAY_S, DEFAULT_MAX_RETRIES = 2, 30, 3
 """Defaults for null fields."""
 
 BAND_S = 400_000_000
 TIME_DIVISOR = 8
 READY_BELOW = 3 * BAND_S
-"""Lower scores mark jobs that tq found ready. StackDuck's own scores are current Unix times."""
+"""The score below which jobs are those that tq found ready. StackDuck's own scores are current Unix times."""
 PRIORITY_OFFSET_S = 1_000
-"""StackDuck adds this to the score per priority level, which delays its most urgent jobs."""
+"""What StackDuck adds to the score per priority level, which delays its most urgent jobs."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
@@ -211,7 +211,7 @@ def _rfc_3339(us: int | None, offset: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _second(seconds: int) -> str:
-    """Cached, because jobs handled together mostly share the same few seconds."""
+    """Format a second. Cached, because jobs handled together mostly share the same few seconds."""
     try:
         return (_EPOCH + timedelta(seconds=seconds)).isoformat()[:19]
     except OverflowError:

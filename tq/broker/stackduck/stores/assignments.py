@@ -32,7 +32,10 @@ SET worker_id = excluded.worker_id, attempt = excluded.attempt, assigned_at = ex
     token = excluded.token
 WHERE known.token < excluded.token
 """
-"""The fencing token orders the writes of different brokers, and the order by id prevents deadlocks."""
+"""The SQL that stores assignments.
+
+The fencing token orders the writes of different brokers, and the order by id prevents deadlocks.
+"""
 _WITHOUT_JOB = "NOT EXISTS (SELECT FROM jobs WHERE id = job_id)"
 _FORGET = f"DELETE FROM tq_assignments WHERE job_id = ANY($1::uuid[]) AND {_WITHOUT_JOB}"
 _PRUNE = f"""
@@ -54,7 +57,7 @@ class Assignment(NamedTuple):
 
 
 class Assignments:
-    """Async methods raise StoreUnavailable."""
+    """Records which worker ran each job. Async methods raise StoreUnavailable."""
 
     def __init__(self, tables: OptionalTables) -> None:
         self._tables = tables

@@ -65,7 +65,7 @@ class Batcher[Item, Result]:
         *,
         weigh: Callable[[Item], int] = _one,
     ) -> None:
-        """`perform` returns one result per item, or raises a TqError for all of them.
+        """Start without items. `perform` returns one result per item, or raises a TqError for all of them.
 
         An item heavier than PAGE gets its own batch.
         """
@@ -80,7 +80,7 @@ class Batcher[Item, Result]:
         return len(self._waiting)
 
     def add(self, item: Item, done: Callable[[Result | TqError], None]) -> None:
-        """done: called once, on the loop."""
+        """Add an item to the next batch. done: called once, on the loop."""
         if self._is_closed:
             done(BrokerUnavailable("the broker is stopping"))
             return

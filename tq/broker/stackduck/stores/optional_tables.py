@@ -21,7 +21,7 @@ SELECT to_regclass(name) IS NOT NULL AS is_present,
 FROM (SELECT $1::text) AS wanted(name)
 """
 _UNUSABLE_ERRORS = (asyncpg.InsufficientPrivilegeError, asyncpg.UndefinedTableError, asyncpg.RaiseError)
-"""The last one comes from an event trigger that forbids DDL."""
+"""The errors that make a table unusable. The last comes from an event trigger that forbids DDL."""
 
 
 class OptionalTable(NamedTuple):
@@ -44,7 +44,7 @@ class OptionalTables:
         # A connection of their own, so that a lock on one of them delays no job.
         self._connection = PostgresConnection(url, store, settings=INDEXES_ONLY)
         self._is_usable: dict[OptionalTable, bool] = {}
-        """A table is absent until it has been checked."""
+        """Whether each table can be used. A table is absent until it has been checked."""
 
     async def check(self) -> None:
         """Check the tables that are not known to work, so that a later grant needs no restart."""

@@ -19,7 +19,7 @@ class PendingWrite(NamedTuple):
 
 
 class PendingWrites:
-    """Async methods raise StoreUnavailable."""
+    """The writes that Redis keeps for PostgreSQL. Async methods raise StoreUnavailable."""
 
     def __init__(self, redis: RedisClient) -> None:
         self._redis = redis

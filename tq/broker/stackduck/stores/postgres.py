@@ -44,7 +44,7 @@ VALUES ($1, $2, $3::text::jsonb, $4, $5, $6, $7, $8, $9, $10, $11, $12, COALESCE
         COALESCE($14, NOW()))
 ON CONFLICT (id) DO NOTHING RETURNING id
 """
-"""The common single-row case, which takes two thirds of the time."""
+"""The SQL that inserts one row, which is the common case and takes two thirds of the time."""
 ENDED = "('" + "', '".join(stored.ENDED) + "')"
 _UPDATE = """
 UPDATE jobs SET status = CASE WHEN {runs_again} THEN jobs.status ELSE u.status END,
@@ -64,7 +64,7 @@ CHANGE = f"""{_UPDATE.format(runs_again="FALSE")}
   AND (u.revives OR u.status = 'completed' OR u.retry_count >= COALESCE(jobs.retry_count, 0))
 RETURNING jobs.id
 """
-"""A completion applies even if a retry was already counted for the lost lease."""
+"""The SQL that updates rows. A completion applies even if a retry was already counted for the lost lease."""
 _REVIVED_SINCE = """COALESCE(jobs.retry_count, 0) = 0 AND jobs.scheduled_at > u.completed_at
       AND jobs.scheduled_at IS DISTINCT FROM u.scheduled_at"""
 """Matches a manually retried job. One cancelled before it was due keeps its original schedule."""
@@ -86,12 +86,15 @@ WHERE id = ANY($1::uuid[]) AND lower(status) NOT IN {ENDED} AND (lower(status) =
   AND NOT {is_leased("$5", FROM_TABLE)}
 RETURNING id
 """
-"""Skips a queue entry that was overtaken while Redis was down: its attempt is over or is running."""
+"""The SQL that marks jobs as running.
+
+Skips a queue entry that was overtaken while Redis was down: its attempt is over or is running.
+"""
 MARK_UNLOCKED = MARK.replace(
     "ANY($1::uuid[])",
     "ANY(ARRAY(SELECT id FROM jobs WHERE id = ANY($1::uuid[]) FOR NO KEY UPDATE SKIP LOCKED))",
 )
-"""Used only on the second try, because most locks are a broker's own and brief."""
+"""MARK without waiting for locks. Used only on the second try, since most are a broker's own and brief."""
 OVER = f"""
 SELECT jobs.id FROM unnest($1::uuid[], $2::int[]) AS run(id, retries) JOIN jobs USING (id)
 WHERE lower(jobs.status) IN {ENDED} OR jobs.retry_count > run.retries
@@ -129,7 +132,7 @@ class _Writer(NamedTuple):
 
 
 class PostgresRows:
-    """Async methods raise StoreUnavailable."""
+    """The jobs in PostgreSQL. Async methods raise StoreUnavailable."""
 
     def __init__(
         self,
@@ -141,7 +144,7 @@ class PostgresRows:
         on_foreign: Callable[[bytes], None] = lambda job_id: None,
         is_queue: bool = False,
     ) -> None:
-        """`on_foreign` is called for each job read whose payload StackDuck cannot parse.
+        """Prepare to connect. `on_foreign` is called for each job read whose payload StackDuck cannot parse.
 
         `is_queue` adds the tables of `PostgresQueue` to the schema.
         """
@@ -167,7 +170,7 @@ class PostgresRows:
         self.changes: Batcher[Change, bool] = Batcher(
             self._change, on_fatal, weigh=lambda change: weight(len(change.result))
         )
-        """Returns False for a change that did not apply."""
+        """Applies row updates, and returns False for one that did not apply."""
 
     async def probe(self, *, may_migrate: bool = True) -> None:
         """Probe PostgreSQL, and migrate the schema after an outage or at startup. Raises UnusableSchema."""
@@ -202,12 +205,12 @@ class PostgresRows:
         return {row["id"] for row in await self.fetch(OVER, *zip(*runs, strict=True))}
 
     async def have_ended(self, ids: Sequence[bytes]) -> dict[bytes, bool]:
-        """Jobs without a row are omitted."""
+        """Return whether each job has ended. Jobs without a row are omitted."""
         statement = f"SELECT id, lower(status) IN {ENDED} AS has_ended FROM jobs WHERE id = ANY($1::uuid[])"
         return {row["id"]: row["has_ended"] for row in await self.fetch(statement, ids)}
 
     async def find(self, ids: Iterable[bytes]) -> dict[bytes, StoredJob]:
-        """Jobs without a row are omitted."""
+        """Return the jobs with these ids. Those without a row are omitted."""
         wanted = list(ids)
         if len(wanted) > UNSIZED_ROWS_MAX:
             return {job.job_id: job async for job in self.each("WHERE id = ANY($1::uuid[])", wanted)}
@@ -232,12 +235,12 @@ class PostgresRows:
         return bytes(rows[0]["result"]) if rows else None
 
     async def results_of(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Jobs without a result are omitted."""
+        """Return the results of these jobs. Those without a result are omitted."""
         rows = await self.fetch("SELECT job_id, result FROM tq_results WHERE job_id = ANY($1::uuid[])", ids)
         return {row["job_id"]: bytes(row["result"]) for row in rows}
 
     async def list_jobs(self, where: str, *values: object) -> list[StoredJob]:
-        """where: what follows `SELECT ... FROM jobs`."""
+        """Return the matching jobs. where: what follows `SELECT ... FROM jobs`."""
         return [job async for job in self.each(where, *values)]
 
     async def each(self, where: str, *values: object) -> AsyncIterator[StoredJob]:
@@ -406,7 +409,10 @@ def _refusals(outcomes: Mapping[bytes, object]) -> dict[bytes, TqError]:
 def _ids_per_request(
     requests: Sequence[Sequence[StoredJob]], added: set[bytes]
 ) -> list[set[bytes] | TqError]:
-    """An id that several requests have counts for the first. It empties `added`."""
+    """Divide the added ids among their requests.
+
+    An id that several requests have counts for the first. It empties `added`.
+    """
     results: list[set[bytes] | TqError] = []
     for jobs in requests:
         own = {job.job_id for job in jobs} & added

@@ -52,7 +52,7 @@ _ALIASES = {
     "ssl-cert": "sslcert",
     "ssl-key": "sslkey",
 }
-"""sqlx's aliases for them."""
+"""sqlx's aliases for the parameters of a URL."""
 
 
 class DatabaseUrl(NamedTuple):
@@ -103,7 +103,7 @@ _log = get_logger("stackduck")
 
 CONNECT_S = 3.0
 REPLY_TIMEOUT_S = 5.0
-"""A server that is silent this long counts as down. Matches StackDuck's connection timeout."""
+"""How long a server may be silent before it counts as down. Matches StackDuck's connection timeout."""
 LOCK_S = 2
 """Lock timeout. Shorter than REPLY_TIMEOUT_S, so that a lock is not mistaken for an outage."""
 STATEMENT_S = 6
@@ -152,7 +152,7 @@ class PostgresConnection:
     """
 
     def __init__(self, url: str, store: StoreStatus, *, settings: dict[str, str] | None = None) -> None:
-        """`settings` are server settings that override the URL's."""
+        """Prepare to connect. `settings` are server settings that override the URL's."""
         self._url, others = read_url(url)
         self._settings = {
             "statement_timeout": f"{STATEMENT_S}s",
@@ -305,7 +305,10 @@ def _was_idle(error: Exception) -> bool:
 
 
 async def _has_pooler(connection: Any) -> bool:
-    """A pooler invents the process id in its handshake. This query prepares nothing, so it is always safe."""
+    """Whether the connection goes through a pooler.
+
+    A pooler invents the process id in its handshake. This query prepares nothing, so it is always safe.
+    """
     status: str = await connection.execute(f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid():d}")
     return status == "SELECT 0"
 

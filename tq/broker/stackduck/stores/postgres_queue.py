@@ -149,7 +149,7 @@ class PostgresQueue:
         now_text: str,
         rates: Rates,
     ) -> Dequeued:
-        """There are no `rates` without Redis."""
+        """Lease due jobs. There are no `rates` without Redis."""
         # The jobs of one submit are created a microsecond apart, so include all of this millisecond.
         due_us = now_ms * 1000 + 999
         names = [name for name in job_types if "\0" not in name]  # no row can have such a type

@@ -37,7 +37,7 @@ _LEAVE = "DELETE FROM tq_queue_kinds WHERE broker = $1"
 
 
 class QueueKind:
-    """This broker's row."""
+    """This broker's row, which says whether it queues in Redis or in PostgreSQL."""
 
     def __init__(self, tables: OptionalTables, broker: str, *, uses_redis: bool, alive_ms: int) -> None:
         self._tables = tables
@@ -46,7 +46,10 @@ class QueueKind:
         self._alive_ms = alive_ms
 
     async def heartbeat(self) -> None:
-        """Raises CannotStart if an earlier broker of the other kind is alive, or StoreUnavailable."""
+        """Renew this broker's row.
+
+        Raises CannotStart if an earlier broker of the other kind is alive, or StoreUnavailable.
+        """
         if await self._tables.fetch(QUEUE_KINDS, _HEARTBEAT, self._broker, self._uses_redis, self._alive_ms):
             raise _refusal(self._uses_redis)
 

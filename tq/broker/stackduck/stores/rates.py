@@ -14,7 +14,7 @@ LIMITS = OptionalTable(
     "id BOOLEAN PRIMARY KEY DEFAULT TRUE CHECK (id), revision BIGINT NOT NULL, rates TEXT NOT NULL",
     "rate limits are lost if Redis loses its data while no broker is running",
 )
-"""It has at most one row."""
+"""The table of the rate limits. It has at most one row."""
 _READ = "SELECT revision, CASE WHEN revision > $1 THEN rates END AS rates FROM tq_limits"
 _WRITE = """
 INSERT INTO tq_limits (revision, rates) VALUES ($1, $2)
@@ -28,7 +28,7 @@ class TableRates:
         self._tables = tables
 
     async def exchange(self, known: Rates) -> Rates:
-        """Return the newer of these and the stored rates, and store it."""
+        """Return the newer of `known` and the stored rates, and store it."""
         rows = await self._tables.fetch(LIMITS, _READ, known.revision)
         revision = rows[0]["revision"] if rows else 0
         if revision > known.revision:
@@ -45,7 +45,7 @@ class RedisRates:
         self._replace = redis.client.register_script(redis_scripts.REPLACE_LIMITS)
 
     async def exchange(self, known: Rates) -> Rates:
-        """Return the newer of these and the stored rates, and store it."""
+        """Return the newer of `known` and the stored rates, and store it."""
         redis = self._redis
         revision = _revision_of(await redis.ask(redis.client.hget(redis_scripts.LIMITS, "revision")))
         if revision > known.revision:

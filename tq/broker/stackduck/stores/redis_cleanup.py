@@ -10,7 +10,7 @@ from tq.broker.stackduck.stores.redis_connection import RedisClient
 
 _FAILED_AT = re.compile(rb'"failed_at":"([^"]*)"')
 _JOB_ID = re.compile(rb'"job_id":"([^"]*)"')
-"""The first match is the dead letter's own id, because the payload comes later."""
+"""Matches a job id. The first match is the dead letter's own, because the payload comes later."""
 
 
 class RedisCleanup:

@@ -124,7 +124,7 @@ class Finish(NamedTuple):
 
 class RedisQueue:
     def __init__(self, url: str, store: StoreStatus, *, broker: str, alive_ms: int) -> None:
-        """`broker` identifies this process among the brokers that share the stores."""
+        """Prepare to connect. `broker` identifies this process among the brokers that share the stores."""
         self.store = store
         self.broker = broker
         self.is_full = False
@@ -155,7 +155,10 @@ class RedisQueue:
         self.store.mark_up()
 
     async def close(self, *, leaves_leases: bool = False) -> None:
-        """With `leaves_leases`, let the liveness key expire, so that workers can resume their leases."""
+        """Disconnect.
+
+        With `leaves_leases`, let the liveness key expire, so that workers can resume their leases.
+        """
         if not leaves_leases:
             with suppress(*UNAVAILABLE_ERRORS, RedisError):
                 await self._redis.client.delete(redis_scripts.ALIVE_PREFIX + self.broker)
@@ -310,7 +313,7 @@ class RedisQueue:
             yield found
 
     async def running_member_of(self, job_id: bytes) -> bytes:
-        """Empty when it is not running."""
+        """Return a job's member of the running set, or an empty one if it is not running."""
         pattern = to_text(job_id) + ":*"
         async for member, _ in self._redis.each(self._redis.client.zscan, RUNNING_KEY, match=pattern):
             return cast(bytes, member)
@@ -329,7 +332,7 @@ class RedisQueue:
             left -= members.keys()
 
     async def queued_members_of(self, job_type: str, job_id: bytes) -> list[bytes]:
-        """A job retried while queued has several members."""
+        """Return a job's members of its queue. A job retried while queued has several members."""
         pattern = f'{{"id":"{to_text(job_id)}"*'
         return [
             m

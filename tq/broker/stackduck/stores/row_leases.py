@@ -45,7 +45,10 @@ WHERE {_QUEUED} AND job_type || '' = ANY($1::text[]) AND {_DUE_AT} <= $2::timest
   AND ($3::timestamptz IS NULL OR updated_at >= $3::timestamptz)
 ORDER BY COALESCE(priority, 2), {_DUE_AT}, id LIMIT {CANDIDATES_MAX}
 """
-"""`|| ''` rules out the index on `job_type`, which also holds every finished job."""
+"""The SQL that scans for queued jobs.
+
+`|| ''` rules out the index on `job_type`, which also holds every finished job.
+"""
 _CLAIM = f"""
 UPDATE jobs SET status = 'running', started_at = $2 WHERE id = ANY(ARRAY(
   SELECT id FROM jobs WHERE id = ANY($1::uuid[]) AND lower(status) = 'queued' AND {_DUE_AT} <= $3::timestamptz
@@ -99,7 +102,7 @@ class RowState(NamedTuple):
 
 class RowLeases:
     def __init__(self, url: str, store: StoreStatus, *, alive_ms: int) -> None:
-        """A lease expires `alive_ms` after its last renewal."""
+        """Prepare to connect. A lease expires `alive_ms` after its last renewal."""
         self._alive_ms = alive_ms
         self._connection = PostgresConnection(url, store, settings=INDEXES_ONLY)
 
@@ -138,7 +141,7 @@ class RowLeases:
         return {row["id"] for row in await self._connection.fetch(_LEASED, ids, self._alive_ms)}
 
     async def states(self, ids: Sequence[bytes]) -> dict[bytes, RowState]:
-        """Jobs without a row are omitted."""
+        """Return the states of these jobs. Those without a row are omitted."""
         return {row[0]: RowState(*row[1:]) for row in await self._connection.fetch(_STATES, ids)}
 
     async def close(self) -> None:
@@ -146,5 +149,8 @@ class RowLeases:
 
 
 def _end_of(ms: int) -> int:
-    """The jobs of one submit are created a microsecond apart, so all of this millisecond is due."""
+    """Return the last microsecond of a millisecond.
+
+    The jobs of one submit are created a microsecond apart, so all of this millisecond is due.
+    """
     return ms * 1000 + 999

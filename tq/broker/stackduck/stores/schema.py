@@ -73,7 +73,10 @@ _QUEUE_INDEX = (
     " WHERE lower(status) = 'queued'"
 )
 INDEX_BUILD_S = 3
-"""The build blocks writes to the table, and must end before the connection's reply timeout."""
+"""The timeout of building an index.
+
+The build blocks writes to the table, and must end before the connection's reply timeout.
+"""
 _COLUMNS = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass('jobs') AND attnum > 0"
 _FIRST_COLUMNS = frozenset(re.findall(r"^    ([a-z_]+) [A-Z]", _JOBS, re.MULTILINE))
 """The columns that the first migration creates."""
@@ -160,7 +163,10 @@ async def create_table(connection: asyncpg.Connection, name: str, statement: str
 
 
 async def _lock(connection: asyncpg.Connection) -> None:
-    """A transaction's lock excludes sqlx's session lock, and cannot be left behind in a pooled session."""
+    """Take the lock for migrations.
+
+    A transaction's lock excludes sqlx's session lock, and cannot be left behind in a pooled session.
+    """
     database = await connection.fetchval("SELECT current_database()")
     await connection.execute("SELECT pg_advisory_xact_lock($1)", lock_key(database))
 

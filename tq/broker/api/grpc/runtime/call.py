@@ -30,7 +30,7 @@ EOF = grpc.aio.EOF
 WRITES_PER_TURN = 32
 """A stream yields to the event loop after this many writes, and after every large one."""
 DEADLINE_S_MAX = 1e9
-"""Anything longer means that the call has no deadline."""
+"""The longest time that counts as a deadline. Anything longer means that the call has none."""
 INTERNAL_ERROR = "internal error in the broker; see its log"
 _OK = Status()
 
@@ -55,7 +55,7 @@ class BidirectionalHandler(NamedTuple):
 
 
 Handler: TypeAlias = CallbackHandler | UnaryRequestHandler | BidirectionalHandler
-"""When a coroutine returns, its call ends with OK unless it already has a status."""
+"""Serves a call. When a coroutine returns, its call ends with OK unless it already has a status."""
 
 
 class Host(Protocol):
@@ -101,10 +101,10 @@ class Call:
     """
 
     service: Service
-    """That of the caller's namespace. Set once the call is authenticated."""
+    """The service of the caller's namespace. Set once the call is authenticated."""
 
     def __init__(self, stream: Stream, handler: Handler | None, host: Host) -> None:
-        """`handler` is None for an unknown method."""
+        """Wrap a new call. `handler` is None for an unknown method."""
         # Dropped when an abandoned call finishes, because shutdown waits for all references to it.
         self._stream: Stream | None = stream
         self._metadata = stream.metadata
@@ -123,7 +123,7 @@ class Call:
         self.writes = self.unread_bytes = 0
 
     def begin(self) -> None:
-        """Serve it; never raises."""
+        """Serve the call. Never raises."""
         handler = self._handler
         if not isinstance(handler, CallbackHandler):
             self.watch()
@@ -175,7 +175,7 @@ class Call:
         return self._metadata
 
     def set_response_metadata(self, metadata: Metadata) -> None:
-        """Call it before anything is sent."""
+        """Set the response's headers, before anything is sent."""
         if self._stream is not None:
             self._stream.response_metadata = metadata
 

@@ -117,9 +117,9 @@ class Stream:
         self.method: bytes = accepted.call_details.method
         self.metadata: Metadata = accepted.invocation_metadata or ()
         self.response_metadata: Metadata = ()
-        """Sent with the response headers. Empty unless it is set before them."""
+        """The metadata that is sent with the response headers. Empty unless it is set before them."""
         self.deadline_s: float = accepted.call_details.deadline
-        """Wall time; very large if the call has no deadline."""
+        """The call's deadline in wall time, which is very large if it has none."""
         self._call = accepted.call
         self._sent_headers = self._is_watched = False
 

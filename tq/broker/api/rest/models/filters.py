@@ -26,7 +26,10 @@ def _given(value: object) -> object:
 
 
 def _filter(description: str, empty: type = str, **constraints: Any) -> Any:
-    """An empty value is an error, because it would match every task. So the schema states no default."""
+    """Declare a filter's field.
+
+    An empty value is an error, because it would match every task. So the schema states no default.
+    """
     return Field(default_factory=empty, description=description, **constraints)
 
 
@@ -59,7 +62,7 @@ class Filters(BaseModel):
     as_of: _Moment = _filter("From a count: leave out the tasks that were sent or changed after it.")
 
     def task_filter(self, *, is_search: bool = False) -> messages.TaskFilter:
-        """Raises BadRequest."""
+        """Convert the filters to a message. Raises BadRequest."""
         fields: dict[str, Any] = {"state": STATE_OF_STATUS[self.status] if self.status else 0}
         for name in self.model_fields_set - {"status"}:
             value = getattr(self, name)
@@ -80,7 +83,7 @@ class TaskFilter(Filters):
     @field_validator("status", "task_type", "queue", "fingerprint", mode="before")
     @classmethod
     def _refuse_empty(cls, value: object) -> object:
-        """An unset variable must not widen an action to every task."""
+        """Refuse an empty value. An unset variable must not widen an action to every task."""
         if value in (None, ""):
             raise ValueError("is empty; give a value, or leave the filter out to match every task")
         return value

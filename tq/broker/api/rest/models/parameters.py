@@ -24,7 +24,7 @@ from tq.model.limits import (
 from tq.model.parsing import parse_bool
 
 WAIT_S_MAX = 60
-"""Kept short so that proxies do not time out first."""
+"""The longest wait of a request, kept short so that proxies do not time out first."""
 UUID_CHARS_MAX = 36
 _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,24})?([eE]-[0-9]{1,3})?", re.ASCII)
 
@@ -56,7 +56,10 @@ def _strict_seconds(value: object) -> object:
 
 Flag: TypeAlias = Annotated[bool, BeforeValidator(_flag), WithJsonSchema({"type": "boolean"})]
 DIGITS = BeforeValidator(_strict_number)
-"""Place it after the bounds, or pydantic omits them from OpenAPI."""
+"""Requires a parameter to consist of digits.
+
+Place it after the bounds, or pydantic omits them from OpenAPI.
+"""
 TaskIdPath: TypeAlias = Annotated[
     str, Path(description="A UUID."), WithJsonSchema({"type": "string", "format": "uuid"})
 ]
@@ -198,7 +201,7 @@ def reject_repeated_parameters(query: bytes) -> None:
 
 
 def parse_task_id(text: str) -> bytes:
-    """Raises BadRequest."""
+    """Parse a task id. Raises BadRequest."""
     if len(text) > UUID_CHARS_MAX:
         raise BadRequest("task_id: is longer than a UUID")
     try:

@@ -35,7 +35,7 @@ _LENGTHS_MAX = {
 }
 """Length limits by field name. Pydantic would validate every item of an oversized collection."""
 PARSED_TASKS_MAX = 20 * BATCH_TASKS_MAX
-"""A larger batch is rejected without being parsed, so its error does not give its length."""
+"""The largest batch that is parsed. The error for a larger one does not give its length."""
 
 
 def precheck_body(model: type[BaseModel], body: bytes) -> None:

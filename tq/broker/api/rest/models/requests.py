@@ -60,7 +60,7 @@ class StrictBody(BaseModel):
 
 
 def _policy_rules(schema: dict[str, Any]) -> None:
-    """Like `_task_rules`."""
+    """Add a retry policy's cross-field rules to its schema."""
     properties = schema["properties"]
     properties["base_seconds"]["default"] = DEFAULT_RETRY.base_ms / 1000
     properties["factor"]["default"] = DEFAULT_RETRY.factor_permille / 1000

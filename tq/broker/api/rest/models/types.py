@@ -168,7 +168,7 @@ def _default_if_null(value: object) -> object:
 
 
 OR_NULL = _OrNull()
-"""Place it after the field's type and bounds."""
+"""Lets a field be null. Place it after the field's type and bounds."""
 Name: TypeAlias = Annotated[
     str, StringConstraints(min_length=1, max_length=NAME_CHARS_MAX, pattern=_PRINTABLE)
 ]

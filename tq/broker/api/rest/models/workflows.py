@@ -28,7 +28,7 @@ from tq.workflows.tree import Call, Composite, Node, too_deep_error, too_large_e
 _INPUT_MODES = {"argument": AS_ARGUMENT, "payload": AS_PAYLOAD, "none": NO_INPUT}
 _ROLES = {"chain": CHAIN, "group": GROUP}
 _PRECHECKED_BYTES_MIN = 8 * 1024
-"""Pydantic quickly reports all errors of a shorter node."""
+"""The shortest node that is prechecked. Pydantic quickly reports all errors of a shorter one."""
 
 _Location: TypeAlias = tuple[str | int, ...]
 
@@ -80,7 +80,10 @@ NewWorkflow.model_rebuild()
 
 
 def read_workflow(body: bytes, spare_id: bytes, headers: Mapping[str, str]) -> PlannedWorkflow:
-    """`spare_id` is used if the root has no id. Raises BadRequest or PayloadTooLarge."""
+    """Parse and plan a workflow.
+
+    `spare_id` is used if the root has no id. Raises BadRequest or PayloadTooLarge.
+    """
     for nodes, member in enumerate(scan_members(body, b"chain", b"group"), 2):
         _check_size(_ROLES[member.key.decode()], member.position + 1, member.depth, nodes)
     try:
@@ -126,7 +129,10 @@ def _validated(found: Any, location: _Location) -> tuple[NewWorkflow, list[Any]]
 
 
 def _take_members(found: Any) -> list[Any]:
-    """The members of an error handler are dropped: a handler that has a list is rejected in any case."""
+    """Remove and return a node's members.
+
+    The members of an error handler are dropped: a handler that has a list is rejected in any case.
+    """
     members: list[Any] = []
     if isinstance(found, dict):
         _take_members(found.get("on_error"))
@@ -149,7 +155,10 @@ class _TreeReader:
         self._nodes = count(2)
 
     def node(self, sent: NewWorkflow, members: list[Any], location: _Location, place: str) -> Node:
-        """`place` is `location` as a prefix for error messages. `members` is emptied to free its memory."""
+        """Convert a node and its members.
+
+        `place` is `location` as a prefix for error messages. `members` is emptied to free its memory.
+        """
         if (sent.task, sent.chain, sent.group).count(None) != 2:
             raise BadRequest(f"{place.removesuffix('.') or 'body'}: set exactly one of task, chain and group")
         if sent.return_exceptions and sent.group is None:

@@ -65,7 +65,7 @@ def add_ask_route(api: Router, new_id: Callable[[], bytes], stopping: asyncio.Ev
     errors = [TaskNotFound, InvalidStatus, Rejected, NoReply, TooManyConnections]
 
     async def read_ask(request: Request, task_id: bytes) -> tuple[Ask, float]:
-        """The body is freed on return, before the wait."""
+        """Read an ask's request. The body is freed on return, before the wait."""
         body = await api.bodies.model(request, NewAsk)
         return Ask(task_id, body.name, body.packed_value(), body.key or to_text(new_id())), body.timeout
 

@@ -103,7 +103,7 @@ class StaticFile(NamedTuple):
 
 class DashboardFiles:
     def __init__(self, found: Mapping[str, StaticFile]) -> None:
-        """`found` maps relative paths to files and must include `index.html`."""
+        """Take the files by their relative paths, which must include `index.html`."""
         hashes = "".join(f"{name} {file.etag}\n" for name, file in sorted(found.items()))
         self._hashed = blake2b(hashes.encode(), digest_size=8).hexdigest() + "/"
         self._assets = {name: file for name, file in found.items() if name != "index.html"}

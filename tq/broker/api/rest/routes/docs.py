@@ -31,7 +31,7 @@ _PAGE = """<!doctype html>
 <script src="docs/start.js"></script>
 </html>
 """
-"""Links are relative, so that the page works under a proxy's or a namespace's prefix."""
+"""The HTML of the page. Its links are relative, so that it works under a proxy's or a namespace's prefix."""
 _START = b"SwaggerUIBundle({url: 'openapi.json', dom_id: '#api', validatorUrl: null, showExtensions: true});"
 
 Paths = list[tuple[re.Pattern[str], frozenset[str]]]
@@ -44,7 +44,10 @@ class _Content(NamedTuple):
 
 
 class ApiDocs:
-    """Builds its content on first use, in a thread, so that it delays neither startup nor the event loop."""
+    """The API's documentation.
+
+    Builds its content on first use, in a thread, so that it delays neither startup nor the event loop.
+    """
 
     def __init__(self, app: FastAPI) -> None:
         self._app = app

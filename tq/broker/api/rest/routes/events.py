@@ -75,7 +75,7 @@ KEY_CHECK_S = 5.0
 BAD_MESSAGE, KEY_REVOKED, NAMESPACE_DELETED, TOO_SLOW, RESTARTING = 4000, 4001, 4004, 4008, 1012
 NAMES_MAX = 100
 REASON_BYTES_MAX = 120
-"""A close frame holds 125 bytes, two of which are the code."""
+"""The longest reason of a close frame, which holds 125 bytes, two of them for the code."""
 
 EventType = Literal["task_update", "worker_update", "stats"]
 
@@ -203,7 +203,7 @@ class EventStream:
 def add_event_routes(
     router: Router, responder: ErrorResponder, stopping: asyncio.Event, check_s: float
 ) -> None:
-    """Streams check for a revoked key every `check_s` seconds."""
+    """Add the routes of the event streams. Streams check for a revoked key every `check_s` seconds."""
     dispatcher = router.dispatcher
     # Sequence numbers, which key the cache, repeat between namespaces.
     encoders: WeakKeyDictionary[EventBus, EventEncoder] = WeakKeyDictionary()

@@ -20,13 +20,13 @@ from tq.json_views.cluster import HEALTH
 from tq.messages import Alert, GetHealth, GetStats, Health, Ping, Stats
 
 ALERTS_WAIT_S = 0.5
-"""Short, because a probe may ask."""
+"""How long a health report waits for the alerts. It is short, because a probe may ask."""
 RenderMetrics: TypeAlias = Callable[[str, str], Awaitable[tuple[str, bytes]]]
 """Maps an Accept header and a key's `namespace` setting to a content type and body."""
 
 
 def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetrics | None) -> None:
-    """`/metrics` is omitted if `render` is None."""
+    """Add the probes and, unless `render` is None, `/metrics`."""
 
     def respond(found: Health) -> Response:
         if stopping.is_set():

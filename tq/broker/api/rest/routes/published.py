@@ -26,7 +26,7 @@ def add_published_routes(api: Router, stopping: asyncio.Event) -> None:
         return ReadPublished(task_id, consistency=query.level)
 
     async def wait_for_value(request: Request, read: ReadPublished) -> PublishedValues:
-        """A waiting reader counts as a connection of its namespace."""
+        """Wait for a published value. A waiting reader counts as a connection of its namespace."""
         service = service_of(request)
         peer = StreamPeer(lambda _: None)  # the read reports a deleted namespace
         if refusal := service.connect(peer):

@@ -29,7 +29,7 @@ from tq.model.task import COMPLETED, TaskView
 POLL_MS = 500
 """How soon a stream notices new progress, a client that has left, a revoked key or a shutdown."""
 KEEPALIVE_S = 15.0
-"""A comment after this much silence keeps proxies from closing the connection."""
+"""The silence after which a comment is sent, which keeps proxies from closing the connection."""
 PART_EVENTS, PART_BYTES = 250, 64 * 1024
 """A page is converted in parts of this size, between which the event loop may turn."""
 _HEADERS = [
@@ -122,7 +122,10 @@ class _EventResponse(Response):
             service.disconnected(connection)
 
     async def _follow(self, send: Send) -> None:
-        """A response that ends without an `end` or `error` event asks the client to reconnect."""
+        """Send a stream's events.
+
+        A response that ends without an `end` or `error` event asks the client to reconnect.
+        """
         loop, gone = asyncio.get_running_loop(), asyncio.ensure_future(disconnected(self._request))
         sent_s = loop.time()
         try:

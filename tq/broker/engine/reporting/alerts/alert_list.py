@@ -68,7 +68,10 @@ class AlertList(Component):
             self._run_times.record(outcome)
 
     def add_to(self, stats: Stats) -> Job[Stats]:
-        """A follower adds nothing, since it does not know which workers are connected."""
+        """Add the alerts to the statistics.
+
+        A follower adds nothing, since it does not know which workers are connected.
+        """
         if not self._is_leader:
             return stats
         if (now_ms := self._now_ms()) >= self._next_survey_ms:
@@ -172,7 +175,7 @@ class AlertList(Component):
         return found
 
     def _of_waits(self, now_ms: int) -> Job[list[Alert]]:
-        """Tasks that no worker serves have their own alerts."""
+        """Find the alerts for tasks that wait too long. Tasks that no worker serves have their own alerts."""
         ages_ms: dict[str, int] = {}
 
         def add(queue_types: list[ReadyQueue]) -> None:

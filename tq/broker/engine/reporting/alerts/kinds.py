@@ -65,7 +65,7 @@ KINDS = {
     "old_task": Kind(INFO, 30 * MINUTE_MS),
     "dead_letters": Kind(INFO, HOUR_MS),
 }
-"""In the order of the list."""
+"""The kinds of alert, in the order of the list."""
 _RANKS = {name: rank for rank, name in enumerate(KINDS)}
 
 

@@ -18,7 +18,10 @@ CHECKED_MAX = 200
 SLICE_SCHEDULES = 20
 LATE_MS = MINUTE_MS
 SINGLE_FAILURE_MS = 5 * MINUTE_MS
-"""One failed run counts once it was due this long ago. A frequent schedule has a newer run by then."""
+"""How long ago a single failed run must have been due to count.
+
+A frequent schedule has a newer run by then.
+"""
 
 
 class ScheduleWatch:

@@ -27,7 +27,7 @@ class RunTimes:
         """waited_ms: returns a run's time in warm waits."""
         self._waited_ms = waited_ms
         self._samples: dict[str, dict[str, deque[int]]] = {}
-        """By release and task type. The release that completed a task last is last."""
+        """The run times by release and task type. The release that completed a task last is last."""
 
     def record(self, outcome: ApplyResult) -> None:
         releases = {

@@ -140,7 +140,7 @@ class Activity:
 
     @classmethod
     def unpack(cls, row: bytes, task_types: Container[str] | None = None) -> Activity:
-        """task_types: leave out the others. None reads all."""
+        """Decode a row. task_types: leave out the others. None reads all."""
         start_ms, submitted, depths, waits, total, releases, types = msgpack.unpackb(row, use_list=False)[:7]
         activity = cls(start_ms)
         activity.submitted = submitted

@@ -18,7 +18,7 @@ from tq.messages import Deploy
 from tq.model.limits import DEPLOYS_MAX, RELEASES_MAX
 
 RESTART_MS = 5 * 60_000
-"""A release whose workers return sooner may only have restarted."""
+"""How long a release must be gone to have ended. If its workers return sooner, they only restarted."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class DeployLog:
         return row
 
     def update(self, running: Collection[str], now_ms: int) -> None:
-        """running: the releases that have a worker now."""
+        """Record any deploy. running: the releases that have a worker now."""
         for label, release in self.releases.items():
             if release.is_running and label not in running:
                 release.is_running, release.changed_ms = False, now_ms

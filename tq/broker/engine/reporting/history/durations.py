@@ -11,7 +11,7 @@ from operator import add
 
 UNKNOWN = -1
 _COVERED_MS = 2**40
-"""35 years. Anything longer shares the last bucket."""
+"""The longest duration with a bucket of its own, 35 years. Anything longer shares the last."""
 
 
 def _floors_ms() -> Iterator[int]:

@@ -213,13 +213,16 @@ class HistoryRecorder(Component):
         return None if self._is_disk_low() else Unsaved(self._state.index, self._rows.unsaved.copy())
 
     def _on_reply(self, reply: Reply | TqError) -> None:
-        """It precedes `on_applied`. After an error the rows stay unsaved, and the next save has them."""
+        """Handle the reply to a save. After an error the rows stay unsaved, and the next save has them."""
         self._saves_in_flight -= 1
         if not isinstance(reply, TqError):
             self._own_save_index = self._state.index
 
     def _on_saved(self, command: SaveHistory) -> None:
-        """A save holds all that its leader had counted, so the other nodes drop their own counts."""
+        """Handle an applied save.
+
+        A save holds all that its leader had counted, so the other nodes drop their own counts.
+        """
         unsaved = self._rows.unsaved
         if self._own_save_index == self._state.index:
             self._rows.unsaved = {

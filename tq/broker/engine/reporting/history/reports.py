@@ -91,7 +91,10 @@ class HistoryReports(Component):
         return step
 
     def _depths(self, ring: Ring, steps: list[Activity | None]) -> list[Depths]:
-        """An idle step has the depths with which the next one began. Long steps show their peak."""
+        """Return the queue depths of each step.
+
+        An idle step has the depths with which the next one began. Long steps show their peak.
+        """
         found: list[Depths] = []
         following: Depths = tuple(self._state.tiers)
         for step in reversed(steps):
@@ -105,7 +108,10 @@ class HistoryReports(Component):
         return found[::-1]
 
     def _metered(self, ring: Ring, start_ms: int) -> int:
-        """The machine counts the last hour's completions itself, as it did in earlier releases."""
+        """Return the completions that the machine has counted.
+
+        The machine counts the last hour's completions itself, as it did in earlier releases.
+        """
         return (
             self._state.meter.get(start_ms // MINUTE_MS, MinuteCounts()).completed
             if ring is HOUR

@@ -11,7 +11,7 @@ class Ring(NamedTuple):
     name: str
     step_ms: int
     steps: int
-    """It has one more row, for the current step."""
+    """The number of steps. The ring has one more row, for the current step."""
 
     def step_start_ms(self, at_ms: int) -> int:
         return at_ms - at_ms % self.step_ms

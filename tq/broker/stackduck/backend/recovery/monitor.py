@@ -29,9 +29,9 @@ AWAITED_MAX = 1_000
 LIMITS_S = 1.0
 """Interval at which the copies of the rate limits are compared."""
 KIND_S = 1.0
-"""A broker that started during an outage may run beside one of the other kind for this long."""
+"""How long a broker that started during an outage may run beside one of the other kind."""
 ASSIGNMENTS_S = 0.5
-"""Worker assignments are collected for this long, and then share a statement."""
+"""How long worker assignments are collected before they share a statement."""
 
 
 class Monitor:

@@ -65,7 +65,10 @@ class Orphans:
         return count
 
     async def _requeue_unleased(self, queue: PostgresQueue) -> int:
-        """Without Redis every queued row is in the queue, so only running ones can be orphans."""
+        """Requeue the running jobs that have no lease.
+
+        Without Redis every queued row is in the queue, so only running ones can be orphans.
+        """
         count = await queue.requeue_unleased(self._context.intervals.orphan_ms)
         self._has_found = bool(count)
         if count:

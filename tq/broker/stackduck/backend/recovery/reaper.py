@@ -39,7 +39,7 @@ _log = get_logger("stackduck")
 WINDOW_S = 10
 """Allowance for StackDuck servers whose clocks are behind."""
 SCAN_BACKOFF_FACTOR = 20
-"""Full scans of a queue are at least this many times their own duration apart."""
+"""How many times their own duration full scans of a queue are apart, at least."""
 _NONE: Mapping[bytes, Lease] = MappingProxyType({})
 
 
@@ -140,7 +140,10 @@ class Reaper:
         *,
         judged: Mapping[bytes, Lease] = _NONE,
     ) -> None:
-        """`judged` holds the leases found to be stale. A job whose lease has changed since is left alone."""
+        """Requeue the jobs of stale leases.
+
+        `judged` holds the leases found to be stale. A job whose lease has changed since is left alone.
+        """
         context, count = self._context, 0
         for page in batches(found, lambda one: weight_of(one[0])):
             ids = [job.job_id for job, _ in page]
