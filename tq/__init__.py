@@ -90,7 +90,10 @@ _EXPORTS = {
     "RetryPolicy": "tq.model.retry:RetryPolicy",
     "__version__": "tq.version:VERSION",
 }
-"""Locations as module:attribute. The other names in `__all__` are in `tq.errors`."""
+"""The location of each exported name, as module:attribute.
+
+The other names in `__all__` are in `tq.errors`.
+"""
 
 __all__ = [
     "App",

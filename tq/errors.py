@@ -11,11 +11,14 @@ class Outcome(StrEnum):
     """Whether a failed request took effect."""
 
     REJECTED = "rejected"
-    """It had no effect, and a retry will fail too."""
+    """The request had no effect, and a retry will fail too."""
     UNAVAILABLE = "unavailable"
-    """It had no effect; a retry may succeed."""
+    """The request had no effect; a retry may succeed."""
     UNKNOWN = "unknown"
-    """It may have taken effect. Retry only if it is idempotent, such as a submit with the same task id."""
+    """The request may have taken effect.
+
+    Retry only if it is idempotent, such as a submit with the same task id.
+    """
 
 
 class TqError(Exception):

@@ -33,7 +33,7 @@ class _Statement(NamedTuple):
 
 
 def read_env_file(file: str, names: Collection[str], env: Mapping[str, str]) -> dict[str, Variable]:
-    """Return those of `names` that the file sets, if it exists. References see `env` first.
+    """Return the variables among `names` that the file sets, if it exists. References see `env` first.
 
     Other programs share the file, so only mistakes that affect `names` raise ConfigProblems.
     """
@@ -90,7 +90,7 @@ def _meant(statement: _Statement, names: Collection[str]) -> str:
 
 
 def _expanded(statement: _Statement, known: Mapping[str, str]) -> str:
-    """Raises InvalidSetting."""
+    """Return a statement's value with its references expanded. Raises InvalidSetting."""
     value = statement.value or ""
     if statement.source.partition("=")[2].lstrip().startswith("'"):
         return value

@@ -55,7 +55,7 @@ def parse_flags(parser: ArgumentParser, arguments: Sequence[str]) -> dict[str, A
 
 
 def _may_be_app(word: Any) -> bool:
-    """Whether it starts with a file or a package that exists. Nothing is imported."""
+    """Whether a word starts with a file or a package that exists. Nothing is imported."""
     module = word.partition(":")[0]
     package = module.partition(".")[0]
     if os.path.exists(module) or package in sys.modules:

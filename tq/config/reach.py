@@ -18,11 +18,11 @@ class Reach(IntEnum):
     """A set of callers' addresses. Each includes the ones before it."""
 
     LOOPBACK = 0
-    """The default."""
+    """Only clients on this host, which is the default."""
     PRIVATE_NETWORKS = 1
-    """If `broker.host` is given."""
+    """Clients in private networks, if `broker.host` is given."""
     EVERYONE = 2
-    """If `auth.enabled` is given, or clients need certificates."""
+    """Any client, if `auth.enabled` is given, or clients need certificates."""
 
 
 @lru_cache(ADDRESSES_CACHED)

@@ -9,7 +9,10 @@ from tq.config.values import ValueType
 
 ENVIRONMENT_PREFIX = "TQ_"
 _NEEDS_SECTION = {("raft", "tls_ca"), ("backend", "kind"), ("worker", "app")}
-"""Alone, these would read as the CA of --tls-cert, the worker's --kind, and its argument."""
+"""The settings whose short name would mislead.
+
+Alone, these would read as the CA of --tls-cert, the worker's --kind, and its argument.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -112,5 +115,5 @@ def key_flags_of(model: type[Any]) -> dict[str, Flag]:
 
 
 def variable_of(flag: str) -> str:
-    """`broker-addr` -> `TQ_BROKER_ADDR`"""
+    """Return a flag's environment variable, such as `TQ_BROKER_ADDR` for `broker-addr`."""
     return ENVIRONMENT_PREFIX + flag.replace("-", "_").upper()

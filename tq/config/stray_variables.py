@@ -13,7 +13,7 @@ from tq.config.settings import ENVIRONMENT_PREFIX, Flag, flags_of, key_flags_of,
 from tq.config.values import InvalidSetting
 
 SIMILARITY_MIN = 0.9
-"""Allows about one wrong letter in ten."""
+"""How similar a variable must be to count as a misspelling: about one wrong letter in ten."""
 _GUARDED = (
     "alerts.",
     "auth.",
@@ -83,7 +83,10 @@ def _closest(name: str, candidates: list[str]) -> str | None:
 
 
 def _sorted_words(name: str) -> str:
-    """Makes TQ_ENABLE_AUTH resemble TQ_AUTH_ENABLED, and TQ_BACKUP_URL resemble TQ_BACKUP_DIR."""
+    """Reduce a variable's name to its sorted words.
+
+    Makes TQ_ENABLE_AUTH resemble TQ_AUTH_ENABLED, and TQ_BACKUP_URL resemble TQ_BACKUP_DIR.
+    """
     return "_".join(sorted("DIR" if word in _LOCATION_WORDS else word for word in name.split("_") if word))
 
 

@@ -60,7 +60,7 @@ class ValueType(Protocol):
         ...
 
     def read(self, text: str) -> object:
-        """Raises InvalidSetting."""
+        """Parse a setting's text. Raises InvalidSetting."""
         ...
 
 
@@ -345,7 +345,7 @@ class Listed:
 
 NODE_ID = Text("letters, digits, dot, dash and underscore, at most 64", r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 PORT = Integer(0, 65535)
-"""0 picks a free port."""
+"""The type of a port setting, in which 0 picks a free port."""
 PATH = FilePath()
 ADDRESS = Address()
 

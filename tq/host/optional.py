@@ -20,7 +20,7 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 # Files
 
 FULL_FSYNC: int | None = None
-"""Set on macOS, where `fsync` does not flush the drive's write cache."""
+"""The `fcntl` command that flushes the drive's write cache on macOS, where `fsync` does not."""
 with suppress(ImportError):
     import fcntl
 
@@ -134,7 +134,7 @@ def trim_heap() -> None:
 
 @cache
 def _heap_trimmer() -> Callable[[], object]:
-    """It is looked up once, because each CDLL leaves a reference cycle."""
+    """Return the C library's function that trims the heap. Cached, since each CDLL leaves a cycle."""
     if sys.platform != "win32":
         import ctypes
 

@@ -5,12 +5,15 @@ from collections.abc import Callable
 
 
 def signals_named(*names: str) -> tuple[signal.Signals, ...]:
-    """Return those of the signals that exist here."""
+    """Return the signals of these names that exist on this system."""
     return tuple(signal.Signals[name] for name in names if hasattr(signal, name))
 
 
 def _private_signal(below_last: int, *fallbacks: str) -> int:
-    """Prefer a real-time signal, because applications and Celery use SIGUSR1 and SIGUSR2."""
+    """Choose a signal for tq's own use.
+
+    Prefer a real-time signal, because applications and Celery use SIGUSR1 and SIGUSR2.
+    """
     if hasattr(signal, "SIGRTMAX"):
         return int(signal.SIGRTMAX) - below_last
     return next(iter(signals_named(*fallbacks)), 0)

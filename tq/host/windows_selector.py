@@ -4,13 +4,13 @@ import select
 import selectors
 
 SOCKETS_MAX = 500
-"""In one call of `select`."""
+"""The most sockets in one call of `select`."""
 POLL_S = 0.01
-"""With more sockets, only the first part is waited for, and for no longer than this."""
+"""The longest wait if the sockets need several calls of `select`. Only the first call waits."""
 
 
 class WideSelector(selectors.SelectSelector):
-    """Polls its sockets in parts."""
+    """A selector for more sockets than one `select` takes, which polls them in parts."""
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if len(self.get_map()) <= SOCKETS_MAX:

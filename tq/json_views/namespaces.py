@@ -11,7 +11,7 @@ def submit_rate(settings: NamespaceSettings) -> str | None:
 
 
 _RETENTION = nullable(JsonType(SECONDS.schema, lambda ms: None if ms == BROKER_RETENTION else ms / 1000))
-"""Null follows the broker's configuration, and 0 is for ever."""
+"""The JSON type of a retention period. Null follows the broker's configuration, and 0 is for ever."""
 
 
 SETTINGS = View[NamespaceSettings](

@@ -11,7 +11,7 @@ from tq.model.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
 
 EXCERPT_CHARS_MAX = 200
 _STRING_HEADER_BYTES = {0xD9: 2, 0xDA: 3, 0xDB: 5}
-"""By the first byte of a msgpack string that is too long for a header of one byte."""
+"""The header size of a long msgpack string, by its first byte."""
 
 
 class ShownValue(NamedTuple):

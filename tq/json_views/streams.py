@@ -11,7 +11,7 @@ from tq.messages import StreamPage
 from tq.model.payloads import DISPLAY_BYTES_MAX, readable_result
 
 DECODED_BYTES_MAX = 4 * DISPLAY_BYTES_MAX
-"""A larger value is decoded only if it is a string, because decoding runs on the broker's event loop."""
+"""The largest value that is decoded, apart from strings, since decoding runs on the broker's event loop."""
 VALUE, BINARY, RESTARTED = "value", "binary", "restarted"
 _STR_32 = b"\xdb"
 

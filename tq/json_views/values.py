@@ -11,7 +11,10 @@ from tq.model import ids
 from tq.model.task import STATUS_OF_STATE, Cause
 
 MINUTE_CACHE_SIZE = 2_048
-"""Formatting the date is the slow part, and the timestamps in one reply are usually close together."""
+"""How many formatted minutes are cached.
+
+Formatting the date is the slow part, and the timestamps in one reply are usually close together.
+"""
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  UTC; a naive datetime formats faster
 StatusName: TypeAlias = Literal[
     "pending",
@@ -24,7 +27,7 @@ StatusName: TypeAlias = Literal[
     "cancelled",
     "expired",
 ]
-"""In the order of the released schema, which generated clients may number."""
+"""The statuses, in the order of the released schema, which generated clients may number."""
 
 
 def iso_timestamp(ms: int) -> str | None:
@@ -56,7 +59,7 @@ def one_of(names: Iterable[str], encode: Converter | None = None) -> JsonType:
 
 @lru_cache(maxsize=MINUTE_CACHE_SIZE)
 def _minute(minutes: int) -> str:
-    """Raises OverflowError for years after 9999."""
+    """Format a minute since the epoch. Raises OverflowError for years after 9999."""
     return (_EPOCH + timedelta(minutes=minutes)).isoformat(timespec="minutes")
 
 
@@ -76,14 +79,14 @@ TEXT = JsonType({"type": "string"})
 TEXT_MAP = JsonType({"additionalProperties": TEXT.schema, "type": "object"}, dict)
 ID = JsonType({"format": "uuid", "type": "string"}, ids.to_text)
 TIME = JsonType({"format": "date-time", "type": "string"}, iso_timestamp)
-"""From epoch milliseconds."""
+"""The JSON type of a timestamp, converted from epoch milliseconds."""
 SECONDS = JsonType(NUMBER.schema, _seconds)
-"""From milliseconds; an integer where that is exact."""
+"""The JSON type of seconds, converted from milliseconds. It is an integer where that is exact."""
 FACTOR = JsonType(NUMBER.schema, lambda permille: permille / 1000)
 BYTES_OR_NULL = nullable(JsonType({"contentEncoding": "base64", "type": "string"}, _base64))
 INTEGER_IF_KNOWN = nullable(JsonType(INTEGER.schema, known))
-"""Null for -1."""
+"""The JSON type of an integer that is null for -1."""
 CURSOR = or_null(JsonType(TEXT.schema, str))
 """An opaque string, or null at the end."""
 STATUS = one_of(get_args(StatusName), STATUS_OF_STATE.get)
-"""From a task's state."""
+"""The JSON type of a status, converted from a task's state."""

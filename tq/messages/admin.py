@@ -250,7 +250,7 @@ class Failure(NamedTuple):
 
 
 class Failures(NamedTuple):
-    """Newest first."""
+    """The most recent failed attempts, newest first."""
 
     failures: tuple[Failure, ...]
 

@@ -17,12 +17,12 @@ class PublishedEntry(NamedTuple):
 
     name: _Name
     digest: Annotated[bytes, Bounds(0, limits.PUBLISHED_DIGEST_BYTES)]
-    """Of the value before encryption."""
+    """The digest of the value before encryption."""
     step: NameOrEmpty = ""
-    """The innermost step that published it, or empty outside steps."""
+    """The innermost step that published the value, or empty outside steps."""
     occurrence: int = 0
     restarts: int = 0
-    """The `Delivery.restarts` of that step's run."""
+    """The `Delivery.restarts` of the run that published the value."""
 
 
 class NewValue(NamedTuple):

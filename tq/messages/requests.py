@@ -37,7 +37,10 @@ _Consistency: TypeAlias = Annotated[int, Bounds(LOCAL, LINEARIZABLE)]
 ReleaseLabel: TypeAlias = Annotated[str, Bounds(0, limits.RELEASE_CHARS_MAX)]
 _Slots: TypeAlias = Annotated[int, Bounds(0, limits.CAPACITY_MAX)]
 _Leases: TypeAlias = Annotated[tuple[LeaseRef, ...], Bounds(0, limits.BATCH_ITEMS_MAX)]
-"""A task can appear twice, because its retry may reach the worker before the earlier attempt has ended."""
+"""A list of leases.
+
+A task can appear twice, because its retry may reach the worker before the earlier attempt has ended.
+"""
 _Permille: TypeAlias = Annotated[int, Bounds(0, 1000)]
 _ProgressText: TypeAlias = Annotated[str, Bounds(0, limits.PROGRESS_CHARS_MAX, multiline=True, truncate=True)]
 _Progress: TypeAlias = Annotated[
@@ -271,11 +274,11 @@ class QueueOrder(IntEnum):
     """Which of a worker's queues gives it its next task, among those with a task of the highest priority."""
 
     OLDEST_FIRST = 0
-    """The one whose task has waited longest."""
+    """The queue whose task has waited longest."""
     IN_TURN = 1
-    """The one after the queue of its last task."""
+    """The queue after that of the worker's last task."""
     AS_LISTED = 2
-    """The first."""
+    """The queue that is listed first."""
 
 
 class Register(NamedTuple):

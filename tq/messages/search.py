@@ -80,7 +80,7 @@ def counted_states(request: CountTasks, wanted: TaskFilter) -> tuple[int, ...]:
 
 
 def check_grouping(by: str) -> None:
-    """Raises BadRequest."""
+    """Raise BadRequest unless tasks can be counted by this grouping."""
     kind, _, name = by.partition(":")
     if by and (f"{kind}:NAME" if name else by) not in GROUPINGS:
         raise BadRequest(f"by: {by!r} is not one of {', '.join(GROUPINGS)}")

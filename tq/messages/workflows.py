@@ -34,7 +34,10 @@ _SINCE_5, _HINT_5 = Since(5, cluster_version=5), Since(5, cluster_version=5, is_
 _SINCE_6 = Since(6, cluster_version=6)
 _HINT_9 = Since(9, cluster_version=8, is_hint=True)
 _ROWS_MAX = 2 * (limits.STEPS_MAX + limits.SIGNALS_MAX)
-"""Cancelled waits can fill both limits. Signals and the compensations of calls can still be added then."""
+"""The most rows of steps.
+
+Cancelled waits can fill both limits. Signals and the compensations of calls can still be added then.
+"""
 _DEPTH_MAX = 2**31 - 1
 
 _InputMode: TypeAlias = Annotated[int, Bounds(NO_INPUT, AS_PAYLOAD)]
@@ -325,7 +328,9 @@ class ListSteps(NamedTuple):
 
 
 class StepPage(NamedTuple):
-    """More steps follow if the offset plus the length of `steps` is less than `total`.
+    """A page of a task's steps.
+
+    More steps follow if the offset plus the length of `steps` is less than `total`.
 
     depth: in reply to `LoadSteps`, the highest so far; see `StepRef`.
     failed_steps: in reply to `LoadSteps`, those of the last failed attempt; see `SettleItem`.

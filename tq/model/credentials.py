@@ -29,7 +29,7 @@ class ApiKey(str):
     source: str
 
     def __new__(cls, text: str, source: str = "api_key") -> Self:
-        """Raises BadRequest if `text` is not a string."""
+        """Wrap a key. Raises BadRequest if `text` is not a string."""
         if not isinstance(text, str):
             raise BadRequest(f"{source} must be a string, not {type(text).__name__}")
         key = super().__new__(cls, text.removeprefix("\ufeff"))
@@ -98,7 +98,7 @@ def stray_keys(arguments: Sequence[str]) -> list[str]:
 
 @contextmanager
 def hiding_stray_keys(arguments: Sequence[str], known: Collection[str] = ()) -> Iterator[None]:
-    """Mask them in whatever the block writes to stderr, since parsers quote the words that they reject."""
+    """Mask API keys in what the block writes to stderr, since parsers quote the words that they reject."""
     if keys := [key for key in stray_keys(arguments) if key not in known]:
         with redirect_stderr(_MaskingStream(sys.stderr, keys)):
             yield

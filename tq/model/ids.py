@@ -57,7 +57,7 @@ def parts_of(text: str) -> tuple[str, str] | None:
 
 
 def is_abbreviated_by(task_id: bytes, parts: tuple[str, str]) -> bool:
-    """A single part may be the beginning or the end."""
+    """Whether `parts` abbreviate a task id. A single part may be the beginning or the end."""
     text, (first, second) = to_text(task_id), parts
     return text.startswith(first) and text.endswith(second) or not second and text.endswith(first)
 

@@ -21,7 +21,7 @@ and 100 tracebacks."""
 HELLO_FRAME_BYTES_MAX = 64 * 1024
 """Largest frame before the handshake completes. Bounds the memory an unauthenticated client can use."""
 HELLO_WAIT_MS = 10_000
-"""The server closes a connection that has not sent HELLO within this time."""
+"""How long the server waits for HELLO before it closes a connection."""
 REQUESTS_MAX = 10_000
 """Requests in flight per connection and direction. Use batches for more."""
 
@@ -63,7 +63,7 @@ NAMESPACE_QUOTA_MAX = 1_000_000_000
 NAMESPACE_RATE_PERIOD_MS_MAX = 86_400_000
 
 SCHEDULES_MAX = 50_000
-"""The schedule of a workflow counts once for each of its nodes."""
+"""The most schedules. A workflow's schedule counts once for each of its nodes."""
 SCHEDULE_NODES_MAX = 100
 """Tasks, chains and groups in a scheduled workflow. One log entry adds a whole run."""
 SCHEDULE_BYTES_MAX = 8 * 1024
@@ -76,7 +76,7 @@ PAGE_SCHEDULES_MAX = 100
 KV_ITEMS_MAX = 1_000
 """Keys in a request to the key-value store, and fields in a page or push."""
 KV_TTL_MS_MAX = 3650 * 86_400_000
-"""Ten years. A field without a TTL is kept until it is deleted."""
+"""The longest TTL of a field, ten years. A field without a TTL is kept until it is deleted."""
 TOPIC_PAYLOAD_BYTES_MAX = 1024 * 1024
 """Size of a published message, which the leader encodes once per subscriber."""
 
@@ -112,18 +112,18 @@ WARM_MS_MAX = 3_600_000
 WAITS_MAX = 100
 """Steps that can wake a task at one time. It asks for any others again when it resumes."""
 PARK_REASON_CHARS_MAX = 500
-"""Why a worker cannot replay a task. A longer text is cut."""
+"""The longest reason why a worker cannot replay a task. A longer text is cut."""
 STEP_SIGNATURE_BYTES_MAX = 1_024
-"""What a step saves about the code that reached it."""
+"""The size of what a step saves about the code that reached it."""
 FAILED_STEPS_MAX = 16
 """The steps that a failed attempt names, so that saving one of them later counts as progress."""
 STEP_BYTES_MAX = PAYLOAD_BYTES_MAX
 USUAL_STEP_BYTES = 1024 * 1024
 """The room that a broker reserves for a step's value in a reply, before it knows the size."""
 STEP_EXCEPTION_BYTES_MAX = 1024 * 1024
-"""The saved exception of a step."""
+"""The largest saved exception of a step."""
 EXCEPTION_BYTES_MAX = 16 * 1024
-"""The saved exception of a failed task, after encryption."""
+"""The largest saved exception of a failed task, after encryption."""
 STEP_ERROR_CHARS_MAX = 1_000
 """The description of a step's saved failure or of a rejected signal. A longer one loses its middle."""
 STEPS_BYTES_MAX = 64 * 1024 * 1024
@@ -140,7 +140,7 @@ PAGE_STEPS_MAX = 500
 OFFLOADED_BYTES_MAX = 256 * 1024 * 1024
 """Size of a value that an App keeps in an object store."""
 OFFLOADED_TOTAL_BYTES_MAX = 8 * OFFLOADED_BYTES_MAX
-"""Total size of those in one payload or result, such as a group's, which its reader holds in memory."""
+"""Total size of the offloaded values in one payload or result, which its reader holds in memory."""
 OFFLOAD_ABOVE_BYTES_MIN, OFFLOAD_ABOVE_BYTES_MAX = 1024, 1000 * 1024
 """The threshold for offloading. A value at the highest fits a stream even when it is encrypted."""
 
@@ -172,7 +172,7 @@ PEER_TEXT_CHARS_MAX = 1_000_000
 # ---------------------------------------------------------------- numbers
 
 INT_MAX = 2**63 - 1
-"""Wire integers fit a signed 64-bit integer, so that any language can represent them."""
+"""The largest integer on the wire. It fits 64 signed bits, so that any language can represent it."""
 TIME_MS_MAX = 253_402_300_799_999
 """The end of the year 9999, the limit of ISO 8601 and of most date libraries."""
 REQUEST_ID_MAX = INT_MAX
@@ -186,10 +186,10 @@ BATCH_PAYLOAD_BYTES_MAX = 8 * 1024 * 1024
 CLAIM_TASKS_MAX = 1_000
 CLAIM_WAIT_MS_MAX = 30_000
 GET_WAIT_MS_MAX = 300_000
-"""Longer waits must repeat the request, which detects a lost connection. Watch has no limit."""
+"""The longest wait of one read. Repeating it detects a lost connection. Watch has no limit."""
 PAGE_TASKS_MAX = 1_000
 PAGE_OFFSET_MAX = 100_000
-"""An offset costs the broker time per skipped task; a cursor does not."""
+"""The largest offset of a page. An offset costs the broker time per skipped task; a cursor does not."""
 PURGE_TASKS_MAX = 10_000
 CHANGE_TASKS_MAX = 1_000
 """Tasks per CancelMany, RetryMany, ForgetMany or Import. Small steps let a caller show progress and stop."""
@@ -203,17 +203,17 @@ FINGERPRINT_CHARS_MAX = 64
 HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 100, 3_600_000
 HEARTBEAT_MS_ADVISED = 15_000
 FACTOR_PERMILLE_MAX = 1_000_000
-"""A backoff factor above 1,000 is almost certainly a unit mistake."""
+"""The largest backoff factor. One above 1,000 is almost certainly a unit mistake."""
 PREFETCH_WAIT_MS_MAX = 75
 """A prefetched task starts within this time or is returned, so that changes to the queue take effect soon."""
 
 STACK_WAIT_MS = 5_000
 """How long the broker waits for a worker to report a task's stack."""
 STACK_REQUESTS_MAX = 1_000
+"""Requests for stacks that may wait at once, per namespace."""
 PROFILE_MS_MIN, PROFILE_MS, PROFILE_MS_MAX = 100, 10_000, 240_000
 """How long workers sample their tasks or trace their memory."""
 PROFILES_MAX = 4
 """The profiles that a namespace takes at once."""
 PROFILE_PLACES_MAX = 50
 PROFILE_TEXT_CHARS_MAX = 200
-"""Requests for stacks that may wait at once, per namespace."""

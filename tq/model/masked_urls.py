@@ -12,7 +12,7 @@ from tq.model.credentials import MASK
 _WORD = re.compile(r'[^\s"]*')
 _AUTHORITY = re.compile(r"[^/?#]*")
 _WEB_PORT = re.compile(r"[^:]*:\d{1,5}(?:/|\?[^@]*=)")
-"""`host:8080/users/@me` is no user with a password."""
+"""Matches a web URL's port, since `host:8080/users/@me` is no user with a password."""
 _OTHER_PORT = re.compile(r"[^:]*:\d{1,5}[/?;][^@]*=")
 _HOST_AND_PROPERTY = re.compile(r"[\w.-]+(?::\d{1,5})?;\w+=", re.ASCII)
 _HOST_AND_PATH = re.compile(
@@ -25,13 +25,13 @@ _WITH_SPACES = re.compile(
 )
 """A password or a user's name that has spaces."""
 _QUERY_VALUE = re.compile(r"""([?&#][^\s"<>?&#=]*=)[^\s"<>&#]*[^\s"<>&#)\]}',.:;]""")
-"""The punctuation at its end belongs to the sentence around the URL."""
+"""Matches a query's value. The punctuation at its end belongs to the sentence around the URL."""
 _PROPERTY = re.compile(
     r"(; ?(?:\w{0,30}(?:password|passwd|pwd|secret|token|key|signature|sessionid)|user(?: ?id|name)?|uid)=)"
     r"""(?:\{[^{}\n]*\}|[^\s";]*[^\s";)\]',.])""",
     re.IGNORECASE | re.ASCII,
 )
-"""As in the connection strings of JDBC and ODBC."""
+"""Matches a property, as in the connection strings of JDBC and ODBC."""
 
 
 def mask_urls(text: str) -> str:
@@ -72,6 +72,9 @@ def _start(pattern: re.Pattern[str], text: str) -> str:
 
 
 def _without_values(line: str) -> str:
-    """A path or a query may have spaces, so all the line after a slash may belong to a URL."""
+    """Mask the values in a line's URLs.
+
+    A path or a query may have spaces, so all the line after a slash may belong to a URL.
+    """
     before, slash, rest = line.partition("/")
     return before + slash + _QUERY_VALUE.sub(rf"\1{MASK}", rest)

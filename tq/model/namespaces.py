@@ -6,9 +6,9 @@ from tq.errors import BadRequest
 from tq.model.limits import NAMESPACE_CHARS_MAX
 
 DEFAULT_NAMESPACE = "default"
-"""Holds everything that names no namespace. It always exists."""
+"""The namespace of everything that names none. It always exists."""
 ANY_NAMESPACE = "*"
-"""As the `namespace` of an API key, it reaches every namespace."""
+"""The `namespace` of an API key that reaches every namespace."""
 NAME_PATTERN = rf"[a-z0-9-]{{1,{NAMESPACE_CHARS_MAX}}}"
 NAME_RULE = f"1 to {NAMESPACE_CHARS_MAX} of a-z, 0-9 and -"
 

@@ -32,7 +32,7 @@ class TaskOption(NamedTuple):
 
     @property
     def seconds_name(self) -> str:
-        """Its name in an API that states the unit of a duration."""
+        """The option's name in an API that states the unit of a duration."""
         return f"{self.name}_seconds" if self.kind is OptionKind.DURATION else self.name
 
 
@@ -57,7 +57,7 @@ OPTIONS = {option.name: option for option in _marked_options()}
 VIEW_OPTIONS = tuple(option for option in OPTIONS.values() if option.field in TaskView._fields)
 """The options that a `TaskView` has under the same field name."""
 REPORTED_OPTIONS = tuple(option for option in VIEW_OPTIONS if option.kind is not OptionKind.FLOW)
-"""Those that every API reports. Flow control is only in the TCP protocol and in JSON."""
+"""The options that every API reports. Flow control is only in the TCP protocol and in JSON."""
 
 
 class Rule(NamedTuple):

@@ -38,7 +38,7 @@ Duration: TypeAlias = timedelta | float | str
 Timestamp: TypeAlias = datetime | str
 
 DURATION_MS_MAX = 100 * 365 * 24 * 3600 * 1000
-"""100 years. More is a unit mistake."""
+"""The longest duration, 100 years. More is a unit mistake."""
 _KEY_CHARS_KEPT = 200
 
 _UNITS = {
@@ -261,7 +261,7 @@ def parse_bool(value: bool | int | str, name: str) -> bool:
 
 DEFAULT_PORT = 6379
 ADDRESSES_MAX = 64
-"""Larger than any cluster."""
+"""The most addresses in a list, which is more than any cluster has."""
 SCHEME = "tq://"
 TRAILING_SLASH = (
     "ends with a slash but names no namespace; is a variable empty? Add the name or remove the slash"
@@ -319,7 +319,10 @@ def split_namespace(part: str) -> tuple[str, str]:
 
 
 def _address_parts(addresses: str | Sequence[str]) -> list[str]:
-    """Credentials are never valid here. They are masked first, so that no error can quote them."""
+    """Split a list of addresses.
+
+    Credentials are never valid here. They are masked first, so that no error can quote them.
+    """
     texts = [addresses] if isinstance(addresses, str) else addresses
     return [part.strip() for text in texts for part in mask_address(text).split(",")]
 

@@ -28,7 +28,7 @@ from tq.model.masked_urls import mask_urls
 from tq.model.zones import zone_name
 
 DISPLAY_BYTES_MAX = 64 * 1024
-"""Larger data is not decoded for display by default, because that runs on the broker's event loop."""
+"""The most data that is decoded for display by default, because that runs on the broker's event loop."""
 DISPLAY_DEPTH_MAX = 64
 FAILURE_CLASS = b"tq.errors:TaskFailed"
 """Names the record that stands for a failed member in a group's result."""
@@ -349,7 +349,7 @@ def _display_scalar(code: int, data: bytes) -> Any:
 
 
 def parse_json(text: str | bytes, field: str) -> object:
-    """Raises BadRequest naming `field`."""
+    """Parse JSON. Raises BadRequest naming `field`."""
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -392,7 +392,7 @@ def split_call(document: object) -> tuple[str, list[Any], dict[str, Any]]:
 
 
 def _big_integer(value: object) -> msgpack.ExtType:
-    """The only JSON value that msgpack cannot encode is an integer beyond 64 bits."""
+    """Encode an integer beyond 64 bits, the only JSON value that msgpack cannot encode."""
     return msgpack.ExtType(SCALARS[int].code, str(value).encode())
 
 

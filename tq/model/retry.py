@@ -10,11 +10,11 @@ EXPONENTIAL, FIXED, LINEAR, CUSTOM = 0, 1, 2, 3
 STRATEGIES = ("exponential", "fixed", "linear", "custom")
 
 DELAY_MS_MAX = 365 * 24 * 3600 * 1000
-"""One year. A longer delay is most likely a unit mistake."""
+"""The longest retry delay, one year. A longer one is most likely a unit mistake."""
 CUSTOM_DELAYS_MAX = 100
 DEFAULT_CAP_S = 3600
 DEFAULT_CAP_MS = DEFAULT_CAP_S * 1000
-"""Senders compare it by identity, to tell an omitted cap from a given one of an hour."""
+"""The default cap of an hour. Senders compare it by identity, to tell an omitted cap from a given one."""
 
 DelayMs: TypeAlias = Annotated[int, Bounds(0, DELAY_MS_MAX)]
 

@@ -29,7 +29,7 @@ UNIQUE_KEY_CHARS_MAX = 255
 ERROR_CHARS_MAX = 16 * 1024
 """Longer error texts are truncated, with a marker."""
 CRASH_LIMIT = 3
-"""A task is dead-lettered after crashing this many workers."""
+"""How many workers a task may crash before it is dead-lettered."""
 DRAIN_KILLS_MAX = 20
 """A task may lose this many workers that were draining. Further ones count towards CRASH_LIMIT."""
 ABANDONED_MS_MAX = 10 * 60 * 1000
@@ -45,7 +45,7 @@ RATE_PERIOD_MS_MAX = 30 * 24 * 3600 * 1000
 LIMITS_MAX = 4
 """The most rates, and the most concurrency limits, of one task."""
 UNIT_COST = 1_000
-"""Costs are in thousandths of a start, because the state machine has no floats."""
+"""The cost of one start. Costs are in thousandths, because the state machine has no floats."""
 COST_MAX = 1_000_000_000
 PAUSE_ALL = "*"
 """In place of a limit's name: pause all the task's rates, or its task type if it has none."""
@@ -122,7 +122,7 @@ class Activity(StrEnum):
 
     SLEEPING = "sleeping"
     WAITING = "waiting"
-    """For a signal or a child."""
+    """The task waits for a signal or a child."""
     PARKED = "parked"
     RUNNING = "running"
     """A chain or group that has started."""

@@ -18,7 +18,9 @@ def zone_name(zone: tzinfo | None) -> str:
 
 @lru_cache(ZONES_REMEMBERED_MAX)
 def _known_name(source: str) -> str:
-    """dateutil keeps only the path of a zone's file, which may be a link such as /etc/localtime."""
+    """Return the name of a time zone. dateutil keeps only the path of a zone's file, which may be a link such
+    as /etc/localtime.
+    """
     is_link = source.startswith("/") and "zoneinfo/" not in source
     name = (realpath(source) if is_link else source).rpartition("zoneinfo/")[2]
     try:

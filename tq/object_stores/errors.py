@@ -18,7 +18,7 @@ _MISSING_CREDENTIALS = {
     "/computeMetadata/": "set GOOGLE_APPLICATION_CREDENTIALS",
     "/metadata/identity/": "set AZURE_STORAGE_ACCOUNT_KEY",
 }
-"""By the path at which each cloud gives out the machine's own credentials."""
+"""The advice on missing credentials, by the path at which each cloud gives out the machine's own."""
 _NEXT_STEPS = {
     "UnknownIssuer": "name a file with the store's CA in SSL_CERT_FILE",
     "NotValidForName": "use a host name that the store's certificate has",
@@ -27,20 +27,20 @@ _NEXT_STEPS = {
     "failed to lookup": "check the endpoint's host name",
     "": "check the endpoint's address, and that the store is running and reachable",
 }
-"""By a part of the cause. The first match applies."""
+"""The advice for an error, by a part of its cause. The first match applies."""
 _REFUSALS = {
     "NoSuchBucket": "create the bucket, or correct its name",
     "ExpiredToken": "renew the credentials",
     "RequestTimeTooSkewed": "correct this machine's clock",
 }
-"""By the code in S3's reply."""
+"""The explanation of each error code in S3's reply."""
 _UNUSABLE_SETTINGS = {
     "InvalidUri": "the endpoint is not a URL; write AWS_ENDPOINT as https://host:port, without quotes or"
     " spaces, and check AWS_REGION and the bucket's name",
     "InvalidHeaderValue": "a credential cannot be sent in a header; remove the line break or other control"
     " character from AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION",
 }
-"""By the Rust error with which obstore panics while it signs a request."""
+"""The unusable setting behind each Rust error with which obstore panics while it signs a request."""
 _VARIABLE_PREFIXES = {"Generic MicrosoftAzure": "AZURE", "Generic GCS": "GOOGLE"}
 
 

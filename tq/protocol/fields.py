@@ -52,7 +52,7 @@ class FieldError(Exception):
 
 
 class Field(Protocol):
-    """A validator."""
+    """Validates one field of a message."""
 
     plain_test: str
 

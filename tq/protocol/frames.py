@@ -14,7 +14,7 @@ _LENGTH = struct.Struct(">I")
 _HEADER = struct.Struct(">IB")
 
 Frame: TypeAlias = tuple[int, bytes | bytearray]
-"""(type, body)"""
+"""A frame's type and body."""
 
 
 class PartialFrame(NamedTuple):

@@ -46,7 +46,7 @@ class Record:
     def __init__(
         self, cls: type[tuple[Any, ...]], rules: Mapping[str, RowRule] | None = None, /, **fields: Field
     ) -> None:
-        """rules: each runs only for rows in which the field of that name is set."""
+        """Build the validator. rules: each runs only for rows in which the field of that name is set."""
         self.cls = cls
         self.names = tuple(fields)
         self.fields = tuple(fields.values())

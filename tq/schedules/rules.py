@@ -70,5 +70,5 @@ def declared_run_id(task_type: str, queue: str, due_ms: int) -> bytes:
 
 
 def named_run_id(name: str, due_ms: int) -> bytes:
-    """The id of a run of any other schedule."""
+    """Return the id of a run of a schedule that no decorated function declares."""
     return uuid.uuid5(_NAMED_RUNS, f"{name} {due_ms}").bytes

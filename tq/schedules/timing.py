@@ -181,7 +181,10 @@ def _normalize(expression: str) -> str:
 
 
 def _zone_hint(expression: str) -> str:
-    """Sidekiq puts a time zone after the fields, and some crons put `CRON_TZ=` before them."""
+    """Return advice if a cron expression seems to include a time zone.
+
+    Sidekiq puts a time zone after the fields, and some crons put `CRON_TZ=` before them.
+    """
     words = expression.split()
     for word in (*words[:1], *words[1:][-1:]):
         if zone := _zone_names().get(word.rpartition("=")[2].lower()):

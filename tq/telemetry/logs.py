@@ -41,11 +41,11 @@ WITHHELD = frozenset(
     {"payload", "payload_json", "result", "token", "api_key", "password", "secret", "authorization"}
 )
 DEPTH_MAX = 4
-"""Values nested deeper are logged as their repr."""
+"""How deep a logged value is followed. Deeper values are logged as their repr."""
 ITEMS_MAX = 100
-"""Longer lists and maps are truncated with a marker."""
+"""The most items that are logged of a list or map."""
 TEXT_CHARS_MAX = 16 * 1024
-"""Longer strings are truncated with a marker."""
+"""The most characters that are logged of a string."""
 
 STANDARD_FIELDS = ("timestamp", "level", "message", "event", "component")
 
@@ -82,7 +82,7 @@ class Logger:
             self.emit("warning", event, message, fields)
 
     def error(self, event: str, message: str = "", /, **fields: object) -> None:
-        """exc_info=True, or an exception, adds the traceback as the field `exception`."""
+        """Log an error. exc_info=True, or an exception, adds the traceback as the field `exception`."""
         if _output.level <= 40:
             self.emit("error", event, message, fields)
 
@@ -401,7 +401,7 @@ class LogThrottle:
     """
 
     def __init__(self, log: Logger, now_ms: int, lines_max: int = LINES_MAX) -> None:
-        """`now_ms` is monotonic time."""
+        """Start without lines. `now_ms` is monotonic time."""
         self._log = log
         self._lines_max = lines_max
         self._since_ms = now_ms

@@ -23,7 +23,7 @@ REQUEST_WAIT_S = 5.0
 IDLE_WAIT_S = 130.0
 """Idle timeout between requests: twice the longest common scrape interval."""
 CONNECTIONS_MAX = 32
-"""At this limit, a new connection evicts the one that has been idle longest."""
+"""The most connections. A further one evicts the one that has been idle longest."""
 
 
 class MetricsPage(NamedTuple):
@@ -41,7 +41,7 @@ class ScrapeRejection(NamedTuple):
 type ScrapeVerdict = CollectorRegistry | Callable[[str], Awaitable[MetricsPage]] | ScrapeRejection
 """The metrics that a client may see, or what renders them for an Accept header, or why it may see none."""
 type ScrapeAuthorizer = Callable[[str, str], Awaitable[ScrapeVerdict]]
-"""Takes the Authorization header and the client's host."""
+"""Decides what a client may scrape, from its Authorization header and its host."""
 
 
 def render(registry: CollectorRegistry) -> bytes:
@@ -66,7 +66,10 @@ class MetricsServer:
     def __init__(
         self, source: CollectorRegistry | ScrapeAuthorizer, is_ready: Callable[[], bool] | None = None
     ) -> None:
-        """Every client may scrape a registry. With `is_ready`, the server also answers probes."""
+        """Prepare to serve.
+
+        Every client may scrape a registry. With `is_ready`, the server also answers probes.
+        """
         self._source = source
         self._is_ready = is_ready
         self._server: asyncio.Server | None = None

@@ -57,7 +57,10 @@ class TaskLogger(Logger):
 
 
 def _format_fields(fields: Mapping[str, object]) -> str:
-    """Only strings and numbers, since a container may hold a field that must be withheld."""
+    """Format a line's fields.
+
+    Only strings and numbers, since a container may hold a field that must be withheld.
+    """
     return "".join(
         f" {name}={value}"
         for name, value in fields.items()

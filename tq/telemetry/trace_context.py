@@ -12,7 +12,7 @@ TRACEPARENT, TRACESTATE = "traceparent", "tracestate"
 """The header names, also used as metadata keys."""
 TRACESTATE_CHARS_MAX = 512
 TRACESTATE_MEMBERS_MAX = 32
-"""A longer tracestate is dropped, as the standard allows."""
+"""The most members of a tracestate. A longer one is dropped, as the standard allows."""
 
 _VERSION_00 = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
 # Later versions may append fields, which are ignored.

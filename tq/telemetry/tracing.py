@@ -41,7 +41,7 @@ type OutcomeRecorder = Callable[[int], None]
 """Takes the Cause that an attempt ended with."""
 type _Raised = tuple[type[BaseException], Callable[[], str]]
 _RAISED: ContextVar[list[_Raised] | None] = ContextVar("tq_raised", default=None)
-"""Set inside the span of an attempt."""
+"""What an attempt has raised, set inside its span."""
 
 
 def is_tracing() -> bool:
@@ -193,7 +193,10 @@ def _with_trace(
 
 
 def _with_its_trace(task: TaskSpec, trace: dict[str, str], others: dict[str, str]) -> TaskSpec:
-    """The task's own entries stay. If the others do not fit, it still gets the trace."""
+    """Add the trace to a task's metadata.
+
+    The task's own entries stay. If the others do not fit, it still gets the trace.
+    """
     if TRACEPARENT in task.metadata:
         return task
     traced = with_entries(task, trace)
@@ -314,4 +317,4 @@ def _ignore_outcome(_cause: int) -> None:
 
 
 _NO_SPAN: AbstractContextManager[OutcomeRecorder] = nullcontext(_ignore_outcome)
-"""Stateless, so all attempts share it."""
+"""The span of an attempt that is not traced. It is stateless, so all share it."""

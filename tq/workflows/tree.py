@@ -116,7 +116,10 @@ def awaiting(child_id: bytes, task_id: bytes, caller: StepRef, timeout_ms: int) 
 
 
 def has_raw_result(node: Node) -> bool:
-    """A chain's result is that of its last member, and a group's is a msgpack array."""
+    """Whether a workflow's result is raw bytes.
+
+    A chain's result is that of its last member, and a group's is a msgpack array.
+    """
     while isinstance(node, Composite):
         if node.role == GROUP or not node.members:
             return False
