@@ -144,7 +144,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def run_id(self) -> str | None:
-        """The top-level task, chain or group that it is part of, if it has a parent."""
+        """The top-level task, chain or group that the task is part of, if it has a parent."""
         return ids.to_text(self.view.run_id) if self.view.run_id else None
 
     @property

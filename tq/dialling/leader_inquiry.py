@@ -44,7 +44,7 @@ class LeaderInquiry:
 
     @classmethod
     def of(cls, own: Dial, welcome: Welcomed) -> LeaderInquiry | None:
-        """Return None if there is nobody to ask, or the node is a single broker."""
+        """Create an inquiry, or return None if there is nobody to ask, or the node is a single broker."""
         return cls(own, welcome) if own.listed and welcome.is_cluster else None
 
     def patience_s(self, now_s: float) -> float:

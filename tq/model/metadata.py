@@ -69,7 +69,10 @@ def due_time_entry(due_ms: int) -> dict[str, str]:
 
 
 def due_time_of(metadata: Mapping[str, str]) -> datetime | None:
-    """Return None unless the entry holds an aware time. Any sender can set it."""
+    """Return a scheduled task's due time, or None unless its entry holds an aware time.
+
+    Any sender can set it.
+    """
     try:
         found = datetime.fromisoformat(metadata[SCHEDULED_AT])
     except KeyError, ValueError:

@@ -208,7 +208,7 @@ def holds_secret(data: str | bytes) -> bool:
 
 
 def _read_reference(data: bytes) -> _Offloaded | None:
-    """Return None unless `data` is exactly one reference."""
+    """Decode a reference. Return None unless `data` is exactly one."""
     if len(data) > _REFERENCE_BYTES_MAX or not data.startswith(OFFLOADED_PREFIX):
         return None
     try:

@@ -111,6 +111,6 @@ def _noting_assertions(failures: list[BaseException]) -> Iterator[None]:
 
 
 def _unless_unset(result: object) -> object:
-    """Return None in place of the mock that a mock returns by default."""
+    """Return a stub's result, or None in place of the mock that a mock returns by default."""
     is_mock = isinstance(result, getattr(sys.modules.get("unittest.mock"), "NonCallableMock", ()))
     return None if is_mock and vars(result).get("_mock_new_name") == "()" else result

@@ -36,7 +36,7 @@ FLUSH_SECONDS = 10.0
 LINGER_SECONDS = 0.02
 """The longest that a settle waits for others."""
 CHANGE_DELAY_SECONDS = 0.1
-"""A caller may change its queues one at a time. Waiting saves a registration for each."""
+"""How long a change of queues waits for further ones, which saves a registration for each."""
 
 
 class SessionListener(Protocol):

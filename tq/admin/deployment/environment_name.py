@@ -109,7 +109,7 @@ def _parse(line: str) -> tuple[str, str]:
 
 
 def _path_of(target: str) -> Path | None:
-    """Return None for the URL of another machine."""
+    """Return the local path that a requirement names, or None for the URL of another machine."""
     if target.startswith("file:"):
         return Path(unquote(urlsplit(target).path))
     return None if "://" in target else Path(target)

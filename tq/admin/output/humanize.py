@@ -8,7 +8,7 @@ from tq.model.parameters import NamedArguments, render_call
 from tq.model.payloads import Readable, without_ciphertext
 
 BYTES_SHOWN_MAX = 4096
-"""Tables truncate payloads and results here; `--format json` prints them in full."""
+"""The most bytes that tables show of a payload or result. `--format json` prints them in full."""
 BAR_CELLS = 40
 INDENT = "  "
 

@@ -229,9 +229,7 @@ class ResourceTable:
         holder.held = {}
 
     def _release_given_up(self, attempt: Attempt, resource: ResourceSpec) -> None:
-        """If an attempt has given up its value of this resource, release all that keeps the replacement
-        waiting.
-        """
+        """Release what keeps a replacement waiting, if an attempt has given up its value of the resource."""
         related = {
             each for value in attempt.given_up for each in (value, *value.holders, *value.held.values())
         }

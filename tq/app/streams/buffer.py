@@ -175,7 +175,7 @@ class _Sender:
         return requests
 
     def _send(self, requests: dict[EmitBuffer, Emit]) -> bool:
-        """Return whether the broker answered every request."""
+        """Send a round of values, and return whether the broker answered every request."""
         replies = []
         with suppress(TqError):  # the App's client was closed meanwhile
             if requests:

@@ -246,7 +246,7 @@ def _field_names(template: str) -> Iterator[str]:
 def key_templates(
     name: str, function: Callable[..., object], options: SubmitOptions, encryption: Encryption | None = None
 ) -> KeyTemplates | None:
-    """Return None if the options use neither flow control nor `unique`. Raises BadRequest."""
+    """Return a task's key templates, or None without flow control and `unique`. Raises BadRequest."""
     given = options.concurrency, options.rate, options.debounce, options.breaker, options.unique
     if all(one is None for one in given) and not options.fair_by:
         return None

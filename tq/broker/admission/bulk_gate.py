@@ -22,8 +22,9 @@ LARGE_BYTES = 128 * 1024
 """The smallest write that must wait at the gate."""
 LARGE_BYTES_WHILE_BEHIND = 16 * 1024
 WINDOW_BYTES = 8 * 1024 * 1024
-"""The bytes of large writes in flight: enough to keep the log busy, and a third of a second on a cloud
-disk.
+"""The bytes of large writes in flight, enough to keep the log busy.
+
+A cloud volume writes them in about a third of a second.
 """
 GATED = requests_where(lambda op: Resource.NEW_DATA in op.uses and op.idempotency is Idempotency.SAFE_WRITE)
 """The writes that carry new data. The unsafe ones only name stored tasks, and may take many log entries."""

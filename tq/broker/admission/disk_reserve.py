@@ -261,7 +261,7 @@ def _shortfall(own_bytes: int, others: Iterable[Health], voters: int) -> int:
 
 
 async def health_of(peers: PeerClients, node_id: str) -> Health | None:
-    """Return None if the node is unreachable."""
+    """Ask a node for its health. Return None if it is unreachable."""
     try:
         health = await peers.call(node_id, GetHealth(), POLL_S)
     except TqError:

@@ -12,7 +12,7 @@ TIMEOUT_S = 30
 
 
 class Ask:
-    """One message. Raises BadRequest or PayloadTooLarge.
+    """A question to a running task, for REST and gRPC. Raises BadRequest or PayloadTooLarge.
 
     key: the caller's, or a generated one, with which the caller can ask again for the same answer.
     """

@@ -11,7 +11,7 @@ SWEEP_SLICE = 500
 
 
 class Swept(Protocol):
-    """A connection."""
+    """A connection whose timeouts are checked periodically."""
 
     def sweep(self, now_ms: int) -> None: ...
 

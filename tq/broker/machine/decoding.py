@@ -23,7 +23,7 @@ def row_decoder[T](cls: type[T]) -> Callable[[tuple[Any, ...]], T]:
 
 
 def _field_decoder(hint: Any) -> Callable[[Any], Any] | None:
-    """Return None if the value contains no named tuple, and so needs no decoding."""
+    """Return the decoder of a field, or None if its value contains no named tuple and needs none."""
     if hasattr(hint, "_fields"):
         return row_decoder(hint)
     origin, args = get_origin(hint), get_args(hint)

@@ -45,7 +45,10 @@ def _fields_measure(hints: tuple[Any, ...]) -> _Measure:
 
 
 def _measure_of(hint: Any) -> _Measure | None:
-    """Return None for a number. Raises TypeError for an annotation that it does not know."""
+    """Return a function that measures a field, or None for a number.
+
+    Raises TypeError for an unknown annotation.
+    """
     origin, arguments = get_origin(hint), get_args(hint)
     if hint in (int, bool, float):
         return None

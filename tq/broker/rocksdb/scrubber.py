@@ -39,7 +39,7 @@ class Scrubber:
             self._on_error(error)
 
     def _scrub(self, name: str) -> bool:
-        """Return False if interrupted."""
+        """Verify the database's rows. Return False if interrupted."""
         end: bytes | None = None
         while True:
             started = monotonic()

@@ -134,7 +134,7 @@ class AsyncClient(AsyncBulkMethods):
 
     @property
     def topics(self) -> AsyncTopics:
-        """Publish and subscribe."""
+        """Topics, to publish messages and subscribe to them."""
         return AsyncTopics(self._pool, self._timeout_for)
 
     async def __aenter__(self) -> Self:

@@ -56,7 +56,7 @@ class AsyncKeyValue:
         seal: bool = False,
         call_timeout: Duration | None = None,
     ) -> Future[KvWritten]:
-        """Like `put`, but in the background. Writes to one key keep their order; a failure is logged.
+        """Write a field in the background. Writes to one key keep their order; a failure is logged.
 
         Raises BadRequest or PayloadTooLarge for invalid arguments, and QueueFull if 64 MiB are unsent.
         """
@@ -72,7 +72,7 @@ class AsyncKeyValue:
     def delete_nowait(
         self, key: str, *, field: str | None = None, call_timeout: Duration | None = None
     ) -> Future[Done]:
-        """Like `delete`, but in the background; see `put_nowait`."""
+        """Delete a field or a key in the background; see `put_nowait`."""
         request = check_request(KvDelete(key, field))
         return self._transport().writer.send(request, self._timeout_for(call_timeout))
 

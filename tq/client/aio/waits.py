@@ -16,7 +16,7 @@ class Signal:
         self._event.set()
 
     async def wait(self, seconds: float) -> bool:
-        """Return False on timeout."""
+        """Wait for the event. Return False on timeout."""
         try:
             async with asyncio.timeout(max(seconds, 0.0)):
                 return await self._event.wait()

@@ -137,7 +137,7 @@ class Client(BulkMethods):
 
     @property
     def topics(self) -> Topics:
-        """Publish and subscribe."""
+        """Topics, to publish messages and subscribe to them."""
         return Topics(self._pool, self._timeout_for)
 
     def __enter__(self) -> Self:

@@ -59,7 +59,7 @@ class KeyValue:
         seal: bool = False,
         call_timeout: Duration | None = None,
     ) -> Future[KvWritten]:
-        """Like `put`, but in the background. Writes to one key keep their order; a failure is logged.
+        """Write a field in the background. Writes to one key keep their order; a failure is logged.
 
         Raises BadRequest or PayloadTooLarge for invalid arguments, and QueueFull if 64 MiB are unsent.
         """
@@ -73,7 +73,7 @@ class KeyValue:
     def delete_nowait(
         self, key: str, *, field: str | None = None, call_timeout: Duration | None = None
     ) -> Future[Done]:
-        """Like `delete`, but in the background; see `put_nowait`."""
+        """Delete a field or a key in the background; see `put_nowait`."""
         request = check_request(KvDelete(key, field))
         return self._transport().writer.send(request, self._timeout_for(call_timeout))
 

@@ -27,7 +27,7 @@ class Signal:
                 sleeper.release()
 
     def wait(self, seconds: float) -> bool:
-        """Return False on timeout."""
+        """Wait for the event. Return False on timeout."""
         sleeper = threading.Lock()
         sleeper.acquire()
         self._sleepers.append(sleeper)

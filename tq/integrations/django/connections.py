@@ -22,7 +22,10 @@ class _WarmConnections(ExitStack):
             self.enter_context(connection.execute_wrapper(self._note_cursor))
 
     def release(self) -> bool:
-        """Return True if a transaction is open. A connection also stays while `iterator` reads from it."""
+        """Return the connections before a warm wait, and return True if a transaction is open.
+
+        A connection also stays while `iterator` reads from it.
+        """
         opened = [each for each in connections.all(initialized_only=True) if each.connection is not None]
         if any(each.in_atomic_block or not each.autocommit for each in opened):
             return True

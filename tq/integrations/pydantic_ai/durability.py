@@ -177,7 +177,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
             raise
 
     async def before_node_run(self, ctx: RunContext[AgentDepsT], *, node: Any) -> Any:
-        """Called by pydantic-ai. Keeps saved tool results valid if a deploy adds or removes a tool."""
+        """Keep saved tool results valid if a deploy adds or removes a tool. Called by pydantic-ai."""
         if tq.in_task() and (manager := ctx.tool_manager) is not None:
             if not isinstance(manager.toolset, PlaceholderToolset):
                 manager.toolset = PlaceholderToolset(manager.toolset, self._durable_placeholders)
@@ -188,7 +188,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         return await super().before_node_run(ctx, node=node)
 
     async def on_node_run_error(self, ctx: RunContext[AgentDepsT], *, node: Any, error: Exception) -> Any:
-        """Called by pydantic-ai. Lets a retry of the task ask again after a rejected answer."""
+        """Let a retry of the task ask again after a rejected answer. Called by pydantic-ai."""
         run = SAVED_RUN.get() if tq.in_task() else None
         if run and isinstance(node, CallToolsNode) and isinstance(error, UnexpectedModelBehavior):
             return ModelRequestNode(await ask_again(run, ctx, error))
@@ -202,7 +202,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         output: Any,
         handler: Callable[[Any], Awaitable[Any]],
     ) -> Any:
-        """Called by pydantic-ai. Makes the call of an output function a step."""
+        """Make the call of an output function a step. Called by pydantic-ai."""
         if (
             tq.in_task()
             and (run := SAVED_RUN.get())

@@ -41,7 +41,7 @@ class GivenAnswer:
         """The index in `saved` of the run's last request or end marker."""
         self._is_judged = bool(requests) and runs.step_name(f"{agent}__{REPEATED_RUN}") not in saved
         self.is_whole_run = False
-        """Whether it is known that the saved requests are those of one run. Old steps do not say."""
+        """Whether the saved requests are known to be those of one run. Old steps do not say."""
         if self._is_judged:
             self._read_history(set(requests))
 

@@ -92,7 +92,10 @@ def _convert_or_warn(convert: Callable[[Any], Any], label: str, data: Any) -> An
 
 
 def _job_parameter(function: Callable[[Any], object]) -> inspect.Parameter | None:
-    """Return None also behind a decorator that names the argument, since it may convert that itself."""
+    """Return the handler's parameter for the job's data, or None.
+
+    Return None also behind a decorator that names the argument, since it may convert that itself.
+    """
     outer = next(iter(signature_of(function, follow_wrapped=False).parameters.values()), None)
     if hasattr(function, "__wrapped__") and outer is not None and outer.kind is not outer.VAR_POSITIONAL:
         return None

@@ -305,7 +305,7 @@ def _bytes(value: bytes | str) -> bytes:
 
 
 def _text(member: bytes | str) -> str | None:
-    """Return None for invalid UTF-8, which cannot be a job id."""
+    """Decode a job id. Return None for invalid UTF-8, which cannot be one."""
     try:
         return _bytes(member).decode()
     except UnicodeDecodeError:

@@ -43,7 +43,10 @@ class ClaimSender:
                 self._session.results.requeue([key])
 
     async def claim(self, timeout_s: float) -> Delivery | None:
-        """Return None if the broker leased nothing. Raises BrokerUnavailable, or the broker's rejection."""
+        """Claim a task, or return None if the broker leased nothing.
+
+        Raises BrokerUnavailable, or the broker's rejection.
+        """
         async with self._turn:
             try:
                 async with asyncio.timeout(timeout_s):

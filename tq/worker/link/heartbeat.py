@@ -33,7 +33,10 @@ class _Report(NamedTuple):
 
 
 class HeartbeatSender:
-    """The worker's Reporter. The handlers' methods are thread-safe; the rest run on the main loop."""
+    """Sends a worker's heartbeats, with its tasks' progress and lease extensions.
+
+    The handlers' methods are thread-safe; the rest run on the main loop.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, clock: Clock, on_lost: Callable[[list[LeaseKey]], None]

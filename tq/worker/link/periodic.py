@@ -102,7 +102,10 @@ class PeriodicSubmitter:
                     await registered.wait()
 
     async def declare(self, session_id: bytes) -> bool:
-        """Return whether the broker accepted every schedule. `submit_due` takes over the rejected ones."""
+        """Declare the schedules, and return whether the broker accepted every one.
+
+        `submit_due` takes over the rejected ones.
+        """
         try:
             rejected = await self._send(session_id, list(self._specs.values()))
         except TqError as error:

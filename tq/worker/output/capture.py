@@ -14,7 +14,10 @@ from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.diagnostics.task_logs import COPIED_TO, finish_logs, keep_text, record_unfinished
 
 PARTIAL_LINES_MAX = 10_000
-"""Attempts with an unfinished line. Beyond this, output is logged without waiting for the newline."""
+"""The most attempts with an unfinished line.
+
+Beyond that, output is logged without waiting for the newline.
+"""
 _RECORD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 _partial_lines: dict[RunningTask, str] = {}

@@ -56,7 +56,7 @@ async def read_all(client: AsyncClient, task_type: str, queue: str = "") -> Asyn
 
 
 async def _read(client: AsyncClient, task_id: bytes) -> History | None:
-    """Return None for a task that has no saved step, or has ended."""
+    """Read a task's history, or return None if it has no saved step, or has ended."""
     steps: list[Step] = []
     try:
         while True:

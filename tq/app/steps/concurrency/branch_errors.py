@@ -71,8 +71,8 @@ class BranchErrors:
             self._forget_oldest(branch.get_loop(), self._iterations)
 
     def holds_back_caller(self) -> bool:
-        """Whether an error is on its way, unless the caller is cleaning up after it or after a
-        cancellation.
+        """Whether a branch's error is on its way, and the caller is not cleaning up after an error or
+        cancel.
         """
         ended = [peek_exception(each) for each in self._between_operations if has_unread_exception(each)]
         recent = [error for error, route in self._recent if not route.has_absorbed_error()]

@@ -24,7 +24,10 @@ from tq.app.values.classes import ValueTypes
 from tq.errors import TqError
 
 ITEMS_MAX = 5_000
-"""A longer collection is not copied. Its length and ends are watched, and at times its checksum."""
+"""The longest collection that is copied.
+
+Of a longer one, the length, the ends and at times a checksum are watched.
+"""
 CONTAINERS_MAX = 500
 """The most containers that are watched in one input.
 

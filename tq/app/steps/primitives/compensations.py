@@ -254,7 +254,7 @@ class Compensations:
         return None
 
     def _has_moved(self, wanted: _Wanted) -> bool:
-        """Whether it is registered already: under another name, or after the call that now has it."""
+        """Whether a compensation is registered already: under another name, or after the call that has it."""
         return (key := self._find_same(wanted)) is not None and self._take(key)
 
     async def _register(self, op: Operation, wanted: _Wanted, *, is_late: bool = False) -> None:

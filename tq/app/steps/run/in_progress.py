@@ -87,7 +87,7 @@ class StepsInProgress:
             self._step_ended.set()
 
     def end_handler(self, *, has_returned: bool, is_final: bool) -> bool:
-        """Return False if the handler had ended already."""
+        """Record that the handler has ended. Return False if it had ended already."""
         if self.has_handler_ended:
             return False
         self.has_handler_ended, self.has_returned, self.is_final = True, has_returned, is_final

@@ -181,7 +181,7 @@ class Operation:
             await self.pause(seconds)
 
     def is_stalled(self) -> bool:
-        """Whether it is known that no other branch can get any further while this one stands by."""
+        """Whether no other branch can get any further while this one stands by, as far as is known."""
         return False
 
     def monotonic_ms(self) -> int:
@@ -208,9 +208,7 @@ class Operation:
 
     @property
     def is_watched(self) -> bool:
-        """Whether the operation's error ends a branch that `asyncio.wait` waits for, and so is not passed
-        on.
-        """
+        """Whether the operation's error ends a branch that `asyncio.wait` watches, and is not passed on."""
         return False
 
     # Turns; see `Sequencer`

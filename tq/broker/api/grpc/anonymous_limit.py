@@ -36,8 +36,6 @@ class AnonymousStreamLimit:
 
 
 class _OpenStream:
-    """One stream."""
-
     def __init__(self) -> None:
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

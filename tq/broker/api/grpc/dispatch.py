@@ -416,7 +416,7 @@ def unary_handler[M: Message, R: Request | CompoundOperation](
 
 
 class _UnaryCall[M: Message, R: Request | CompoundOperation]:
-    """One call."""
+    """The handling of one gRPC call that has a single request and response."""
 
     __slots__ = ("_decode", "_call", "_calls", "_map_error", "_needs", "_size", "_encode", "_request")
 

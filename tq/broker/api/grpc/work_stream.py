@@ -258,7 +258,7 @@ class Work:
 
 
 class WorkStream:
-    """One worker."""
+    """One worker's bidirectional gRPC stream."""
 
     caller: Caller  # set after authentication
 

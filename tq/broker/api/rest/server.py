@@ -173,7 +173,10 @@ class RestServer:
         return None
 
     def make_room_to_refuse(self) -> bool:
-        """Return False if an excess connection must be dropped unread, although it may be a probe."""
+        """Make room to refuse an excess connection.
+
+        Return False if an excess connection must be dropped unread, although it may be a probe.
+        """
         if self.connections_held <= max(self._slots.limit, self._slots.total) + self.limits.refusals_max:
             return True
         longest = next(iter(self._rejected), None)

@@ -14,7 +14,7 @@ A client asks other nodes about a leader that has been silent for 0.8 s, and lea
 
 
 class Pinged(Protocol):
-    """A connection."""
+    """A connection that the broker pings."""
 
     def ping(self) -> None: ...
 

@@ -21,7 +21,7 @@ A program that starts a hundred large sends is busy for seconds, and uploads lit
 
 
 class Uploader(Protocol):
-    """A connection."""
+    """A connection that takes turns to upload large frames."""
 
     @property
     def is_held(self) -> bool:

@@ -100,7 +100,7 @@ def pack_configuration(configuration: Configuration) -> bytes:
 
 
 def unpack_configuration(data: bytes) -> Configuration | None:
-    """Return None if the entry is not a configuration. Raises StoreDamaged if it is unreadable."""
+    """Decode a configuration entry, or return None for another. Raises StoreDamaged if it is unreadable."""
     if data[:1] != CONTROL:
         return None
     try:

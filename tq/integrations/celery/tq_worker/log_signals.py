@@ -21,7 +21,7 @@ _VERBOSE_LOGGERS = ("celery.app.trace", "celery.worker.strategy")
 
 
 def set_up_logging(app: Any) -> bool:
-    """Return whether the application has taken charge of logging, with a `setup_logging` receiver."""
+    """Set up logging, and return whether the application has taken charge with a `setup_logging` receiver."""
     root, conf = logging.getLogger(), app.conf
     details = {"sender": None, "loglevel": root.level, "logfile": None, "colorize": False}
     is_custom = bool(signals.setup_logging.send(format=conf.worker_log_format, **details))
@@ -51,7 +51,10 @@ def prepare_redirection(app: Any) -> Callable[[], None]:
 
 
 def redirection_level(conf: Any) -> int | None:
-    """Return None if the setting names no level. Without one, the logger's applies, as in Celery."""
+    """Return the log level of redirected output, or None if the setting names none.
+
+    Without one, the logger's applies, as in Celery.
+    """
     level = conf.worker_redirect_stdouts_level or logging.getLogger(REDIRECTED).level or logging.ERROR
     return level if isinstance(level, int) else logging.getLevelNamesMapping().get(str(level).upper())
 

@@ -139,7 +139,7 @@ class _EventResponse(Response):
             gone.cancel()
 
     async def _send_page(self, send: Send, *, keeps_alive: bool) -> bool:
-        """Return whether anything was sent."""
+        """Send a page of a stream, and return whether anything was sent."""
         events, parts = await self._next_events(), []
         while part := await self._pace(partial(_next_part, events)):
             parts.append(part)

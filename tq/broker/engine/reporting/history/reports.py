@@ -84,7 +84,7 @@ class HistoryReports(Component):
         )
 
     def _read_or_idle(self, ring: Ring, start_ms: int, task_types: Container[str]) -> Activity | None:
-        """Return None for a step before the history begins."""
+        """Return a step's activity, or None if the step is before the history begins."""
         step = self._recorder.read(ring, start_ms, task_types)
         if step is None and start_ms >= ring.step_start_ms(min(self._recorder.since_ms, self._now_ms())):
             return Activity(start_ms, _NO_DEPTHS)
