@@ -153,10 +153,10 @@ def test_an_older_worker_parks_a_task_with_a_newer_field(tq_app, app, is_batch):
     _, older = release(app, is_batch, "cents")
     handle = newer.send(Pay(5, "JPY"))
 
-    tq_app.serve(older._app)
+    tq_app.serve(older._connection.owner)
     with pytest.raises(TaskFailed, match=r"parked.*'currency'.*removed on purpose"):
         tq_app.finish(handle)
-    tq_app.serve(newer._app)
+    tq_app.serve(newer._connection.owner)
     assert tq_app.finish(handle) == "Pay(cents=5, currency='JPY')"
 
 
