@@ -165,7 +165,10 @@ function pauseOf({ pause = false }: PauseOptions): string {
   throw new BadRequest(`pause is ${show(pause)}; it must be true or the name of a limit of the task`);
 }
 
-/** Ends the run. The handler never sees it, so it cannot take one of tq's errors for a step's failure. */
+/**
+ * Ends the run. The handler never sees it, so it cannot take one of tq's errors for a step's failure.
+ * @internal
+ */
 export class EndRun extends Error {
   /** `isFromStore`: the object store is the cause, so it says nothing about whether the code fits. */
   constructor(
