@@ -462,7 +462,7 @@ async def _get_stack(broker: Broker) -> Trial:
 @case(m.GetProfile)
 async def _get_profile(broker: Broker) -> Trial:
     await worker(broker, 1)
-    return Trial(m.GetProfile(is_memory=True), error=Unsupported)
+    return Trial(m.GetProfile(is_memory=True), items=broker.sizes.subscribers, error=Unsupported)
 
 
 @case(m.ReportProfile)
