@@ -85,7 +85,7 @@ def run(
         if not yes:
             raise
         return change(client, with_filter(request, wanted), action, None, per_s)
-    spared = tally.running if isinstance(request, CancelMany) and not request.force else 0
+    spared = 0 if isinstance(request, CancelMany) and request.force else tally.running
     total = tally.total - spared
     tasks = f"{number(total)} {action.noun}{'' if total == 1 else 's'}"
     runs = _describe_runs(tally, action, is_exact=not spared)

@@ -123,7 +123,7 @@ def warn_of_absent(names: set[str]) -> None:
 
 def describe_running(count: int) -> str:
     tasks = "1 task was" if count == 1 else f"{count:,} tasks were"
-    return f"{tasks} left running or with running members, which only force stops"
+    return f"{tasks} left running or with running members, which only a cancel with force stops"
 
 
 def describe_cancelled_members(count: int) -> str:

@@ -323,6 +323,13 @@ PURGED = View[Purged](
         default=0,
         only_if="cancelled",
     ),
+    Field(
+        "running",
+        INTEGER,
+        description="Matches with running members or children.",
+        default=0,
+        only_if="running",
+    ),
     description="Repeat the request while `more` is true.",
 )
 

@@ -1,7 +1,8 @@
 """The filters that every request for a set of tasks takes.
 
 Such a request has fields of its own for some filters, and `where` for all. A broker that lacks `where` would
-ignore it, so it is never a hint: the sender refuses to send it there.
+ignore it, so it is never a hint: the sender refuses to send it there. A broker moves all filters into `where`
+before a handler sees the request.
 """
 
 from typing import Annotated, Any, NamedTuple, TypeAlias
@@ -112,20 +113,22 @@ def with_filter[Request: tuple[Any, ...]](request: Request, wanted: TaskFilter) 
     return type(request)(**fields | {"where": TaskFilter(**rest) if rest else None})
 
 
-def filter_of(request: Any, *, is_search: bool = False) -> TaskFilter:
-    """Return all the filters of a request. Raises BadRequest.
+def with_where[Request: tuple[Any, ...]](request: Request, *, is_search: bool = False) -> Request:
+    """Move all the filters of a request into `where`, and check them. Raises BadRequest.
 
-    is_search: its own `task_type` is a part of the type, and so is left out.
+    is_search: its own `task_type` is a part of the type, and so stays.
     """
-    fields = (request.where or TaskFilter()).given
+    fields: dict[str, Any] = request._asdict()  # type: ignore[attr-defined]
+    wanted = (fields["where"] or TaskFilter()).given
     for name, default in TaskFilter._field_defaults.items():
-        value = getattr(request, name, None)
-        if not value or (is_search and name == "task_type"):
+        if not (value := fields.get(name)) or (is_search and name == "task_type"):
             continue
+        if name != "root_causes":
+            fields[name] = type(value)()
+        elif fields["task_ids"]:
+            continue  # it also says what to delete, and with ids nothing else
         if default == ():
-            fields[name] = (*fields.get(name, ()), value)
-        elif fields.setdefault(name, value) != value:
+            wanted[name] = (*wanted.get(name, ()), value)
+        elif wanted.setdefault(name, value) != value:
             raise BadRequest(f"{name}: is given twice, with different values")
-    if getattr(request, "task_ids", ()) and getattr(request, "root_causes", False):
-        del fields["root_causes"]  # with ids, it only says what to delete
-    return TaskFilter(**fields).check(is_search=is_search)
+    return type(request)(**fields | {"where": TaskFilter(**wanted).check(is_search=is_search)})

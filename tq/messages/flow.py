@@ -22,9 +22,13 @@ _Changes: TypeAlias = Annotated[tuple[Name, ...], Bounds(0, len(OVERRIDE_VALUES)
 
 
 class ListLimits(NamedTuple):
-    """List every override and up to `limit` keys: closed ones first, then by their waiting tasks."""
+    """List every override and up to `limit` keys: closed ones first, then by their waiting tasks.
+
+    text: only the keys whose name or key contains this in any case, and first those that equal it.
+    """
 
     limit: Annotated[int, Bounds(0, KEYS_SHOWN_MAX)] = 100
+    text: Annotated[NameOrEmpty, Since(10)] = ""
 
 
 class SetLimit(NamedTuple):

@@ -79,6 +79,7 @@ class Purged(NamedTuple):
 
     kept: the matching tasks that stay, because another task still needs their results.
     cancelled: the waiting tasks that were cancelled but stay, as members do until their workflow is deleted.
+    running: the waiting tasks that stay, because their members or children are running.
     """
 
     purged: int
@@ -86,6 +87,7 @@ class Purged(NamedTuple):
     unreadable: Annotated[int, Since(9)] = 0
     kept: Annotated[int, Since(10)] = 0
     cancelled: Annotated[int, Since(10)] = 0
+    running: Annotated[int, Since(10)] = 0
 
 
 class QueueStats(NamedTuple):

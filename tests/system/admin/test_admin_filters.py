@@ -1,22 +1,31 @@
-"""The command, the client and REST select the same tasks, and a bad filter changes nothing."""
+"""The command, the clients, REST and gRPC select the same tasks, and a bad filter changes nothing."""
 
+import asyncio
 import random
 import time
+from functools import partial
 
+import grpc
 import httpx
 import pytest
 
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
-from tests.support.filters import random_filters, random_task
-from tq import Client, Concurrency, Rate, Task
+from tests.support.filters import EMPTY, random_filters, random_tasks, random_workflow, registration
+from tq import AsyncClient, Client, Concurrency, Rate, Task
+from tq.client.aio import bulk as async_bulk
+from tq.client.sync import bulk as sync_bulk
 from tq.errors import BadRequest
+from tq.messages import CancelMany
 from tq.model import ids
+from tq.proto.taskqueue_pb2 import ListTasksRequest
+from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 
 
 class Site:
-    def __init__(self, address, client, http):
+    def __init__(self, address, client, http, channel):
         self.admin, self.client, self.http = Admin(address), client, http
+        self.grpc = TaskQueueStub(channel)
 
     def listed(self, status):
         return {task.task_id for task in self.client.list_tasks(status=status, limit=1_000).tasks}
@@ -24,79 +33,176 @@ class Site:
     def post(self, path, **body):
         return self.http.post(path, json=body).raise_for_status().json()
 
+    def asynchronously(self, method, *arguments, **filters):
+        async def call():
+            async with AsyncClient(self.admin.address) as client:
+                return await getattr(client, method)(*arguments, **filters)
+
+        return asyncio.run(call())
+
+    def send(self, *sends):
+        """Send the requests of `tests.support.filters`, and return their tasks by id."""
+        for request, _ in sends:
+            self.client.call(request)
+        return {ids.to_text(task_id): each for _, sent in sends for task_id, each in sent.items()}
+
+    def rest_steps(self, action, filters, between):
+        """Count, let `between` change tasks, and act on what was counted."""
+        as_of = self.post("/tasks/bulk/count", filter=filters)["as_of"]
+        between()
+        if action == "purge":
+            return self.post("/tasks/purge", **filters, as_of=as_of)["purged"]
+        return self.post(f"/tasks/bulk/{action}", filter=filters | {"as_of": as_of})["done"]
+
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory):
-    with start_broker(tmp_path_factory.mktemp("selector"), "--grpc-port", "null") as broker:
+    with start_broker(tmp_path_factory.mktemp("filters")) as broker:
         found = broker.wait_for_event("ready")["addresses"]
-        with Client(found["tcp"]) as client, httpx.Client(base_url=f"http://{found['rest']}/api/v1") as http:
-            yield Site(found["tcp"], client, http)
+        with (
+            Client(found["tcp"]) as client,
+            Client(found["tcp"]) as worker,
+            httpx.Client(base_url=f"http://{found['rest']}/api/v1") as http,
+            grpc.insecure_channel(found["grpc"], [("grpc.enable_http_proxy", 0)]) as channel,
+        ):
+            worker.call(registration("mail"))
+            yield Site(found["tcp"], client, http, channel)
 
 
 @pytest.fixture
 def site(started):
     yield started
-    for status in ("pending", "cancelled"):
+    for status in ("blocked", "pending", "cancelled", "dead_letter"):
         started.client.purge(status)
+    assert not started.client.list_tasks().total
 
 
 def flags(rng, filters):
     """Spell the filters in one of the ways that the command takes."""
     words = []
     for name, value in filters.items():
-        flag = rng.choice(("--type", "--task-type")) if name == "task_type" else f"--{name}"
-        words += rng.choice(([flag, value], [f"{flag}={value}"]))
+        flag = rng.choice(("--type", "--task-type")) if name == "task_type" else f"--{name.replace('_', '-')}"
+        words += [flag] if value is True else rng.choice(([flag, value], [f"{flag}={value}"]))
     return words
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_every_interface_takes_exactly_the_tasks_that_match(site, seed):
-    rng = random.Random(seed)
-    tasks, filters = [random_task(rng) for _ in range(120)], random_filters(rng)
-    site.client.submit_tasks([each.spec for each in tasks])
-    expected = {ids.to_text(each.spec.task_id) for each in tasks if each.matches(filters)}
-    admin, client, words = site.admin, site.client, flags(rng, filters)
-    exact = {name: value for name, value in filters.items() if name != "task_type"}
+def matching(sent, filters):
+    return {task_id for task_id, each in sent.items() if each.matches(filters)}
 
-    pages = [admin.document("list", "--limit", "200", *words), site.http.get("/tasks", params=filters).json()]
-    found = [{task.task_id for task in client.list_tasks(**filters).tasks}]
-    if exact == filters:
+
+@pytest.mark.parametrize("seed", range(12))
+def test_every_interface_lists_and_counts_exactly_the_tasks_that_match(site, seed):
+    rng = random.Random(seed)
+    sent = site.send(random_tasks(rng, 50), *(random_workflow(rng) for _ in range(10)))
+    filters = random_filters(rng) if seed > 2 else ({}, {"queue": "mail"}, {"top_level": True})[seed]
+    expected = matching(sent, filters)
+    admin, client, words = site.admin, site.client, flags(rng, filters)
+
+    pages = [admin.document("list", *words), site.http.get("/tasks", params=filters).json()]
+    lists = [client.list_tasks(**filters), site.asynchronously("list_tasks", **filters)]
+    if filters and "task_type" not in filters:  # a search takes a part of the type
         pages += [admin.document("search", "--limit", "200", *words)]
         pages += [site.http.get("/search", params=filters | {"limit": 100}).json()]
-        found += [{task.task_id for task in client.search_tasks(limit=100, **filters).tasks}]
-    assert all(
-        each == expected for each in found + [{one["task_id"] for one in page["tasks"]} for page in pages]
-    )
+        lists += [client.search_tasks(limit=100, **filters)]
+    if filters.keys() <= set(ListTasksRequest.DESCRIPTOR.fields_by_name):
+        lists += [site.grpc.ListTasks(ListTasksRequest(**filters))]
+    found = [{task.task_id for task in each.tasks} for each in lists]
+    found += [{task["task_id"] for task in each["tasks"]} for each in pages]
+    assert found == [expected] * len(found)
     totals = admin.document("count", *words), site.http.get("/count", params=filters).json()
-    assert {client.count_tasks(**filters).total, *(each["total"] for each in totals)} == {len(expected)}
+    counts = client.count_tasks(**filters), site.asynchronously("count_tasks", **filters)
+    assert {*(each.total for each in counts), *(each["total"] for each in totals)} == {len(expected)}
 
+
+def act(site, interface, action, filters, between, monkeypatch):
+    """Return the reported count. `between` runs after the count, or else after the first request."""
+    rest = {name: value for name, value in filters.items() if name != "status"}
+    method, arguments = ("purge", [filters["status"]]) if action == "purge" else (f"{action}_tasks", [])
+    if interface == "rest":
+        return site.rest_steps(action, filters, between)
+    if interface == "admin":
+        questions = []
+        monkeypatch.setattr("tq.admin.bulk.confirm", lambda text, *_: (questions.append(text), between()))
+        age = ["--older-than", "0"] if action == "purge" else []
+        report = site.admin.document(action, *age, *flags(random.Random(0), filters))
+        done = report["purged" if action == "purge" else "done"]
+        assert all(f" {done} " in each for each in questions) and len(questions) == bool(done)
+        return done
+    module = sync_bulk if interface == "client" else async_bulk
+    change = module.change_in_steps
+    with monkeypatch.context() as patch:
+        patch.setattr(module, "change_in_steps", lambda *given: (between(), change(*given))[1])
+        call = getattr(site.client, method) if interface == "client" else partial(site.asynchronously, method)
+        return call(*arguments, **(rest if action == "purge" else filters))
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("interface", ["admin", "client", "async client", "rest"])
+def test_every_interface_changes_and_reports_exactly_the_tasks_that_matched(
+    site, interface, seed, monkeypatch
+):
+    rng = random.Random(f"{interface}{seed}")
+    sent = site.send(random_tasks(rng, 100))
+    filters = random_filters(rng) if seed else {"argument": "report=daily"}
+    expected = matching(sent, filters)
     cancelled = filters | {"status": "cancelled"}
-    cancel, retry, purge = zip(
-        (
-            lambda: admin.document("cancel", "--yes", *words)["done"],
-            lambda: admin.document("retry", "--yes", "--status", "cancelled", *words)["done"],
-            lambda: admin.document("purge", "--yes", "--status", "cancelled", "--older-than", "0", *words)[
-                "purged"
-            ],
-        ),
-        (
-            lambda: client.cancel_tasks(**filters),
-            lambda: client.retry_tasks(**cancelled),
-            lambda: client.purge("cancelled", **filters),
-        ),
-        (
-            lambda: site.post("/tasks/bulk/cancel", filter=filters)["done"],
-            lambda: site.post("/tasks/bulk/retry", filter=cancelled)["done"],
-            lambda: site.post("/tasks/purge", **cancelled)["purged"],
-        ),
-        strict=True,
+
+    def send_more():
+        site.send(random_tasks(rng, 20))
+
+    def cancel_more():
+        site.client.call(CancelMany(tuple(map(ids.from_text, site.send(random_tasks(rng, 20))))))
+
+    def run(action, filters, between):
+        return act(site, interface, action, filters, between, monkeypatch)
+
+    assert (run("cancel", filters, send_more), site.listed("cancelled")) == (len(expected), expected)
+    site.client.purge("pending")
+    assert (run("retry", cancelled, cancel_more), site.listed("pending")) == (len(expected), expected)
+    site.client.purge("cancelled")
+    site.client.cancel_tasks(status="pending")
+    assert (run("purge", cancelled, cancel_more), site.listed("cancelled") & expected) == (
+        len(expected),
+        set(),
     )
-    assert (cancel[seed % 3](), site.listed("cancelled")) == (len(expected), expected)
-    client.cancel_tasks(status="pending")
-    assert (retry[seed % 3](), site.listed("pending")) == (len(expected), expected)
-    client.cancel_tasks(status="pending")
-    everything = site.listed("cancelled")
-    assert (purge[seed % 3](), everything - site.listed("cancelled")) == (len(expected), expected)
+    assert len(site.listed("cancelled")) == 20 or not expected
+
+
+@pytest.mark.parametrize("interface", ["admin", "client", "async client", "rest"])
+def test_every_interface_reports_the_members_that_it_cancels(site, interface, monkeypatch):
+    rng = random.Random(interface)
+    sent = site.send(random_tasks(rng, 10), *(random_workflow(rng) for _ in range(10)))
+    expected = matching(sent, {"queue": "mail"})
+    runs = {sent[each].run_id for each in expected}
+
+    done = act(site, interface, "cancel", {"queue": "mail"}, lambda: None, monkeypatch)
+
+    assert done == len(expected)
+    assert expected <= site.listed("cancelled") <= {name for name, one in sent.items() if one.run_id in runs}
+
+
+@pytest.mark.parametrize("filters", EMPTY, ids=str)
+def test_no_interface_takes_an_empty_filter_as_matching_every_task(site, filters):
+    site.client.submit_task("echo")
+    ((name, value),) = filters.items()
+    others = {"status": "pending"} | filters
+    flag = {"task_type": "--type", "fingerprint": "--group"}.get(name, f"--{name.replace('_', '-')}")
+
+    for method in ("count_tasks", "cancel_tasks", "retry_tasks", "replay_tasks", "purge"):
+        for call in (getattr(site.client, method), partial(site.asynchronously, method)):
+            with pytest.raises(BadRequest, match=f"{name}: is empty"):
+                call(**others)
+    for action in ("count", "cancel", "retry", "replay", "delete"):
+        refused = site.http.post(f"/tasks/bulk/{action}", json={"filter": filters})
+        assert refused.status_code == 400 and name in refused.json()["error"]
+    refused = site.http.post("/tasks/purge", json=others)
+    assert refused.status_code == 400 and name in refused.json()["error"]
+    for command in (
+        ("cancel --yes", "retry --yes", "run-now", "purge --yes --older-than 0") if value == "" else ()
+    ):
+        done = site.admin.run(*command.split(), flag, value)
+        assert done.exit_code == 2 and f"{flag} is empty" in done.errors
+    assert len(site.listed("pending")) == 1
 
 
 @pytest.mark.parametrize(
@@ -126,12 +232,9 @@ def test_a_bad_filter_of_the_command_is_named(site, words, named):
 @pytest.mark.parametrize(
     "filters",
     [
-        {"key": ""},
-        {"key": None},
         {"key": 7},
         {"kye": "a"},
         {"argument": "a"},
-        {"since": None},
         {"parked": "no"},
     ],
 )
@@ -151,7 +254,7 @@ def test_a_bad_filter_of_the_client_or_of_rest_is_named(site, filters):
 def test_an_operator_counts_by_key_and_is_asked_before_a_cancel(site):
     keys = ["[red]a[/red]"] * 3 + ["acme"] * 2 + [""]
     site.client.submit_tasks(
-        [Task("echo", b"[1]", fair_by=key, metadata={"a": "1", "b": key}) for key in keys]
+        [Task("undeclared", b"[1]", fair_by=key, metadata={"a": "1", "b": key}) for key in keys]
     )
 
     groups = [{"value": key, "count": keys.count(key)} for key in dict.fromkeys(keys)]
@@ -202,4 +305,19 @@ def test_every_interface_overrides_one_key_and_only_the_values_that_it_names(sit
     site.admin.document("limits", "clear", "--name", "v", "--key", "acme")
     site.http.put("/limits/limit/typo", json={"burst": None})
     site.client.clear_limit(queue="default", key="gold")
+    assert site.client.limits().overrides == ()
+
+
+def test_a_key_alone_names_the_one_queue_or_limit_that_has_it(site):
+    site.client.submit_tasks([Task("echo", queue="work", fair_by=f"key{number}") for number in range(30)])
+    for queue in ("one", "two"):
+        site.client.submit_task("echo", queue=queue, fair_by="shared")
+
+    assert site.admin.document("limits", "set", "--key", "key1", "--weight", "3")["name"] == "work"
+    for key, advice in (("shared", "--queue 'one' or --queue 'two'"), ("key", "no queue or limit has")):
+        refused = site.admin.run("limits", "set", "--key", key, "--weight", "3")
+        assert refused.exit_code == 2 and advice in refused.errors
+    listed = site.admin.document("limits", "list", "--search", "key2", "--limit", "1")
+    assert ([each["key"] for each in listed["keys"]], listed["total_keys"]) == (["key2"], 11)
+    site.admin.document("limits", "clear", "--key", "key1")
     assert site.client.limits().overrides == ()

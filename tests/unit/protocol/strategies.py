@@ -682,7 +682,7 @@ requests = st.one_of(
     builds(Purge, st.integers(1, 9), numbers, lines, lines, st.integers(1, 10_000)),
     builds(PauseQueue, names, lines),
     builds(ResumeQueue, names),
-    builds(ListLimits, st.integers(0, 1000)),
+    builds(ListLimits, st.integers(0, 1000), st.sampled_from(["", "acme"])),
     builds(GetStack, ids),
     builds(GetProfile, names, st.booleans(), st.integers(100, 240_000)),
     builds(ReportProfile, tokens, tokens, places, places),

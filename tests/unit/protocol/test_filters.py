@@ -8,7 +8,7 @@ from tests.unit.protocol.cases import A
 from tests.unit.protocol.pairs import open_pair
 from tq import messages as m
 from tq.errors import BadRequest, Unsupported
-from tq.messages.filters import filter_of, with_filter
+from tq.messages.filters import with_filter, with_where
 from tq.model.task import CANCELLED, DEAD_LETTER
 from tq.protocol.operations import OPERATIONS
 
@@ -53,12 +53,14 @@ def test_a_filter_arrives_whole(request_type):
         pair = open_pair()
         pair.peer.send_request(request)
         (event,) = pair.broker.receive(pair.peer.data_to_send())
-        assert filter_of(event.request).given == given
+        converted = with_where(event.request)
+        assert converted.where.given == given
+        assert not any(getattr(converted, name, None) for name in VALUES if name != "root_causes")
 
 
 def test_two_values_of_one_filter_are_refused():
     with pytest.raises(BadRequest, match="queue: is given twice"):
-        filter_of(m.CancelMany(queue="mail", where=m.TaskFilter(queue="other")))
+        with_where(m.CancelMany(queue="mail", where=m.TaskFilter(queue="other")))
 
 
 def test_a_broker_that_would_ignore_a_filter_is_not_sent_it():

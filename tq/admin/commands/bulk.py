@@ -399,7 +399,7 @@ def purge(
     with connected_for_write(options) as client:
         counted = selected._replace(top_level=wanted.top_level or is_finished)
         changed = bulk.run(client, messages.Purge(wanted.state), selected, action, yes=yes, counted=counted)
-        kept = _total(client, wanted) if wanted.has_only() else 0
+        kept = max(0, _total(client, wanted) - changed.running) if wanted.has_only() else 0
         is_pending = wanted.state == PENDING and wanted.has_only()
         delayed = sum(
             _total(client, wanted._replace(state=state)) for state in (SCHEDULED, RETRYING) if is_pending
@@ -407,6 +407,8 @@ def purge(
     pairs: list[tuple[str, Cell]] = [("status", status), ("purged", number(changed.done))]
     if changed.cancelled:
         pairs.append(("cancelled", f"{number(changed.cancelled)}: kept until their workflows are deleted"))
+    if changed.running:
+        pairs.append(("left running", f"{number(changed.running)}: their members or children run"))
     if kept:
         advice = "belong to a workflow, and are deleted with it; cancel it if necessary, and purge its status"
         pairs.append(("kept", f"{number(kept)}: another task needs them, or they are newer or {advice}"))
@@ -417,6 +419,7 @@ def purge(
         pairs.append(("remaining", f"{number(delayed)} scheduled or retrying; {advice}"))
     document = {"status": STATUS_OF_STATE[wanted.state], "purged": changed.done}
     document |= {"cancelled": changed.cancelled} if changed.cancelled else {}
+    document |= {"running": changed.running} if changed.running else {}
     result = Result(document, [KeyValues(pairs)])
     show(bulk.with_unreadable(result, changed.unreadable), options)
 

@@ -17,12 +17,14 @@ from tq.admin.session import call, connected_for_write, options_of, print_messag
 from tq.errors import PermissionDenied
 from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
 from tq.json_views.values import iso_timestamp
-from tq.messages import LimitKey, LimitOverride, Limits, LimitSet, Reopened, SetLimit
+from tq.messages import LimitKey, LimitOverride, Limits, LimitSet, ListLimits, Reopened, SetLimit
 from tq.messages.flow import BROKEN, KEYS_SHOWN_MAX, UNTIL_RESUMED_MS, override_of
-from tq.model.parsing import format_rate
+from tq.model.parsing import fit_key, format_rate
 
 if TYPE_CHECKING:
     from tq.client.sync.client import Client
+
+_SCOPES = {"fairness": "queue", "concurrency": "limit", "rate": "limit"}
 
 Queue = Annotated[str | None, typer.Option("--queue", metavar="QUEUE", help="All tasks of this queue.")]
 TaskType = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="All tasks of this type.")]
@@ -30,7 +32,9 @@ Name = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Each k
 Key = Annotated[
     str | None,
     typer.Option(
-        "--key", metavar="KEY", help="Only this key of the limit, or this fair_by key of the queue."
+        "--key",
+        metavar="KEY",
+        help="Only this key of the limit, or this fair_by key of the queue. Alone, the one that has the key.",
     ),
 ]
 
@@ -40,9 +44,12 @@ def list_limits(
     limit: Annotated[
         int, typer.Option(min=0, max=KEYS_SHOWN_MAX, metavar="N", help="Maximum keys to list.")
     ] = 20,
+    text: Annotated[
+        str, typer.Option("--search", metavar="TEXT", help="Only the keys whose name or key contains this.")
+    ] = "",
 ) -> None:
     """List the paused and tripped keys, those with the most waiting tasks, and every override."""
-    run_query(options_of(context), lambda client: _listing(client.limits(limit)))
+    run_query(options_of(context), lambda client: _listing(call(client, ListLimits(limit, text), Limits)))
 
 
 def set_limit(
@@ -62,7 +69,7 @@ def set_limit(
     ] = None,
     weight: Annotated[
         int | None,
-        typer.Option(metavar="N", help="With --queue and --key, the key's starts per turn: 1 to 100."),
+        typer.Option(metavar="N", help="With --key, the key's starts per turn: 1 to 100."),
     ] = None,
 ) -> None:
     """Override the limits of a queue, a task type, a named limit or one key.
@@ -72,6 +79,14 @@ def set_limit(
     """
     from tq.client.flow import clear_request, set_request
 
+    if key and queue is task_type is name is None:
+        roles = ("fairness",) if weight else ("fairness", "concurrency" if concurrency else "rate")
+        with connected_for_write(options_of(context)) as client:
+            keys = call(client, ListLimits(KEYS_SHOWN_MAX, fit_key(key)), Limits).keys
+        found = {
+            (_SCOPES[one.role], one.name) for one in keys if one.key == fit_key(key) and one.role in roles
+        }
+        queue, name = _only_target(found, f"the key {key!r}")
     with values.usage_errors():
         request = set_request(clear_request(queue, task_type, name, key), concurrency, rate, burst, weight)
     _send(context, request)
@@ -87,9 +102,26 @@ def clear_limit(
     """Clear an override, so that the limits declared by tasks apply again."""
     from tq.client.flow import clear_request
 
+    if key and queue is task_type is name is None:
+        with connected_for_write(options_of(context)) as client:
+            found = {(one.scope, one.name) for one in client.limits(0).overrides if one.key == fit_key(key)}
+        queue, name = _only_target(found, f"an override of the key {key!r}")
     with values.usage_errors():
         request = clear_request(queue, task_type, name, key)
     _send(context, request)
+
+
+def _only_target(targets: set[tuple[str, str]], what: str) -> tuple[str | None, str | None]:
+    """Return the queue and the limit's name, one of which is None, or refuse to choose among several."""
+    if not targets:
+        raise typer.BadParameter(
+            f"no queue or limit has {what} now; check the key, or give --queue or --name"
+        )
+    if len(targets) > 1:
+        flags = [f"--{'queue' if scope == 'queue' else 'name'} {name!r}" for scope, name in sorted(targets)]
+        raise typer.BadParameter(f"several queues or limits have {what}; add {' or '.join(flags[:10])}")
+    ((scope, name),) = targets
+    return (name, None) if scope == "queue" else (None, name)
 
 
 def reopen_limit(
@@ -221,7 +253,7 @@ COMMANDS = (
         (
             "--queue mail --concurrency 5",
             "--name vendor --rate 10/s --burst 5",
-            "--queue work --key gold --weight 3",
+            "--key gold --weight 3",
         ),
     ),
     Command("clear", clear_limit, ("--queue mail", "--name vendor --key acme")),

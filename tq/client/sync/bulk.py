@@ -26,7 +26,7 @@ from tq.client.filters import (
 from tq.client.info import SearchResult, TaskInfo, TaskList
 from tq.errors import BadRequest, OutcomeUnknown, PermissionDenied, TqError, Unsupported
 from tq.messages import AsOf, Changed, CountTasks, Purged, TaskCounts, TaskFilter
-from tq.messages.filters import filter_of, with_filter
+from tq.messages.filters import with_filter, with_where
 from tq.model import ids
 from tq.model.parsing import Duration, Timestamp, duration_ms
 from tq.model.task import CANCELLED, DEAD_LETTER
@@ -266,7 +266,7 @@ def change_in_steps(
         cancelled = 0
         if isinstance(reply, Purged):
             cancelled = reply.cancelled
-            reply = Changed(reply.purged, 0, reply.more, unreadable=reply.unreadable)
+            reply = Changed(reply.purged, 0, reply.more, unreadable=reply.unreadable, running=reply.running)
         outcome = outcome.plus(reply, cancelled)
         on_step(reply)
         if not reply.next_cursor:
@@ -274,7 +274,7 @@ def change_in_steps(
         if not isinstance(request, messages.Purge):
             request = request._replace(cursor=reply.next_cursor)
     if outcome.is_partial and isinstance(request, messages.CancelMany):
-        return _recount_cancelled(call, filter_of(request), outcome)
+        return _recount_cancelled(call, with_where(request).where or TaskFilter(), outcome)
     return outcome
 
 

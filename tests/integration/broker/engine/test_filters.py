@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
-from tests.support.filters import random_filters, random_task
+from tests.support.filters import random_filters, random_tasks, random_workflow, registration
 from tests.support.waiting import async_wait_until
 from tq import messages as m
 from tq.broker.admission.limits import Admission, Limits
@@ -26,7 +26,18 @@ from tq.messages.filters import with_filter
 from tq.model.ids import new_id
 from tq.model.parameters import Parameters
 from tq.model.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, OFFLOADED_PREFIX
-from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, LIVE_STATES, PENDING, SCHEDULED, Cause, FlowSpec
+from tq.model.task import (
+    BLOCKED,
+    CANCELLED,
+    COMPLETED,
+    DEAD_LETTER,
+    IN_PROGRESS,
+    LIVE_STATES,
+    PENDING,
+    SCHEDULED,
+    Cause,
+    FlowSpec,
+)
 from tq.protocol.operations import Permission
 from tq.workflows.tree import GROUP, WORKFLOW_QUEUE, Call, Composite, plan
 
@@ -287,11 +298,12 @@ ACTIONS = {
     "purge": (m.Purge(COMPLETED, limit=3), COMPLETED),
     "purge pending": (m.Purge(PENDING, limit=3), PENDING),
     "purge scheduled": (m.Purge(SCHEDULED, limit=3), SCHEDULED),
+    "purge blocked": (m.Purge(BLOCKED, limit=3), BLOCKED),
 }
 
 
 class World:
-    """A broker whose tasks arrive, run, end and are revived, and whose leader is replaced."""
+    """A broker whose tasks and workflows arrive, run, end and are revived, and whose leader is replaced."""
 
     def __init__(self, rng, engine):
         self.rng, self.engine = rng, engine
@@ -303,18 +315,18 @@ class World:
         engine.clock.advance(1)
         before = await states(engine)
         for _ in range(steps):
-            tasks = [random_task(rng) for _ in range(3)]
-            self.sent |= {each.spec.task_id: each for each in tasks}
-            await engine.submit(*(each.spec._replace(delay_ms=rng.choice((0, 0, 10**7))) for each in tasks))
-            worker, types = FakePeer(), ("echo", "echo.more")
-            await engine.call(m.Register(new_id(), "w", (rng.choice(("mail", "mail2")),), types, 0), worker)
+            worker = FakePeer()
+            await engine.call(registration(rng.choice(("mail", "mail2"))), worker)
+            sends = [random_tasks(rng, 2, (0, 0, 10**7)), random_workflow(rng)]
+            for request, sent in sends[: rng.randint(1, 2)]:
+                self.sent |= sent
+                await engine.call(request)
             for task in (await engine.call(m.Claim(2), worker)).tasks:
                 self.disturbed.add(task.task_id)
-                await engine.call(
-                    m.Settle((m.SettleItem(*task[:2], rng.choice((Cause.DONE, Cause.FATAL))),)), worker
-                )
+                item = m.SettleItem(*task[:2], rng.choice((Cause.DONE, Cause.FATAL)), result=b"\xc0")
+                await engine.call(m.Settle((item,)), worker)
             await engine.call(m.Deregister(), worker)
-            some = tuple(rng.sample(sorted(self.sent), 1))
+            some = (rng.choice(list(self.sent)),)
             await engine.call(rng.choice((m.RetryMany(some), m.CancelMany(some))))
             await engine.call(
                 m.RetryMany(state=DEAD_LETTER, limit=1, cursor=rng.randrange(4 * len(self.sent)))
@@ -322,25 +334,54 @@ class World:
         after = await states(engine)
         self.disturbed |= {each for each in before if before[each] != after[each]}
 
+    async def start_some(self):
+        """Leave tasks running, of which some are members."""
+        for queue in ("mail", "mail2"):
+            worker = FakePeer()
+            await self.engine.call(registration(queue), worker)
+            await self.engine.call(m.Claim(3), worker)
 
-@pytest.mark.parametrize("seed", range(3))
+    def runs_of(self, task_ids):
+        """Return these tasks, and the others of their workflows."""
+        runs = {self.sent[each].run_id for each in task_ids}
+        return {task_id for task_id, each in self.sent.items() if each.run_id in runs}
+
+    async def confirm(self, action, filters):
+        """Count as the commands and the dashboard do. Return the request, the count and the tasks meant."""
+        request, state = ACTIONS[action]
+        is_deletion = action in ("delete", "purge")
+        counted = filters | {"top_level": True} if is_deletion else filters
+        confirmed = {
+            task_id
+            for task_id, found in (await states(self.engine)).items()
+            if found in ((state,) if state else LIVE_STATES) and self.sent[task_id].matches(counted)
+        }
+        name = "delete" if is_deletion else "retry" if action == "retry" else "cancel"
+        counting = m.CountTasks(task_filter(counted)._replace(state=state), with_runs=True, action=name)
+        tally = await count_in_steps(self.engine.call, counting)
+        assert tally.total == len(confirmed)
+        wanted = task_filter(counted)._replace(state=state, as_of=tally.as_of)
+        return with_filter(request, wanted), tally, confirmed
+
+
+def has_taken(action, state):
+    """Whether a task is in the state that the action leads to. A deleted one has None."""
+    if action == "retry":
+        return state in LIVE_STATES
+    return state is None or (action not in ("delete", "purge") and state == CANCELLED)
+
+
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("action", ACTIONS)
 async def test_an_action_touches_exactly_what_was_counted_whatever_happens_meanwhile(action, seed):
-    rng, (request, state) = random.Random(f"{action}{seed}"), ACTIONS[action]
+    rng = random.Random(f"{action}{seed}")
     filters = random_filters(rng) if seed else {}
     leaders = [running_engine()]
     world = World(rng, await leaders[0].__aenter__())
-    await world.churn(25)
-    wanted = task_filter(filters)._replace(state=state)
-    confirmed = {
-        task_id
-        for task_id, found in (await states(world.engine)).items()
-        if found in ((state,) if state else LIVE_STATES) and world.sent[task_id].matches(filters)
-    }
-    tally = await count_in_steps(world.engine.call, m.CountTasks(wanted))
-    assert tally.total == len(confirmed)
+    await world.churn(20)
+    request, _, confirmed = await world.confirm(action, filters)
     world.disturbed.clear()
-    touched, steps = [], 0
+    touched, steps = set(), 0
 
     async def call(step):
         nonlocal steps
@@ -351,7 +392,9 @@ async def test_an_action_touches_exactly_what_was_counted_whatever_happens_meanw
         before = await states(old)
         reply = await old.call(step)
         after = await states(old)
-        touched.extend(each for each in before if before[each] != after.get(each))
+        changed = {each for each in before if before[each] != after.get(each)}
+        assert not any(world.runs_of([each]) == {each} for each in changed & touched), "taken twice"
+        touched.update(changed)
         if steps not in (1, 3):
             return reply
         await leaders.pop().__aexit__(None, None, None)
@@ -360,12 +403,39 @@ async def test_an_action_touches_exactly_what_was_counted_whatever_happens_meanw
         raise OutcomeUnknown("the leader died")
 
     try:
-        await change_in_steps(call, with_filter(request, wanted._replace(as_of=tally.as_of)))
+        await change_in_steps(call, request)
     finally:
         await leaders.pop().__aexit__(None, None, None)
 
-    assert confirmed - world.disturbed <= set(touched) <= confirmed
-    assert len(touched) == len(set(touched))
+    assert confirmed - world.runs_of(world.disturbed) <= touched <= world.runs_of(confirmed)
+
+
+@pytest.mark.parametrize("seed", (0, 1, 2, 4))
+@pytest.mark.parametrize("action", ACTIONS)
+async def test_the_count_and_the_report_of_an_action_equal_what_happens(engine, action, seed, monkeypatch):
+    monkeypatch.setattr(scan, "ROWS_MAX", 1_000)
+    monkeypatch.setattr(scan, "THROTTLED_ROWS_MAX", 1_000)
+    rng = random.Random(f"{action}{seed}")
+    world = World(rng, engine)
+    await world.churn(15)
+    await world.start_some()
+    request, tally, confirmed = await world.confirm(action, random_filters(rng) if seed % 2 else {})
+    before = await states(engine)
+
+    outcome = await change_in_steps(engine.call, request._replace(limit=5))  # a workflow has up to 4 tasks
+
+    after = await states(engine)
+    taken = {each for each in confirmed if has_taken(action, after.get(each))}
+    refused = set()
+    if action == "retry":  # what was cancelled stays so, and a group with such a member fails again at once
+        refused = {each for each in confirmed if before[world.sent[each].run_id] == CANCELLED}
+        taken |= {each for each in confirmed if world.sent[each].spec.queue == WORKFLOW_QUEUE}
+        assert (outcome.skipped, "was cancelled" in outcome.reason) == (len(refused), bool(refused))
+    assert tally.total - tally.running - len(refused) == outcome.done + outcome.cancelled == len(taken)
+    assert tally.running == outcome.running
+    assert outcome.cancelled == (action.startswith("purge") and len(taken & after.keys()))
+    assert all(after[each] == IN_PROGRESS for each in before if before[each] == IN_PROGRESS)
+    assert {each for each in before if before[each] != after.get(each)} <= world.runs_of(confirmed)
 
 
 async def test_a_count_of_many_queues_reads_no_task(engine, monkeypatch):
@@ -393,6 +463,17 @@ async def test_a_retry_since_a_time_examines_few_older_tasks(engine, monkeypatch
     changed = await change_in_steps(engine.call, m.RetryMany(where=m.TaskFilter(since_ms=since_ms)))
 
     assert changed.done == 3 and len(examined) < 30
+
+
+async def test_a_count_of_old_tasks_examines_few_newer_ones(engine):
+    await engine.submit(spec(), spec())
+    engine.clock.advance(5_000)
+    await engine.submit(*(spec() for _ in range(200)))
+    steps = []
+
+    tally = await count_in_steps(engine.call, m.CountTasks(m.TaskFilter(older_than_ms=5_000)), steps.append)
+
+    assert tally.total == 2 and sum(step.scanned for step in steps) < 10
 
 
 async def test_an_offset_goes_with_a_status_in_either_place(engine):

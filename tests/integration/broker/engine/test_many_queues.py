@@ -8,7 +8,7 @@ import pytest
 from tests.integration.broker.engine.harness import spec
 from tests.integration.broker.engine.retention import MINUTE_MS, pass_time
 from tq.broker.engine.admin import retention
-from tq.broker.engine.queries import dead_letters, pagination
+from tq.broker.engine.queries import dead_letter_groups, pagination
 from tq.broker.engine.reporting import counters, slices, statistics
 from tq.broker.engine.reporting.slices import SliceRunner, visit
 from tq.messages import (
@@ -83,7 +83,7 @@ async def test_limits_list_the_busiest_of_many_keys_and_caps(engine):
 
 async def test_dead_letters_of_many_queues_are_grouped_and_listed(engine, monkeypatch):
     for name, size in (("STEP_BUCKETS", 3), ("STEP_ROWS", 4), ("INDEX_ROWS", 6)):
-        monkeypatch.setattr(dead_letters, name, size)
+        monkeypatch.setattr(dead_letter_groups, name, size)
     tasks = [EndedTask(new_id(), "echo", DEAD_LETTER, queue=name) for name in (*NAMES, NAMES[7])]
     await engine.call(Import(tuple(tasks)))
 

@@ -5,12 +5,14 @@ import asyncio
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, spec
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.engine.admin.retention import DELETE_CHUNK_TASKS, STEP_ROWS
 from tq.broker.engine.commit.codec import unpack_entry
 from tq.broker.machine.commands import DeleteTasks
+from tq.errors import OutcomeUnknown
 from tq.messages import (
     Cancel,
+    CancelMany,
     ForgetMany,
     GetTask,
     ListTasks,
@@ -101,7 +103,7 @@ async def test_large_purge_yields_to_other_requests(engine: Engine, state: int) 
     assert [count for count in forgotten if count] == [DELETE_CHUNK_TASKS, DELETE_CHUNK_TASKS, 1]
 
 
-async def test_interrupted_purge_reports_its_progress(engine: Engine) -> None:
+async def test_an_interrupted_purge_reports_no_count_that_may_be_too_low(engine: Engine) -> None:
     await engine.submit(*[spec() for _ in range(DELETE_CHUNK_TASKS + 1)])
     engine.log.holds = True
     purge = engine.begin(Purge(PENDING, limit=10_000))
@@ -110,5 +112,20 @@ async def test_interrupted_purge_reports_its_progress(engine: Engine) -> None:
     engine.log.commit_held()
     engine.log.fails_next = True
 
-    assert await asyncio.wait_for(purge, DEADLINE_S) == Purged(DELETE_CHUNK_TASKS, True)
+    with pytest.raises(OutcomeUnknown):
+        await asyncio.wait_for(purge, DEADLINE_S)
     assert await engine.call(Purge(PENDING)) == Purged(1, False)
+
+
+@pytest.mark.parametrize("action", [Purge(PENDING), CancelMany()], ids=["purge", "cancel"])
+async def test_an_action_that_a_stop_interrupts_is_not_reported_as_having_no_effect(engine, action):
+    await engine.submit(spec())
+    engine.log.holds = True
+    reply = engine.begin(action)
+    await async_wait_until(lambda: engine.backend._commit.in_flight)
+
+    await engine.backend.default.stop()
+    engine.log.commit_held()
+
+    with pytest.raises(OutcomeUnknown):
+        await reply

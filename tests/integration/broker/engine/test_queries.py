@@ -3,6 +3,7 @@
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, running_engine, spec
+from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
 from tq.errors import TaskNotFound
 from tq.messages import (
@@ -121,10 +122,8 @@ async def test_retention_deletes_by_itself() -> None:
         [task_id] = await engine.submit(spec())
         await engine.call(Cancel(task_id))
         engine.clock.advance(1_500)
-        engine.backend.default._purger.enforce_retention()
-        await engine.call(ListTasks())  # behind the search for what is old
-        await engine.call(ResumeQueue("default"))  # behind the forgetting, in the log
-        assert engine.backend.default._state.totals[State.CANCELLED] == 0
+        await engine.backend.catch_up()
+        await async_wait_until(lambda: not engine.backend.default._state.totals[State.CANCELLED])
 
 
 async def test_a_paused_queue_says_so_and_resumes(engine: Engine) -> None:

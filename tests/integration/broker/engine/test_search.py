@@ -195,3 +195,11 @@ async def test_a_page_stops_decoding_and_then_reading_at_its_budget(monkeypatch,
         "(5 bytes)",
         "…",
     ]
+
+
+@pytest.mark.parametrize("text", ["order_id=01234567", "Customer.id=7", "order_id='01234567'"])
+async def test_a_text_finds_what_the_filter_by_argument_finds(engine, text):
+    payloads = call(order_id="01234567", Customer={"id": 7}), call(order_id="1234567", Customer={"id": 70})
+    wanted, _ = await engine.submit(*(spec(payload=each) for each in payloads))
+
+    assert await matches(engine, text=text) == [wanted]

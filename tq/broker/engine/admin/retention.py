@@ -16,15 +16,18 @@ update time of each span it has read and skips the span until that is old enough
 - The disk thread owns the spans. It owns a search during a step; the loop owns it between steps.
 """
 
+import asyncio
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from typing import NamedTuple
 
-from tq.broker.backend import HandlerTable, ReplyCallback
+from tq.broker.awaiting import awaited
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.admin.history_limit import HistoryLimit
 from tq.broker.engine.admin.result_expiry import ExpiredResults
 from tq.broker.engine.commit.codec import unpack_ended
@@ -36,11 +39,11 @@ from tq.broker.engine.queries.pagination import (
     STATES,
     STEP_QUEUE_TYPES,
     Bucket,
-    IndexPage,
-    PageSearch,
+    Query,
     bucket_rows,
 )
-from tq.broker.engine.queries.scan import Found, Query, Scanner
+from tq.broker.engine.queries.run_effects import find_enclosing, find_running, parent_of
+from tq.broker.engine.queries.scan import Scanner
 from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeQueueTypes
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.ready_queue import ReadyQueue
@@ -48,9 +51,8 @@ from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
-from tq.errors import BadRequest, TqError
-from tq.messages import ListTasks, Purge, Purged, Reply
-from tq.messages.filters import filter_of
+from tq.errors import BadRequest, Outcome, TqError
+from tq.messages import Purge, Purged, Reply, TaskFilter
 from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS
 from tq.telemetry.logs import Logger
 
@@ -68,7 +70,7 @@ SPAN_MS = 60_000
 
 @dataclass(slots=True, eq=False)
 class AgeSearch:
-    """A search for up to `limit` tasks in one state that were last updated by before_ms.
+    """A search for up to `limit` finished tasks in one state that were last updated by before_ms.
 
     began_ms: the time from which before_ms was counted back.
     buckets: those remaining, searched from the last. queue_types: those not yet examined for a bucket.
@@ -128,7 +130,6 @@ class OldTaskScanner:
         self._is_retention = is_retention
         self._dependency_counts = state.dependency_counts
         self._unique = state.unique
-        self._live_tasks = state.live_tasks
         self._spans: dict[Bucket, list[_Span]] = {}
 
     def step(self, search: AgeSearch) -> None:
@@ -183,11 +184,7 @@ class OldTaskScanner:
         return _Span(last_seq, count, first_ms), False
 
     def _times(self, task_id: bytes, search: AgeSearch) -> tuple[int, int] | None:
-        """Return (created_ms, updated_ms), or None if the task has left the searched state."""
-        state = search.state
-        if state < COMPLETED:
-            task = self._live_tasks.get(task_id)
-            return None if task is None or task.state != state else (task.created_ms, task.updated_ms)
+        """Return (created_ms, updated_ms), or None if the task has been retried or deleted."""
         value = self._store.get(Table.ENDED, task_id)
         if value is None:
             return None
@@ -237,9 +234,6 @@ MANY_DEAD_LETTERS = 1_000
 PAUSE_S = 0.01
 """The pause between retention steps, which leaves the disk thread mostly free for commits."""
 
-CallLater = Callable[[float, Callable[[], None]], object]
-"""(delay in seconds, callback)"""
-
 
 class Purger(Component):
     def __init__(
@@ -250,7 +244,6 @@ class Purger(Component):
         proposer: Proposer,
         *,
         now_ms: Callable[[], int],
-        call_later: CallLater,
         completed_max: int,
         history: HistoryLimit,
         logger: Logger,
@@ -260,7 +253,6 @@ class Purger(Component):
         self._history = history
         self._logger = logger
         self._scanner = scanner
-        self._store = store
         self._completed_max = completed_max
         self._purge_scanner = OldTaskScanner(store, state, is_retention=False)
         self._retention_scanner = OldTaskScanner(store, state, is_retention=True)
@@ -269,13 +261,12 @@ class Purger(Component):
         self._state = state
         self._proposer = proposer
         self._now_ms = now_ms
-        self._call_later = call_later
         self._retention_ms: dict[int, int] = {}
         self._is_enforcing = self._is_leader = False
-        # By request: when the search was interrupted, and the search.
-        self._interrupted: dict[Purge, tuple[int, AgeSearch]] = {}
-        # The same for a request with `where`, and its cursor.
-        self._cursors: dict[Purge, tuple[int, int]] = {}
+        # By filter and limit: when the search was interrupted, and the search.
+        self._interrupted: dict[tuple[TaskFilter, int], tuple[int, AgeSearch]] = {}
+        # The same for a request that scans for its matches, and its cursor.
+        self._cursors: dict[tuple[TaskFilter, int], tuple[int, int]] = {}
 
     def set_retention(self, retention_ms: int, dead_letter_retention_ms: int) -> None:
         """A retention of 0 is for ever."""
@@ -283,106 +274,88 @@ class Purger(Component):
         self._retention_ms[DEAD_LETTER] = dead_letter_retention_ms
 
     def handlers(self) -> HandlerTable:
-        return {Purge: lambda peer, request, on_reply: self.purge(request, on_reply)}
+        return {Purge: self._scanner.handler(self._purge, changes=True)}
 
-    def purge(self, request: Purge, on_reply: ReplyCallback) -> None:
-        if request.state not in STATES or request.state == IN_PROGRESS:
-            on_reply(BadRequest("status: required, and must not be in_progress; cancel running tasks first"))
-            return
-        warm = [task_id for task_id, wait in self._scanner.warm.items() if wait.state == request.state]
-        self._scanner.holds.after_suspending(warm, partial(self._purge_suspended, request, on_reply))
+    async def _purge(self, peer: Peer, request: Purge) -> Purged:
+        wanted = request.where or TaskFilter()
+        if wanted.state not in STATES or wanted.state == IN_PROGRESS:
+            raise BadRequest("status: required, and must not be in_progress; cancel running tasks first")
+        if wanted.state >= COMPLETED and wanted.has_only("older_than_ms"):
+            return await self._purge_by_age(self._purge_scanner, wanted, request.limit, pause_s=0)
+        warm = [task_id for task_id, wait in self._scanner.warm.items() if wait.state == wanted.state]
+        if warm:
+            await awaited(lambda done: self._scanner.holds.after_suspending(warm, partial(done, None)))
+        return await self._purge_matches(wanted, request.limit)
 
-    def _purge_suspended(self, request: Purge, on_reply: ReplyCallback) -> None:
-        if request.where is None:
-            self._run(self._purge_scanner, request, on_reply, pause_s=0)
-        else:
-            self._purge_matches(request, on_reply)
-
-    def _purge_matches(self, request: Purge, on_reply: ReplyCallback) -> None:
+    async def _purge_matches(self, wanted: TaskFilter, limit: int) -> Purged:
         """A client repeats the same request, so the leader remembers how far the scan has come."""
-        try:
-            wanted = filter_of(request)
-        except BadRequest as error:
-            on_reply(error)
-            return
         since_ms = self._now_ms() - CONTINUE_MS
         self._cursors = {key: one for key, one in self._cursors.items() if one[0] > since_ms}
-        _, cursor = self._cursors.pop(request, (0, 0))
-
-        def on_deleted(found: Found, reply: Reply | TqError) -> None:
-            if isinstance(reply, Purged):
-                if found.next_cursor and not reply.more:
-                    self._cursors[request] = self._now_ms(), found.next_cursor
-                kept = sum(task_id in self._state.dependency_counts for _, task_id in found.rows)
-                more = reply.more or bool(found.next_cursor)
-                reply = reply._replace(more=more, unreadable=found.unreadable, kept=kept)
-            on_reply(reply)
-
-        def on_found(found: Found | TqError) -> None:
-            if isinstance(found, TqError):
-                on_reply(found)
-            else:
-                self._delete(request.state, [row[1] for row in found.rows], False, partial(on_deleted, found))
-
-        wanted = wanted._replace(top_level=wanted.top_level or request.state >= COMPLETED)
-        self._scanner.select(Query(wanted, cursor=cursor, oldest_first=True), request.limit, on_found)
+        _, cursor = self._cursors.pop((wanted, limit), (0, 0))
+        roots = wanted._replace(top_level=wanted.top_level or wanted.state >= COMPLETED)
+        found = await self._scanner.select(Query(roots, cursor=cursor, oldest_first=True), limit)
+        task_ids = [task_id for _, task_id in found.rows]
+        reply = await self._delete(wanted.state, task_ids)
+        if found.next_cursor and not reply.more:
+            self._cursors[wanted, limit] = self._now_ms(), found.next_cursor
+        kept = sum(task_id in self._state.dependency_counts for task_id in task_ids)
+        return reply._replace(
+            more=reply.more or bool(found.next_cursor), unreadable=found.unreadable, kept=kept
+        )
 
     def enforce_retention(self) -> None:
         """Delete tasks past their retention, in chunks, then free unused queue types. Call every minute."""
-        if self._is_enforcing:
-            return
-        self._is_enforcing = True
-        self._delete_expired_results(self._now_ms())
 
-    def _delete_expired_results(self, now_ms: int) -> None:
-        def on_deleted(count: int, reply: Reply | TqError) -> None:
-            if isinstance(reply, Purged) and reply.more and (reply.purged or not count):
-                self._delete_expired_results(now_ms)
-            else:
-                self._purge_next_state(list(self._retention_ms))
+        def ended(_: object) -> None:
+            self._is_enforcing = False
 
-        def on_read(page: tuple[list[bytes], bool] | Exception) -> None:
-            if isinstance(page, Exception):
-                self._is_enforcing = False
-            else:
-                self._delete(COMPLETED, *page, partial(on_deleted, len(page[0])))
+        if not self._is_enforcing:
+            self._is_enforcing = True
+            self._scanner.run(self._run_pass(), ended)
 
-        log_ms = self._state.clock_ms
-        self._reads.call(
-            lambda: self._expired_results.read(now_ms=now_ms, log_ms=log_ms, limit=RETENTION_CHUNK), on_read
-        )
+    async def _run_pass(self) -> None:
+        parts: list[Callable[[], Awaitable[None]]] = [self._delete_expired_results]
+        parts += [partial(self._delete_old, state) for state in self._retention_ms]
+        for part in (*parts, self._trim_history, self._free_queue_types):
+            with suppress(TqError):  # the next pass tries it again
+                await part()
 
-    def _purge_next_state(self, states: list[int]) -> None:
-        if not states:
-            self._trim_history()
-            return
-        if not self._retention_ms[states[0]]:
-            self._purge_next_state(states[1:])
-            return
-        request = Purge(states[0], self._retention_ms[states[0]], limit=RETENTION_CHUNK)
+    async def _delete_expired_results(self) -> None:
+        read = partial(self._expired_results.read, now_ms=self._now_ms(), limit=RETENTION_CHUNK)
+        has_more = True
+        while has_more:
+            task_ids, has_more = await self._reads.read(partial(read, log_ms=self._state.clock_ms))
+            if not (await self._delete(COMPLETED, task_ids)).purged and task_ids:
+                return
 
-        def purged(reply: Reply | TqError) -> None:
-            more = isinstance(reply, Purged) and reply.more
-            self._purge_next_state(states if more else states[1:])
+    async def _delete_old(self, state: int) -> None:
+        has_more = True
+        while has_more and self._retention_ms[state]:
+            wanted = TaskFilter(state, older_than_ms=self._retention_ms[state])
+            reply = await self._purge_by_age(
+                self._retention_scanner, wanted, RETENTION_CHUNK, pause_s=PAUSE_S
+            )
+            has_more = reply.more
 
-        self._run(self._retention_scanner, request, purged, pause_s=PAUSE_S)
-
-    def _trim_history(self) -> None:
-        """Delete completed tasks until the limits on their number and on the size of history are met."""
-
-        def on_excess(fraction: float) -> None:
-            totals = self._state.totals
-            # Tasks are assumed to be of average size. The next pass measures again.
-            count = math.ceil(max(1, sum(totals)) * fraction)
-            if count <= totals[COMPLETED] or not self._is_leader:
-                self._clear_warning()
-            elif self._proposer.number not in self._history.undeletable:
-                self._history.undeletable.add(self._proposer.number)
-                self._logger.warning("history_limit_exceeded", self._history_problems()[0])
-            surplus = totals[COMPLETED] - self._completed_max if self._completed_max else 0
-            self._trim_completed(max(surplus, min(count, totals[COMPLETED])), 0)
-
-        self._history.find_excess(self._proposer.number, on_excess)
+    async def _trim_history(self) -> None:
+        """Delete the oldest completed tasks until their number and the size of history are within limits."""
+        fraction: float = await awaited(partial(self._history.find_excess, self._proposer.number))
+        totals = self._state.totals
+        # Tasks are assumed to be of average size. The next pass measures again.
+        count = math.ceil(max(1, sum(totals)) * fraction)
+        if count <= totals[COMPLETED] or not self._is_leader:
+            self._clear_warning()
+        elif self._proposer.number not in self._history.undeletable:
+            self._history.undeletable.add(self._proposer.number)
+            self._logger.warning("history_limit_exceeded", self._history_problems()[0])
+        surplus = totals[COMPLETED] - self._completed_max if self._completed_max else 0
+        count = max(surplus, min(count, totals[COMPLETED]))
+        query = Query(TaskFilter(COMPLETED), oldest_first=True)
+        while count > 0:
+            page = await self._scanner.read_index(query, min(count, RETENTION_CHUNK))
+            await self._delete(COMPLETED, [task_id for _, task_id in page.rows])
+            count = count - len(page.rows) if page.next_cursor else 0
+            query = query._replace(cursor=page.next_cursor)
 
     def problems(self) -> tuple[str, ...]:
         return (*self._history_problems(), *self._dead_letter_problems())
@@ -423,42 +396,13 @@ class Purger(Component):
     def stop(self) -> None:
         self.on_step_down()
 
-    def _trim_completed(self, count: int, cursor: int) -> None:
-        """Delete the `count` earliest submitted completed tasks after the cursor."""
-        if count <= 0:
-            self._free_queue_types(list(self._state.queue_types.values()))
-            return
-
-        def on_page(page: IndexPage | Exception) -> None:
-            if isinstance(page, Exception):
-                self._is_enforcing = False
-                return
-
-            def on_deleted(reply: Reply | TqError) -> None:
-                has_more = isinstance(reply, Purged) and page.next_cursor
-                self._trim_completed(count - len(page.rows) if has_more else 0, page.next_cursor)
-
-            self._delete(COMPLETED, [task_id for _, task_id in page.rows], False, on_deleted)
-
-        request = ListTasks(COMPLETED, limit=min(count, RETENTION_CHUNK), cursor=cursor, oldest_first=True)
-        PageSearch(self._store, self._reads, self._state, request).run(on_page)
-
-    def _free_queue_types(self, queue_types: list[ReadyQueue]) -> None:
-        """Free those of the queue types that have no task, a chunk at a time, ending the pass."""
-        if not queue_types:
-            self._is_enforcing = False
-            return
-        unused = tuple([each.number for each in queue_types[-RETENTION_CHUNK:] if not any(each.counts)])
-        del queue_types[-RETENTION_CHUNK:]
-        if unused:
-            self._propose_free(
-                unused,
-                lambda reply: self._free_queue_types([] if isinstance(reply, TqError) else queue_types),
-            )
-        elif queue_types:
-            self._call_later(0, lambda: self._free_queue_types(queue_types))
-        else:
-            self._is_enforcing = False
+    async def _free_queue_types(self) -> None:
+        """Free the queue types that have no task, a chunk at a time."""
+        for chunk in batched(list(self._state.queue_types.values()), RETENTION_CHUNK, strict=False):
+            if unused := tuple([each.number for each in chunk if not any(each.counts)]):
+                await awaited(partial(self._propose_free, unused))
+            elif len(chunk) == RETENTION_CHUNK:
+                await asyncio.sleep(0)
 
     def _free_emptied_queue_types(self) -> None:
         """Free the queue types that the last entry emptied, if there are so many that they slow reports."""
@@ -473,91 +417,76 @@ class Purger(Component):
             self._reads.call(partial(scanner.forget, numbers), lambda _: None)
         self._proposer.add(FreeQueueTypes(numbers), on_reply, tasks=len(numbers))
 
-    def _run(
-        self, scanner: OldTaskScanner, request: Purge, on_reply: ReplyCallback, *, pause_s: float
-    ) -> None:
+    async def _purge_by_age(
+        self, scanner: OldTaskScanner, wanted: TaskFilter, limit: int, *, pause_s: float
+    ) -> Purged:
+        """Search to the end or to a limit, pausing `pause_s` between steps, and delete what is found."""
         since_ms = self._now_ms() - CONTINUE_MS
         self._interrupted = {key: one for key, one in self._interrupted.items() if one[0] > since_ms}
-        search = self._interrupted.pop(request)[1] if request in self._interrupted else self._search(request)
+        key = wanted, limit
+        search = self._interrupted.pop(key)[1] if key in self._interrupted else self._search(wanted, limit)
         search.found, search.read_rows = [], 0
+        search.find_buckets()
+        while not search.is_done:
+            search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
+            await self._reads.read(partial(scanner.step, search))
+            if pause_s and not search.is_done:
+                await asyncio.sleep(pause_s)
+            search.find_buckets()
+        reply = await self._delete(search.state, search.found[:limit])
+        if search.has_more and len(search.found) <= limit:
+            self._interrupted[key] = self._now_ms(), search
+        if reply.more or search.has_more:
+            return reply._replace(more=True)  # without `kept`, which the next reply would count again
+        return reply._replace(kept=search.kept)
 
-        def on_deleted(reply: Reply | TqError) -> None:
-            if isinstance(reply, Purged) and search.has_more and len(search.found) <= search.limit:
-                self._interrupted[request] = self._now_ms(), search
-            elif isinstance(reply, Purged) and not reply.more:  # earlier replies would count them again
-                reply = reply._replace(kept=search.kept)
+    def _search(self, wanted: TaskFilter, limit: int) -> AgeSearch:
+        queue_types = list(self._state.find_queue_types(wanted.queue, wanted.task_type))
+        now_ms = self._now_ms()
+        before_ms = now_ms - wanted.older_than_ms
+        return AgeSearch(wanted.state, queue_types, before_ms=before_ms, limit=limit, began_ms=now_ms)
+
+    async def _delete(self, state: int, task_ids: list[bytes]) -> Purged:
+        """Delete tasks in chunks, cancelling waiting ones first. `more` says that it was interrupted.
+
+        A finished task that is needed stays, and so does a waiting one whose members or children run.
+        """
+        is_waiting = state < COMPLETED
+        spared: set[bytes] = set()
+        if is_waiting and task_ids:
+            spared = find_running(self._state, self._scanner.warm).intersection(task_ids)
+            task_ids = self._newest_first([each for each in task_ids if each not in spared])
+        enclosing = find_enclosing(self._state, set(task_ids)) if is_waiting else {}
+        with_roots = sum(parent_of(self._state, each) is None for each in enclosing.values())
+        cancels: list[Reply | TqError] = []
+        purged = 0
+        is_interrupted = False
+        for chunk in batched(task_ids, DELETE_CHUNK_TASKS, strict=False):
+            for task_id in chunk if is_waiting else ():
+                self._proposer.add(CancelTask(task_id, False), cancels.append)
+            command = DeleteTasks(chunk, CANCELLED if is_waiting else state, not is_waiting)
+            try:
+                reply: Purged = await awaited(partial(self._propose_deletion, command))
+            except TqError as error:
+                if not purged or error.outcome is Outcome.UNKNOWN:
+                    raise
+                is_interrupted = True  # report the progress; the client's next request gets the error
+                break
+            purged += reply.purged
+        purged += 0 if is_interrupted else with_roots
+        cancelled = sum(not isinstance(each, TqError) for each in cancels)
+        return Purged(purged, is_interrupted, cancelled=max(0, cancelled - purged), running=len(spared))
+
+    def _propose_deletion(self, command: DeleteTasks, on_reply: ReplyCallback) -> None:
+        def on_applied(reply: Reply | TqError) -> None:
+            if isinstance(reply, Purged):
+                self._free_emptied_queue_types()
             on_reply(reply)
 
-        self._advance(scanner, search, on_deleted, pause_s=pause_s)
-
-    def _search(self, request: Purge) -> AgeSearch:
-        queue_types = list(self._state.find_queue_types(request.queue, request.task_type))
-        now_ms = self._now_ms()
-        before_ms = now_ms - request.older_than_ms
-        return AgeSearch(
-            request.state, queue_types, before_ms=before_ms, limit=request.limit, began_ms=now_ms
-        )
-
-    def _advance(
-        self, scanner: OldTaskScanner, search: AgeSearch, on_reply: ReplyCallback, *, pause_s: float
-    ) -> None:
-        """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
-        search.find_buckets()
-        if search.is_done:
-            self._delete(search.state, search.found[: search.limit], search.has_more, on_reply)
-            return
-
-        def stepped(result: None | Exception) -> None:
-            if isinstance(result, Exception):
-                on_reply(_as_error(result))
-            elif search.is_done or not pause_s:
-                self._advance(scanner, search, on_reply, pause_s=pause_s)
-            else:
-                self._call_later(pause_s, lambda: self._advance(scanner, search, on_reply, pause_s=pause_s))
-
-        search.now_ms, search.imported_seq = self._state.clock_ms, self._state.imported_seq
-        self._reads.call(lambda: scanner.step(search), stepped)
-
-    def _delete(self, state: int, task_ids: list[bytes], more: bool, on_reply: ReplyCallback) -> None:
-        """Delete tasks in chunks, cancelling waiting ones first. A finished one that is needed stays."""
-        is_waiting = state < COMPLETED
-        if is_waiting:
-            task_ids = self._newest_first(task_ids)
-
-        cancels: list[Reply | TqError] = []
-
-        def result(purged: int, more: bool) -> Purged:
-            cancelled = sum(not isinstance(reply, TqError) for reply in cancels)
-            return Purged(purged, more, cancelled=max(0, cancelled - purged))
-
-        def delete_from(start: int, purged: int) -> None:
-            chunk = tuple(task_ids[start : start + DELETE_CHUNK_TASKS])
-            if not chunk:
-                on_reply(result(purged, more))
-                return
-
-            def on_deleted(reply: Reply | TqError) -> None:
-                if isinstance(reply, Purged):
-                    self._free_emptied_queue_types()
-                    delete_from(start + DELETE_CHUNK_TASKS, purged + reply.purged)
-                else:
-                    # Report the partial progress; the client's next request gets the error.
-                    on_reply(result(purged, True) if purged else reply)
-
-            if is_waiting:
-                for task_id in chunk:
-                    self._proposer.add(CancelTask(task_id, False), cancels.append)
-            command = DeleteTasks(chunk, CANCELLED if is_waiting else state, not is_waiting)
-            self._proposer.add(command, on_deleted, tasks=len(chunk))
-
-        delete_from(0, 0)
+        self._proposer.add(command, on_applied, tasks=len(command.task_ids))
 
     def _newest_first(self, task_ids: list[bytes]) -> list[bytes]:
         """Order live tasks so that dependents are cancelled before their dependencies dead-letter them."""
         tasks = [task for task_id in task_ids if (task := self._state.live_tasks.get(task_id)) is not None]
         tasks.sort(key=lambda task: task.seq, reverse=True)
         return [task.task_id for task in tasks]
-
-
-def _as_error(error: Exception) -> TqError:
-    return error if isinstance(error, TqError) else TqError(f"reading the store failed: {error}")

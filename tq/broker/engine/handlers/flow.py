@@ -82,39 +82,51 @@ class FlowHandlers(Component):
             self._proposer.add(command, on_applied)
 
     def _list(self, peer: Peer, request: ListLimits, on_reply: ReplyCallback) -> None:
-        self._slices.run(_build_limits(self._state, self._errors, request.limit), on_reply)
+        self._slices.run(_build_limits(self._state, self._errors, *request), on_reply)
 
 
-def _build_limits(state: MachineState, errors: BreakerErrors, limit: int) -> Job[Limits]:
+def _build_limits(state: MachineState, errors: BreakerErrors, limit: int, text: str) -> Job[Limits]:
     """List the closed and the busiest keys and caps, and every override."""
     flow = state.flow
     busiest: list[Key] = []
     capped: Counter[Key] = Counter()
+    folded = text.casefold()
+    total = 0
+
+    def is_match(key: Key) -> bool:
+        return folded in key.id[1].casefold() or folded in key.id[2].casefold()
+
+    def prominence(key: Key) -> tuple[bool, bool, int, int]:
+        is_closed = key.closure is not None and bool(key.closure.label)
+        return text in key.id[1:] and bool(text), is_closed, key.waiting, key.running
 
     def count(cap: Key, queue_types: list[ReadyQueue]) -> None:
         capped[cap] += sum([queue_type.counts[PENDING] for queue_type in queue_types])
 
     start = ("", "", "")
     while key_ids := flow.key_ids.page(start, slices.SLICE_ITEMS):
-        keys = [flow.keys[key_id] for key_id in key_ids]
-        busiest = nlargest(limit, busiest + keys, key=_prominence)
+        keys = list(filter(is_match if text else None, map(flow.keys.__getitem__, key_ids)))
+        total += len(keys)
+        busiest = nlargest(limit, busiest + keys, key=prominence)
         start = (*key_ids[-1][:2], key_ids[-1][2] + "\0")
-        if len(keys) == slices.SLICE_ITEMS:
+        if len(key_ids) == slices.SLICE_ITEMS:
             yield
-    caps = list(flow.caps.values())
+    caps = list(filter(is_match if text else None, flow.caps.values()))
     yield from visit_groups((flow.queue_types_of(cap), partial(count, cap)) for cap in caps)
     views = [
         _view_of(key, capped.get(key, key.waiting), errors, flow.weights)
         for key in dict.fromkeys((*busiest, *capped))
     ]
     views.sort(key=lambda view: (not view.closed, -view.waiting, -view.running, view[:3]))
+    if text:
+        views.sort(key=lambda view: text not in view[1:3])
     overrides = []
     for number, target in enumerate(sorted(flow.overrides), 1):
         if target in flow.overrides:
             overrides.append(_override_of(state, target))
         if number % slices.SLICE_ITEMS == 0:
             yield
-    return Limits(tuple(views[:limit]), tuple(overrides), len(flow.keys))
+    return Limits(tuple(views[:limit]), tuple(overrides), total if text else len(flow.keys))
 
 
 def _override_of(state: MachineState, target: OverrideId) -> LimitOverride:
@@ -138,10 +150,6 @@ def _is_used(state: MachineState, scope: str, name: str, key: str, roles: tuple[
     if name in (state.queue_types_by_queue if scope == QUEUE else state.queue_types_by_type):
         return True
     return any(name in (queues if scope == QUEUE else task_types) for queues, task_types in state.groups)
-
-
-def _prominence(key: Key) -> tuple[bool, int, int]:
-    return key.closure is not None and bool(key.closure.label), key.waiting, key.running
 
 
 def _view_of(key: Key, waiting: int, errors: BreakerErrors, weights: dict[OverrideId, int]) -> LimitKey:

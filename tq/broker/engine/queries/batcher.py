@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
+from tq.broker.awaiting import awaited
 from tq.broker.backend import holds_up_reads
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable, StoreDamaged, TqError
@@ -119,6 +120,10 @@ class ReadBatcher:
             waiting.append(read)
         if not self._is_reading:
             self._begin()
+
+    async def read[Result](self, job: Callable[[], Result], requester: object = None) -> Result:
+        """Like `call`, but return the job's result or raise its exception."""
+        return await awaited(partial(self.call, job, requester=requester))
 
     def drop(self, requester: object) -> None:
         """Fail a disconnected requester's queued reads with BrokerUnavailable."""

@@ -13,7 +13,7 @@ from tq.broker.engine.queries.arguments import (
     searchable_text,
     spells,
 )
-from tq.broker.engine.queries.dead_letters import DeadLetterScanner
+from tq.broker.engine.queries.dead_letters import DeadLetterRows
 from tq.broker.engine.queries.error_text import excerpt
 from tq.broker.engine.queries.runs import workflow_rows
 from tq.broker.engine.workflows.holds import WarmWait
@@ -108,11 +108,16 @@ class TaskRows:
         """Return that of the last failed attempt."""
         return next((each.release for each in self.attempts(found) if each.cause in _FAILURES), "")
 
-    def find_text(self, found: Candidate, folded: str) -> SearchMatch | None:
-        """Return where a case-folded text is in the task."""
+    def find_text(self, found: Candidate, wanted: str) -> SearchMatch | None:
+        """Return where a text is in the task, in any case."""
+        folded = wanted.casefold()
         for field, text, attempt in self._texts(found):
             if folded in text.casefold():
                 return SearchMatch(field, excerpt(text, folded), attempt)
+        name, equals, value = wanted.partition("=")
+        with suppress(UnreadableArguments):  # as a filter does, it finds a default, a field and a bare string
+            if equals and any(spells(value, each) for each in find_argument(*self.call(found), name)):
+                return SearchMatch("arguments", wanted)
         return None
 
     def _texts(self, found: Candidate) -> Iterator[tuple[str, str, int]]:
@@ -138,7 +143,7 @@ class Matcher:
         now_ms: int,
         is_count: bool,
         warm: Mapping[bytes, WarmWait],
-        dead_letters: DeadLetterScanner,
+        dead_letters: DeadLetterRows,
     ) -> None:
         """is_count: a live task counts even if it has changed since `as_of`. warm: those in warm waits."""
         self.unreadable = 0

@@ -8,11 +8,13 @@ A busy queue leaves many tombstones, and RocksDB skips them about ten times slow
 newest-first page may exhaust is therefore read forwards and reversed in memory.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from heapq import merge
 from itertools import groupby, islice
 from typing import NamedTuple, TypeAlias
 
+from tq.broker.awaiting import awaited
 from tq.broker.engine.queries.batcher import Reads
 from tq.broker.engine.workflows.holds import WarmWait
 from tq.broker.machine.ready_queue import ReadyQueue
@@ -20,9 +22,9 @@ from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
-from tq.messages import ListTasks
+from tq.messages import TaskFilter
 from tq.model.limits import TEXT_CHARS_MAX
-from tq.model.task import IN_PROGRESS, PENDING, TaskView
+from tq.model.task import DEAD_LETTER, IN_PROGRESS, PENDING, TaskView
 
 SEQ_MAX = 2**63
 STATES = tuple(INDEX_CLASS)
@@ -37,16 +39,44 @@ Bucket: TypeAlias = tuple[int, int]
 """(state class, queue type number): a part of the index"""
 
 
+class Query(NamedTuple):
+    """Which tasks to select.
+
+    states: those to select if the filter names none.
+    task_ids: examine only these, all in one request.
+    type_part: a case-folded part of the type.
+    reads_content: throttle the scan even if its filter needs no contents.
+    with_warm: see `ListTasks`.
+    """
+
+    wanted: TaskFilter
+    states: tuple[int, ...] = STATES
+    cursor: int = 0
+    oldest_first: bool = False
+    task_ids: tuple[bytes, ...] = ()
+    worker_id: str = ""
+    type_part: str = ""
+    reads_content: bool = False
+    is_count: bool = False
+    with_warm: bool = False
+
+    @property
+    def is_throttled(self) -> bool:
+        return self.reads_content or self.wanted.reads_content
+
+
 class IndexPage(NamedTuple):
     """One page of the task index.
 
     rows: (seq, task id). next_cursor: 0 on the last page. total: the number of matching tasks.
+    unreadable: the tasks that a scan has left out for their unreadable arguments.
     """
 
     rows: list[tuple[int, bytes]]
     next_cursor: int
     total: int
     is_total_partial: bool = False
+    unreadable: int = 0
 
 
 class PageSearch:
@@ -55,59 +85,43 @@ class PageSearch:
     def __init__(
         self,
         store: Store,
-        reads: Reads,
         state: MachineState,
-        request: ListTasks,
-        states: tuple[int, ...] = STATES,
-        *,
-        type_part: str = "",
-        warm: Mapping[bytes, WarmWait] | None = None,
+        warm: Mapping[bytes, WarmWait],
+        query: Query,
+        limit: int,
+        offset: int,
     ) -> None:
-        """states: the states to list if the request names none. type_part: case-folded part of the type.
-
-        warm: the running tasks that are listed under the state of their waits.
-        """
-        self._warm = warm or {}
-        self._type_part = type_part
+        """warm: the running tasks that are listed under the state of their waits."""
+        self._warm = warm
         self._store = store
-        self._reads = reads
         self._state = state
-        self._request = request
-        self._states = (request.state,) if request.state else states
+        self._query = query
+        self._filter = query.wanted
+        self._offset = offset
+        self._states = (query.wanted.state,) if query.wanted.state else query.states
         self._queue_types: list[ReadyQueue] = []
         # One row beyond the page shows whether there is a next page.
-        self._wanted = request.offset + request.limit + 1
+        self._wanted = offset + limit + 1
         self._rows: list[tuple[int, bytes]] = []
         self._total = 0
 
-    def run(self, done: Callable[[IndexPage | Exception], None], requester: object = None) -> None:
-        """Pass the page or a read error to `done`. requester: see `ReadBatcher.call`."""
-        request, state = self._request, self._state
-        if request.worker_id or request.state == IN_PROGRESS:
-            if request.state in (0, IN_PROGRESS):
+    async def run(self, reads: Reads, requester: object) -> IndexPage:
+        """Return the page, or raise a read's error. requester: see `ReadBatcher.call`."""
+        wanted = self._filter
+        if self._query.worker_id or wanted.state == IN_PROGRESS:
+            if wanted.state in (0, IN_PROGRESS):
                 self._find_running()
         else:
-            task_type = "" if self._type_part else request.task_type
-            self._queue_types = list(state.find_queue_types(request.queue, task_type))
+            self._queue_types = list(self._state.find_queue_types(wanted.queue, wanted.task_type))
             if PENDING not in self._states:  # running tasks share its index class
                 self._take_leased(
                     task_id for task_id, wait in self._warm.items() if wait.state in self._states
                 )
-        self._step(done, requester)
-
-    def _step(self, done: Callable[[IndexPage | Exception], None], requester: object) -> None:
-        buckets = self._take_buckets()
-
-        def stepped(error: Exception | None) -> None:
-            if error is not None:
-                done(error)
-            elif self._queue_types:
-                self._step(done, requester)
-            else:
-                page = self._rows[self._request.offset : self._wanted - 1]
-                done(IndexPage(page, page[-1][0] if len(self._rows) >= self._wanted else 0, self._total))
-
-        self._reads.call(lambda: self._read(buckets), stepped, requester)
+        while True:  # each step takes some queue types, and even an empty one follows earlier writes
+            await awaited(partial(reads.call, partial(self._read, self._take_buckets()), requester=requester))
+            if not self._queue_types:
+                page = self._rows[self._offset : self._wanted - 1]
+                return IndexPage(page, page[-1][0] if len(self._rows) >= self._wanted else 0, self._total)
 
     def _take_buckets(self) -> dict[Bucket, int]:
         """Return the next non-empty buckets with their counts.
@@ -120,7 +134,8 @@ class PageSearch:
             if not self._has_type(queue_type):
                 continue
             for one in self._states:
-                if count := queue_type.counts[one]:
+                count = queue_type.counts[one]
+                if count > (queue_type.propagated if one == DEAD_LETTER and self._filter.root_causes else 0):
                     bucket = INDEX_CLASS[one], queue_type.number
                     buckets[bucket] = buckets.get(bucket, 0) + count
             if len(buckets) >= STEP_BUCKETS:
@@ -129,56 +144,55 @@ class PageSearch:
         return buckets
 
     def _has_type(self, queue_type: ReadyQueue) -> bool:
-        if self._type_part:
-            return self._type_part in queue_type.task_type.casefold()
-        return self._request.task_type in ("", queue_type.task_type)
+        name = queue_type.task_type
+        return self._filter.task_type in ("", name) and self._query.type_part in name.casefold()
 
     def _find_running(self) -> None:
         """Running tasks are listed from the sessions, because the index counts them as pending."""
-        request = self._request
-        hidden = self._warm if request.state and not request.with_warm else ()
+        hidden = self._warm if self._filter.state and not self._query.with_warm else ()
         sessions = self._state.sessions.values()
         self._take_leased(task_id for each in sessions for task_id in each.held if task_id not in hidden)
 
     def _take_leased(self, task_ids: Iterable[bytes]) -> None:
-        request = self._request
+        query = self._query
         found = [
             (task.seq, task.task_id)
             for task in map(self._state.live_tasks.get, task_ids)
             if task is not None
             and task.lease is not None
-            and request.queue in ("", task.policy.queue_type.queue)
+            and self._filter.queue in ("", task.policy.queue_type.queue)
             and self._has_type(task.policy.queue_type)
-            and request.worker_id in ("", task.lease.worker_id)
+            and query.worker_id in ("", task.lease.worker_id)
         ]
         above, below = self._bounds()
         self._total = len(found)
-        rows = sorted((row for row in found if above < row[0] < below), reverse=not request.oldest_first)
+        rows = sorted((row for row in found if above < row[0] < below), reverse=not query.oldest_first)
         self._rows = rows[: self._wanted]
 
     def _bounds(self) -> tuple[int, int]:
         """Return the seqs between which a row can still be on the page."""
-        cursor = self._request.cursor
+        cursor = self._query.cursor
         last = self._rows[-1][0] if len(self._rows) >= self._wanted else 0
-        return (cursor, last or SEQ_MAX) if self._request.oldest_first else (last, cursor or SEQ_MAX)
+        return (cursor, last or SEQ_MAX) if self._query.oldest_first else (last, cursor or SEQ_MAX)
 
     def _read(self, buckets: dict[Bucket, int]) -> None:
         """Merge the buckets into the best rows so far. Runs on the disk thread."""
-        store, request = self._store, self._request
+        store = self._store
+        query = self._query
         above, below = self._bounds()
-        if request.oldest_first:
+        if query.oldest_first:
             scans = [bucket_rows(store, *bucket, below, above=above, oldest_first=True) for bucket in buckets]
         else:
             scans = scan_newest_first(
                 store, self._state, buckets.items(), below, above=above, wanted=self._wanted - 1
             )
-        rows: Iterator[tuple[int, bytes]] = merge(*scans, reverse=not request.oldest_first)
-        if request.state == PENDING:
+        rows: Iterator[tuple[int, bytes]] = merge(*scans, reverse=not query.oldest_first)
+        if self._filter.state == PENDING:
             # Running tasks share the pending index class, so filter them out.
             tasks = self._state.live_tasks
             rows = (row for row in rows if (task := tasks.get(row[1])) is not None and task.state == PENDING)
         if self._rows:  # a warm task may have been suspended since, and so be among both
-            rows = (row for row, _ in groupby(merge(self._rows, rows, reverse=not request.oldest_first)))
+            rows = (row for row, _ in groupby(merge(self._rows, rows, reverse=not query.oldest_first)))
         self._rows = list(islice(rows, self._wanted))
 
 

@@ -4,11 +4,11 @@ The rules are those of `machine/workflows`. What a durable task does about its c
 so the figure for a run with such children is an upper bound.
 """
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from typing import NamedTuple
 
 from tq.broker.engine.queries.filters import Candidate, TaskRows
-from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.members import was_cancelled_singly
 from tq.broker.machine.workflows.rows import (
@@ -21,6 +21,7 @@ from tq.broker.machine.workflows.rows import (
 )
 from tq.messages.workflows import CHAIN
 from tq.model.task import COMPLETED, DEAD_LETTER
+from tq.workflows.tree import WORKFLOW_QUEUE
 
 
 class _Unknown(Exception):
@@ -55,9 +56,25 @@ def find_running(state: MachineState, warm: Container[bytes]) -> set[bytes]:
             task = None if task_id in warm else state.live_tasks.get(task_id)
             while task is not None and task.task_id not in running:
                 running.add(task.task_id)
-                member = None if task.extras is None else task.extras.member
-                task = None if member is None else state.live_tasks.get(member.parent_id)
+                task = parent_of(state, task)
     return running
+
+
+def find_enclosing(state: MachineState, task_ids: Collection[bytes]) -> dict[bytes, LiveTask]:
+    """Return, for each live task in a chain or group that is among these too, the outermost of those."""
+    enclosing: dict[bytes, LiveTask] = {}
+    for task in filter(None, map(state.live_tasks.get, task_ids)):
+        parent = parent_of(state, task)
+        while parent is not None and parent.policy.queue_type.queue == WORKFLOW_QUEUE:
+            if parent.task_id in task_ids:
+                enclosing[task.task_id] = parent
+            parent = parent_of(state, parent)
+    return enclosing
+
+
+def parent_of(state: MachineState, task: LiveTask) -> LiveTask | None:
+    member = None if task.extras is None else task.extras.member
+    return None if member is None else state.live_tasks.get(member.parent_id)
 
 
 def predict(

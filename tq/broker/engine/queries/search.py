@@ -3,23 +3,21 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple
 
-from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.backend import HandlerTable, Peer
 from tq.broker.engine.commit.group_commit import GroupCommit
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import UnreadableArguments, find_argument, summarize, value_text
 from tq.broker.engine.queries.filters import Candidate
-from tq.broker.engine.queries.pagination import STEP_QUEUE_TYPES
+from tq.broker.engine.queries.pagination import STEP_QUEUE_TYPES, Query
 from tq.broker.engine.queries.run_effects import find_running, predict
 from tq.broker.engine.queries.runs import MEASURED_TASKS_MAX, measure_run
-from tq.broker.engine.queries.scan import Query, Scan, Scanner
+from tq.broker.engine.queries.scan import Scan, Scanner
 from tq.broker.engine.queries.views import PageViews, ViewReader
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.workflows.rows import Owner, owner_key
-from tq.errors import BadRequest
 from tq.messages import (
     AsOf,
     CountTasks,
@@ -30,7 +28,6 @@ from tq.messages import (
     TaskCounts,
     TaskFilter,
 )
-from tq.messages.filters import filter_of
 from tq.messages.search import check_grouping, counted_states
 from tq.model import ids
 from tq.model.limits import TEXT_CHARS_MAX
@@ -61,23 +58,20 @@ class TaskSearcher(Component):
         self._commit = commit
 
     def handlers(self) -> HandlerTable:
-        return {SearchTasks: self._on_search, CountTasks: self._on_count}
+        return {
+            SearchTasks: self._scanner.handler(self._search),
+            CountTasks: self._scanner.handler(self._count),
+        }
 
     # ------------------------------------------------------------ searching
 
-    def _on_search(self, peer: Peer, request: SearchTasks, on_reply: ReplyCallback) -> None:
-        try:
-            wanted = filter_of(request, is_search=True)
-        except BadRequest as error:
-            on_reply(error)
-            return
+    async def _search(self, peer: Peer, request: SearchTasks) -> SearchPage:
+        wanted = request.where or TaskFilter()
         query = Query(
             wanted, cursor=request.cursor, type_part=request.task_type.casefold(), reads_content=True
         )
-        self._scanner.start(query, partial(self._search, request), on_reply)
-
-    async def _search(self, request: SearchTasks, query: Query) -> SearchPage:
-        scan, text = Scan(self._scanner, query), request.text.casefold()
+        scan = Scan(self._scanner, query)
+        text = request.text
         id_parts = ids.parts_of(text)
         matches: dict[bytes, _Match] = {}
 
@@ -126,20 +120,17 @@ class TaskSearcher(Component):
 
     # ------------------------------------------------------------ counting
 
-    def _on_count(self, peer: Peer, request: CountTasks, on_reply: ReplyCallback) -> None:
-        try:
-            wanted = filter_of(request)
-            check_grouping(request.by)
-            states = counted_states(request, wanted)
-        except BadRequest as error:
-            on_reply(error)
-            return
-        reads_content = request.by not in _INDEXED
-        query = Query(wanted, states, request.cursor, task_ids=request.task_ids, reads_content=reads_content)
-        self._scanner.start(query._replace(is_count=True), partial(self._count, request), on_reply)
-
-    async def _count(self, request: CountTasks, query: Query) -> TaskCounts:
-        wanted = query.wanted
+    async def _count(self, peer: Peer, request: CountTasks) -> TaskCounts:
+        check_grouping(request.by)
+        wanted = request.where or TaskFilter()
+        query = Query(
+            wanted,
+            counted_states(request, wanted),
+            request.cursor,
+            task_ids=request.task_ids,
+            reads_content=request.by not in _INDEXED,
+            is_count=True,
+        )
         as_of = wanted.as_of or await self._take_moment()
         needs_scan = request.task_ids or request.cursor or request.with_runs or query.reads_content
         if request.cursor > _INDEX_CURSOR or (not needs_scan and wanted.has_only("root_causes")):

@@ -35,11 +35,11 @@ from tq.messages import (
     RetryMany,
     Stats,
     TaskCounts,
+    TaskFilter,
     TypeStats,
     Workers,
     WorkerView,
 )
-from tq.messages.filters import filter_of
 from tq.messages.search import check_grouping, counted_states
 from tq.model.task import (
     CANCELLED,
@@ -255,7 +255,8 @@ class AdminHandlers:
         check_grouping(request.by)
         if request.by not in ("", "status", "type", "queue"):
             raise Unsupported("by: the StackDuck backend counts only by status, type and queue")
-        wanted, now_us = filter_of(request), self._context.now_us
+        wanted = request.where or TaskFilter()
+        now_us = self._context.now_us
         if wanted.as_of is None:  # rows are stamped by PostgreSQL's clock or by a broker's
             [row] = await self._context.rows.fetch("SELECT clock_timestamp() AS now")
             now_us = max(now_us, row["now"])
@@ -278,7 +279,7 @@ class AdminHandlers:
     async def cancel_many(self, request: CancelMany) -> Changed:
         """Raises StoreUnavailable, Unsupported."""
         ids, cursor = await self._select(request, LIVE_STATES)
-        force = request.force and filter_of(request).state in (0, IN_PROGRESS)
+        force = request.force and (request.where or TaskFilter()).state in (0, IN_PROGRESS)
         done = await _change_each(ids, lambda job_id: self._control.cancel(job_id, force))
         return Changed(done, len(request.task_ids or ids) - done, cursor)
 
@@ -295,15 +296,16 @@ class AdminHandlers:
         return Changed(done, len(request.task_ids or ids) - done, cursor)
 
     async def purge(self, request: Purge) -> Purged:
+        wanted = request.where or TaskFilter()
         values: list[object] = []
-        where = where_of(filter_of(request), (), values, self._context.clock.now_ms())
+        where = where_of(wanted, (), values, self._context.clock.now_ms())
         self._need_queue()
-        order = "ORDER BY completed_at" if request.state == DEAD_LETTER else ""  # the order of the Redis scan
+        order = "ORDER BY completed_at" if wanted.state == DEAD_LETTER else ""  # the order of the Redis scan
         rows = await self._context.rows.fetch(
             f"SELECT id FROM jobs WHERE {where} {order} LIMIT {request.limit}", *values
         )
         ids = [row["id"] for row in rows]
-        if request.state in LIVE_STATES:
+        if wanted.state in LIVE_STATES:
             await _change_each(ids, lambda job_id: self._control.cancel(job_id, False))
         return Purged(await self._delete(ids), len(ids) == request.limit)
 
@@ -311,7 +313,7 @@ class AdminHandlers:
         self, request: CancelMany | RetryMany | ForgetMany, states: tuple[int, ...]
     ) -> tuple[list[bytes], int]:
         """Return the selected ids and the next cursor."""
-        wanted = filter_of(request)
+        wanted = request.where or TaskFilter()
         if request.task_ids and not wanted.given:
             return list(request.task_ids), 0
         values: list[object] = []

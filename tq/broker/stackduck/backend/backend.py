@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.events import EventBus
+from tq.broker.filters import converting_filters
 from tq.broker.lifecycle import EXIT_CONFIGURATION, CannotStart
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackendSamples, Histogram, LogSamples, StoreSamples
 from tq.broker.sessions.registry import WorkerRegistry
@@ -197,7 +198,7 @@ class StackDuckBackend:
             let_go=self._workers.let_go,
         )
         self._node_id = settings.node_id
-        self._handlers = self._table()
+        self._handlers = converting_filters(self._table())
         self._dispatch_task: asyncio.Task[None] | None = None
         self._stall_detector = StallDetector(asyncio.get_running_loop(), registry, clock.now_ms)
         self._sweep_timer: asyncio.TimerHandle | None = None

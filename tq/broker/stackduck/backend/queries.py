@@ -14,7 +14,6 @@ from tq.broker.stackduck.stores.availability import StoreUnavailable, write_erro
 from tq.broker.stackduck.stores.cursor import RowCursor
 from tq.errors import TqError, Unsupported
 from tq.messages import GetTask, ListTasks, Reply, TaskFilter, TaskPage, Watch, Watching
-from tq.messages.filters import filter_of
 from tq.model.task import (
     BLOCKED,
     CANCELLED,
@@ -190,7 +189,7 @@ class Queries:
 
     async def _page(self, request: ListTasks) -> TaskPage:
         values: list[object] = []
-        where = where_of(filter_of(request), (0,), values, self._context.clock.now_ms())
+        where = where_of(request.where or TaskFilter(), (0,), values, self._context.clock.now_ms())
         if request.worker_id:
             held = self._context.sessions.held.values()
             values.append(

@@ -125,6 +125,7 @@ class RateLimits:
             running, waiting = counts.get(job_type, (0, 0))
             is_holding = exhausted is None or job_type in exhausted
             keys.append(LimitKey("type", task_type_of(job_type), "", 0, *rate, running, waiting, is_holding))
+        keys = [key for key in keys if request.text.casefold() in key.name.casefold()]
         keys.sort(key=lambda key: (-key.waiting, -key.running))
         overrides = tuple(LimitOverride("type", task_type_of(job_type), 0, *rate) for job_type, rate in rates)
         return Limits(tuple(keys[: request.limit]), overrides, len(keys))

@@ -430,6 +430,7 @@
  * @property {number} [unreadable] Tasks left out for unreadable arguments. Default: `0`.
  * @property {number} [kept] Matches that another task still needs. Default: `0`.
  * @property {number} [cancelled] Members of workflows, which were cancelled and stay. Default: `0`.
+ * @property {number} [running] Matches with running members or children. Default: `0`.
  */
 
 /**

@@ -9,7 +9,7 @@ from tq.broker.api.rest.models.flow import OverrideBody, ReopenBody, Scope
 from tq.broker.api.rest.models.parameters import NoQuery
 from tq.broker.api.rest.models.requests import PauseBody
 from tq.broker.api.rest.models.responses import TYPE_PAUSED
-from tq.broker.api.rest.models.types import Name
+from tq.broker.api.rest.models.types import Name, NameOrEmpty
 from tq.broker.api.rest.router import Router, request_only
 from tq.errors import BadRequest
 from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
@@ -25,6 +25,7 @@ NamePath = Annotated[Name, Path(description="The queue, the task type or the lim
 
 class LimitsQuery(NoQuery):
     limit: Annotated[int, Field(ge=0, le=KEYS_SHOWN_MAX, description="The most keys to list.")] = 100
+    text: Annotated[NameOrEmpty, Field(description="Part of a key, or of its name.")] = ""
 
 
 class OverrideQuery(NoQuery):
@@ -38,7 +39,7 @@ def add_limit_routes(api: Router) -> None:
     @api.translate("GET /limits", LIMITS, "Keys and overrides")
     def list_limits(query: LimitsQuery) -> ListLimits:
         """List the closed keys, those with the most waiting tasks, and every override."""
-        return ListLimits(query.limit)
+        return ListLimits(query.limit, query.text)
 
     @api.translate("POST /limits/reopen", REOPENED, "How many keys were closed")
     def reopen_limit(body: ReopenBody) -> ReopenLimit:
