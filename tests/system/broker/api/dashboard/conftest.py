@@ -15,14 +15,22 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def reply_delay_ms() -> int:
+    """A module overrides this to run its tests with slow replies too, on a new broker."""
+    return 0
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory, reply_delay_ms: int) -> Iterator[Site]:
     with serving(tmp_path_factory.mktemp("dashboard")) as found, working(found):
         yield found
 
 
 @pytest.fixture
-def tab(browser: Browser, site: Site) -> Iterator[Tab]:
+def tab(browser: Browser, site: Site, reply_delay_ms: int) -> Iterator[Tab]:
     found = Tab(browser, site.origin)
+    if reply_delay_ms:
+        found.delay_replies(reply_delay_ms)
     yield found
     found.check()
     found.close()

@@ -131,6 +131,14 @@ class Tab:
         assert foreign == []
         assert self.page.evaluate("() => window.hacked") is None, "a script in the data was run"
 
+    def delay_replies(self, delay_ms: int) -> None:
+        """Make every reply of the API reach the page late."""
+        self.page.add_init_script(f"""{{
+            const send = window.fetch;
+            const delay = () => new Promise((resolve) => setTimeout(resolve, {delay_ms}));
+            window.fetch = (...given) => send(...given).finally(delay);
+        }}""")
+
     def close(self) -> None:
         self._context.close()
 

@@ -1,11 +1,18 @@
-"""An action touches only what was confirmed, and only once, even if its reply is lost."""
+"""An action touches only what was confirmed, and only once, even if replies are slow or lost."""
 
 import pytest
 from playwright.sync_api import expect
 
+from tests.support.parking import suspend
 from tests.support.waiting import wait_until
 from tests.system.broker.api.dashboard.site import finished, lose_reply, working
-from tq import Task
+from tq import Concurrency, Task
+from tq.messages.workflows import SIGNAL, SLEEP
+
+
+@pytest.fixture(scope="module", params=[0, 300], ids=["fast", "slow"])
+def reply_delay_ms(request):
+    return request.param
 
 
 def submit(site, queue, total, task_type="unserved", **options):
@@ -326,3 +333,160 @@ def test_ticked_rows_outlast_a_visit_to_a_task_which_shows_its_fairness_key(tab,
     tab.page.go_back()
 
     tab.find("bulk-bar").get_by_text("1 selected").wait_for()
+
+
+def test_cancel_all_lets_the_running_members_of_a_chain_finish(tab, site):
+    sleep = {"task": {"task_type": "sleep", "queue": "chained", "payload_json": 600}}
+    later = {"task": {"task_type": "unserved", "queue": "chained"}}
+    root = site.call("POST", "/workflows", {"chain": [{"group": [sleep] * 2}, later]})["task_id"]
+    since = site.call("GET", f"/tasks/{root}")["created_at"]
+    with working(site, "chained", "--queues", "chained"):
+        wait_until(lambda: site.client.count_tasks(queue="chained", status="in_progress").total == 2)
+        tab.open(f"/tasks?since={since}", "tasks")
+        tab.find("cancel-all").click()
+        assert "Cancel 1 task?" in dialog(tab).inner_text()
+        tab.confirm()
+
+        assert finished(tab) == 1
+        assert site.client.count_tasks(queue="chained", status="in_progress").total == 2
+
+
+def test_the_dialog_of_a_member_counts_the_rest_of_its_chain(tab, site):
+    members = [{"task": {"task_type": "unserved", "queue": "rest"}}] * 4
+    root = site.call("POST", "/workflows", {"chain": members})["task_id"]
+    (first,) = site.client.list_tasks(queue="rest", status="pending").tasks
+    tab.open(f"/tasks/{first.task_id}", "task")
+
+    tab.find("cancel").click()
+    assert "4 tasks end" in dialog(tab).inner_text()
+    tab.confirm()
+    site.wait_for_status("dead_letter", root)
+    tab.find("retry").click()
+    assert "4 tasks run" in dialog(tab).inner_text()
+    tab.confirm()
+
+    assert site.client.count_tasks(queue="rest").total == 4
+
+
+def test_a_purge_takes_the_delayed_tasks_that_become_pending_while_its_dialog_is_open(tab, site):
+    delayed = submit(site, "becoming-due", 3, delay="1h")
+    tab.open("/queues", "queues")
+    tab.row("queues", "becoming-due").locator("[data-test=purge]").click()
+    assert "Purge 3 tasks" in dialog(tab).inner_text()
+
+    for task_id in delayed[:2]:
+        site.client.run_now(task_id)
+    tab.confirm(typed="becoming-due")
+
+    assert (finished(tab), site.client.list_tasks(queue="becoming-due").total) == (3, 0)
+
+
+def test_a_purge_takes_durable_tasks_in_a_wait(tab, site):
+    site.client.cancel_tasks(queue="default")
+    suspend(site.address, "durable", SIGNAL)
+    suspend(site.address, "durable", SLEEP, 3_600_000)
+    tab.open("/queues", "queues")
+
+    tab.row("queues", "default").locator("[data-test=purge]").click()
+    assert "Purge 2 tasks" in dialog(tab).inner_text()
+    tab.confirm(typed="default")
+
+    assert (finished(tab), site.client.list_tasks(task_type="durable").total) == (2, 0)
+
+
+def test_deleting_all_matches_reports_the_workflows_that_its_dialog_counted(tab, site):
+    group = {"group": [{"task": {"task_type": "unserved", "queue": "deleted"}}] * 30}
+    roots = [site.call("POST", "/workflows", group)["task_id"] for _ in range(2)]
+    since = site.call("GET", f"/tasks/{roots[0]}")["created_at"]
+    site.call("POST", "/tasks/bulk/cancel", {"task_ids": roots})
+    tab.open(f"/tasks?status=cancelled&since={since}", "tasks")
+    tab.find("select-page").check()
+    tab.find("select-all").click()
+
+    tab.find("bulk-bar").locator("[data-test=delete]").click()
+    assert "Delete 2 tasks?" in dialog(tab).inner_text()
+    tab.confirm(typed="62")
+
+    assert finished(tab) == 2
+
+
+def test_a_count_by_status_has_the_dead_letters(tab, site):
+    dead_letters(site, "split", "HTTP 503")
+    submit(site, "split", 2)
+
+    tab.open("/tasks?queue=split&by=status", "tasks")
+
+    assert tab.rows("counts") == ["pending", "dead_letter"]
+
+
+def test_a_limit_offers_only_values_that_it_enforces_and_a_weight_says_what_it_needs(tab, site):
+    site.client.submit_task("unserved", queue="limited", concurrency=Concurrency(1, "tenant", name="seats"))
+    tab.open("/limits?text=seats", "limits")
+
+    tab.find("keys").locator("[data-test=change-limit]").click()
+    assert [dialog(tab).locator(f"[name={name}]").count() for name in ("concurrency", "rate")] == [1, 0]
+    tab.find("dismiss").click()
+    tab.find("set-override").click()
+    dialog(tab).locator("[name=target]").select_option("queue limited")
+    tab.confirm(key="tenant", weight="3")
+
+    tab.find("toast").get_by_text("Weights need fair_by.").wait_for()
+
+
+def test_a_key_beyond_the_listed_ones_is_found_by_a_search(tab, site):
+    site.client.submit_tasks([Task("unserved", queue="crowd", fair_by=f"firm{n}") for n in range(307)])
+    tab.open("/limits", "limits")
+
+    tab.page.locator("input[name=text]").fill("FIRM306")
+    tab.page.keyboard.press("Enter")
+
+    tab.page.get_by_text("1 matching key in use").wait_for()
+    expect(tab.find("keys").locator("tbody tr")).to_contain_text(["firm306"])
+
+
+def test_an_argument_is_found_without_its_quotes_and_without_its_name(tab, site):
+    task_id = site.client.submit_task("unserved", b'{"order_id": "01234567"}', queue="orders")
+    tab.open("/tasks?queue=orders", "tasks")
+
+    tab.page.locator("input[name=argument]").fill("1234567")
+    tab.page.keyboard.press("Enter")
+    tab.find("notice-nameless").get_by_role("link").click()
+    tab.row("found", task_id).wait_for()
+
+    tab.open("/", "overview")
+    tab.page.locator("#search [name=q]").fill("order_id=01234567")
+    tab.page.keyboard.press("Enter")
+    tab.row("found", task_id).wait_for()
+
+
+@pytest.mark.parametrize("queue", [".", ".."])
+def test_a_queue_named_like_a_directory_is_paused_and_resumed(tab, site, queue):
+    submit(site, queue, 1)
+    tab.open("/queues", "queues")
+
+    tab.row("queues", queue).locator("[data-test=pause]").click()
+    tab.confirm()
+    tab.row("queues", queue).locator("[data-test=resume]").click()
+
+    tab.find("toast").get_by_text(f"Resumed {queue}").wait_for()
+
+
+def test_a_failed_member_shows_its_arguments_and_its_error(tab, site):
+    members = [{"task": {"task_type": "fail", "payload_json": {"order": 4711}, "max_retries": 0}}]
+    root = site.call("POST", "/workflows", {"group": members})["task_id"]
+    site.wait_for_status("dead_letter", root)
+
+    tab.open(f"/tasks/{root}", "task")
+
+    expect(tab.find("member-call")).to_contain_text('"order":4711')
+    expect(tab.find("member-error")).to_contain_text("4711")
+
+
+def test_a_draining_worker_says_how_many_tasks_it_is_finishing(tab, site):
+    with working(site, "leaving", "--queues", "leaving"):
+        site.wait_for_status("in_progress", site.client.submit_task("sleep", b"600", queue="leaving"))
+        site.call("POST", "/workers/leaving/drain")
+
+        tab.open("/workers", "workers")
+
+        tab.find("workers").locator("tr", has_text="leaving").get_by_text("1 finishing").wait_for()

@@ -1,4 +1,4 @@
-"""Counting and cancelling work through a failover, TLS, a signing-in proxy, StackDuck and Firefox."""
+"""Counting and cancelling through a failover, TLS, single sign-on, a namespace, StackDuck and Firefox."""
 
 import ssl
 from contextlib import ExitStack, closing
@@ -54,6 +54,15 @@ def test_single_sign_on(browser, tmp_path):
         set_user(tab, "operator@example.com")
         count_and_cancel(tab, site.client)
         assert tab.find("retry-all").count() == 0
+
+
+def test_a_namespace(browser, tmp_path):
+    with serving(tmp_path) as site, closing(Tab(browser, f"{site.origin}/ns/staging")) as tab:
+        site.call("POST", "/namespaces", {"name": "staging"})
+        outside = site.client.submit_task("noisy")
+        with Client(f"tq://{site.address}/staging") as client:
+            count_and_cancel(tab, client)
+        assert site.status(outside) == "pending"
 
 
 def test_stackduck(browser, tmp_path):

@@ -11,6 +11,14 @@ from tq import Task
 TABLES_FIT = (
     "() => [...document.querySelectorAll('.table')].every((one) => one.scrollWidth <= one.clientWidth)"
 )
+END_IS_SHOWN = """(element) => {
+    window.scrollBy(0, element.getBoundingClientRect().top - innerHeight / 2);
+    const range = document.createRange();
+    range.setStart(element.lastChild, element.lastChild.length - 1);
+    range.setEnd(element.lastChild, element.lastChild.length);
+    const { x, y, width, height } = range.getBoundingClientRect();
+    return element.closest('a, button').contains(document.elementFromPoint(x + width / 2, y + height / 2));
+}"""
 PHONE = {"width": 390, "height": 700}
 
 
@@ -106,5 +114,31 @@ def test_the_columns_that_an_operator_needs_are_in_view(browser, site, viewport)
     tab.open("/queues", "queues")
     expect(tab.row("queues", "narrow").locator("[data-unit=scheduled]")).to_be_visible()
     assert tab.page.evaluate(TABLES_FIT)
+    tab.check()
+    tab.close()
+
+
+@pytest.mark.parametrize("viewport", [{"width": 1280, "height": 800}, PHONE], ids=["laptop", "phone"])
+def test_schedules_and_failures_show_their_last_columns_and_the_end_of_a_workers_id(browser, site, viewport):
+    name = f"billing-worker-7d9c6b5f48-eu-central-1-x{viewport['width']}"
+    site.client.schedules.set(
+        "billing.reports.send_the_monthly_statements",
+        Task("billing.reports.send_statements"),
+        cron="0 9 1 1 *",
+    )
+    tab = Tab(browser, site.origin, viewport=viewport)
+    with working(site, name, "--queues", "wide"):
+        site.wait_for_status(
+            "dead_letter", site.client.submit_task("fail", b"x", queue="wide", max_retries=0)
+        )
+
+        for path, table, text in (
+            ("/schedules", "schedules", "Run now"),
+            ("/workers", "workers", name[-5:]),
+            ("/", "failures", name[-5:]),
+        ):
+            tab.open(path)
+            assert tab.find(table).get_by_text(text).first.evaluate(END_IS_SHOWN), path
+            assert table == "workers" or tab.page.evaluate(TABLES_FIT), path  # its other columns may scroll
     tab.check()
     tab.close()

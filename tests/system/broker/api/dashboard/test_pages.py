@@ -111,11 +111,11 @@ def test_invisible_names_are_shown_and_searched_as_escapes(tab: Tab, site: Site)
 
 def test_invalid_url_parameters_are_reported(tab: Tab) -> None:
     for page, query, named in (
-        ("limits", "x=1", "“x” is not a known parameter; this page takes none"),
+        ("limits", "x=1", "“x” is not a known parameter; use text"),
         ("workers", "queue=mail", "“queue” is not a known parameter; use worker, release, sort"),
         ("queues", "queue=mail", "“queue” is not a known parameter; use sort"),
         ("queues", "sort=constructor", "sort “constructor” must be one of -queue"),
-        ("cluster", "node=n1", "“node” is not a known parameter"),
+        ("cluster", "node=n1", "“node” is not a known parameter; this page takes none"),
     ):
         tab.open(f"/{page}?{query}", page)
         assert named in tab.find("notice-asked").inner_text()

@@ -1,5 +1,7 @@
 """From the overview to a bad release, a stuck task and an outage; and the history's charts."""
 
+import re
+
 import pytest
 
 from tests.system.broker.api.dashboard.site import close_keys, serving, working
@@ -34,6 +36,18 @@ def test_one_click_leads_from_the_overview_to_the_failures_of_a_bad_release(tab)
     rows.first.wait_for()
     assert all(text in rows.inner_text() for text in (BAD, "out of paper", "3×"))
     assert "100.0%" in tab.page.locator("table[data-test=workers] tr", has_text=BAD).inner_text()
+
+
+@pytest.mark.parametrize("minutes", [1_440, 10_080])
+def test_the_overview_charts_a_day_and_a_week(tab, minutes):
+    tab.open("/", "overview")
+
+    with tab.page.expect_response(f"**/series?minutes={minutes}*") as reply:
+        tab.find(f"window-{minutes}").click()
+
+    assert sum(filter(None, reply.value.json()["completed"])) == 3
+    tab.page.get_by_text(re.compile(r"Tasks per \d+ (minutes|hours)")).wait_for()
+    assert "deploy of v1" in tab.find("marks-throughput").inner_text()
 
 
 def test_a_task_type_is_charted_over_a_week(tab):

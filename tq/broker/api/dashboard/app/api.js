@@ -138,8 +138,10 @@ async function send(method, path, options) {
   if (key() !== '') headers['Authorization'] = `Bearer ${key()}`;
   if (options.body !== undefined) headers['Content-Type'] = 'application/json';
   const limit = AbortSignal.timeout(CALL_MS_MAX);
+  // A browser would resolve the name `.` or `..` as a directory, unless the slash before it is encoded.
+  const literal = path.replace(/\/(?=\.\.?(\/|$))/g, '%2F');
   try {
-    return await fetch(withPrefix(path) + search(options.query ?? {}), {
+    return await fetch(withPrefix(literal) + search(options.query ?? {}), {
       method,
       headers,
       signal: options.signal === undefined ? limit : AbortSignal.any([options.signal, limit]),

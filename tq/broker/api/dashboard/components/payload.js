@@ -108,6 +108,14 @@ function namedArguments(named) {
   );
 }
 
+/** A task's arguments as one line, or its payload if they have no names. @param {import('../app/schemas.js').TaskShown} task */
+export function callLine({ named_arguments: named, payload }) {
+  if (named) return named.map(({ name, text }) => `${name}=${text}`).join(', ');
+  const data = fromBase64(payload ?? '');
+  if (encryptionKeyId(data, true) !== null || offloadedBytes(data, true) !== null) return '';
+  return (Object.values(formsOf(data, false))[0] ?? '').replace(/\s+/g, ' ');
+}
+
 /** @type {WeakMap<Uint8Array, Partial<Record<Form, string>>>} */
 const known = new WeakMap();
 

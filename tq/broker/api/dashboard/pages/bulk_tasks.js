@@ -81,11 +81,12 @@ export const PERMISSIONS =
  */
 export async function actOnTasks(action, selected, after) {
   const targets = { ...selected };
+  const level = action === 'delete' && !targets.isByCause ? { top_level: true } : {};
+  if (targets.ticked === null) targets.filter = { ...targets.filter, ...level };
   const byCause = targets.isByCause ? { root_causes: true } : {};
   const tally = await countParts(
     async (signal) => {
       if (targets.except?.size) targets.ticked = await listExcept(targets.filter, targets.except, signal);
-      const level = action === 'delete' && !targets.isByCause ? { top_level: true } : {};
       return partsOf(action, targets).map((part) => ({ ...part, filter: { ...part.filter, ...level } }));
     },
     { ...byCause, action: action === 'purge' ? 'cancel' : action },
@@ -97,7 +98,7 @@ export async function actOnTasks(action, selected, after) {
     after();
     return false;
   }
-  const values = await showDialog(confirmation(action, targets, tally, selected.ticked === null));
+  const values = await showDialog(confirmation(action, targets, tally, selected));
   if (values === null) return false;
   const perSecond = Number(values['rate'] || 0);
   const retries = values['max_retries'] ?? '';
@@ -131,7 +132,7 @@ function isForced({ ticked, filter }, values = {}) {
 
 /** How many tasks change. @param {Action} action @param {Targets} targets @param {Tally} tally @param {Values} values */
 function totalOf(action, targets, { total, running }, values) {
-  return action === 'cancel' && !isForced(targets, values) ? total - running : total;
+  return action === 'cancel' && isForced(targets, values) ? total : total - running;
 }
 
 /** @param {Action} action @param {Targets} targets @returns {Part[]} */
@@ -152,10 +153,11 @@ function partsOf(action, targets) {
  * @param {Action} action
  * @param {Targets} targets
  * @param {Tally} tally
- * @param {boolean} isByFilter
+ * @param {Targets} selected as the operator gave them
  * @returns {import('../components/dialog.js').DialogSpec}
  */
-function confirmation(action, targets, tally, isByFilter) {
+function confirmation(action, targets, tally, selected) {
+  const isByFilter = selected.ticked === null;
   const { verb } = ACTIONS[action];
   const deleted = tally.total + tally.sum((run) => Math.max(0, run.tasks - run.matched));
   const deletesMore = action === 'delete' && deleted > tally.total;
@@ -175,7 +177,7 @@ function confirmation(action, targets, tally, isByFilter) {
     isDanger: action !== 'retry',
     test: `bulk-${action}`,
     body: [
-      isByFilter ? filterNote(targets.filter) : null,
+      isByFilter ? filterNote(selected.filter) : null,
       targets.details,
       h('p', null, explanation(action, targets)),
       action === 'delete'
@@ -289,9 +291,9 @@ function stepper(action, parts, { asOf }, more) {
     const { task_ids: ids, filter } = /** @type {Part} */ (parts[part]);
     const bound = { ...filter, as_of: asOf };
     if (action === 'purge') {
-      const { purged, cancelled = 0, more: hasMore } = await calls.purge({ ...bound, limit }, signal);
-      if (!hasMore) part += 1;
-      return { done: purged, kept: cancelled, skipped: 0, isOver: part === parts.length };
+      const step = await calls.purge({ ...bound, limit }, signal);
+      if (!step.more) part += 1;
+      return { done: step.purged, kept: step.cancelled ?? 0, skipped: 0, isOver: part === parts.length };
     }
     const next = ids === undefined ? { limit, cursor } : { task_ids: ids.slice(at, at + limit) };
     const step = await calls.bulk(action, { ...next, filter: bound, ...more }, signal);

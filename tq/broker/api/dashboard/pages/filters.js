@@ -114,6 +114,15 @@ export const deadLetterFilterBar = (view) => typeAndQueueBar(view, 'Filter dead 
 /** @param {View} view */
 export const parkedFilterBar = (view) => typeAndQueueBar(view, 'Filter parked tasks');
 
+/** @param {View} view */
+export const limitFilterBar = (view) =>
+  h(
+    'div',
+    { class: 'filters', role: 'search', 'aria-label': 'Search keys', key: 'filters' },
+    field(view, 'text', 'Name or key contains', null),
+    clearButton(view),
+  );
+
 /** @param {View} view @param {string} label */
 function typeAndQueueBar(view, label) {
   return h(

@@ -6,9 +6,11 @@ import { count, escapeName, pluralize } from '../app/format.js';
 import { address } from '../app/router.js';
 import { showDialog } from '../components/dialog.js';
 import { emptyState } from '../components/notice.js';
+import { validName } from '../components/query_validation.js';
 import { dataTable } from '../components/table.js';
 import { timestamp } from '../components/time.js';
 import { toast } from '../components/toast.js';
+import { limitFilterBar } from './filters.js';
 import { changeLimit, clearOverride, LIMITS, setOverride } from './limit_forms.js';
 import { errorLink } from './links.js';
 
@@ -23,11 +25,12 @@ const REFRESH_MS = 2_000;
 export const limits = {
   name: 'limits',
   heading: 'Limits',
-  parameters: {},
+  parameters: { text: validName },
+  filters: limitFilterBar,
   title: () => 'Limits',
   state: () => null,
   refreshMs: REFRESH_MS,
-  load: ({ signal }) => call('GET', LIMITS, { signal }),
+  load: ({ route, signal }) => call('GET', LIMITS, { query: { text: route.query.get('text') }, signal }),
   draw,
 };
 
@@ -35,7 +38,8 @@ export const limits = {
 function draw(view, data) {
   const listed =
     data.keys.length < data.total_keys ? `; the busiest ${count(data.keys.length)} are listed` : '';
-  const summary = `${pluralize(data.total_keys, 'key')} in use${listed}`;
+  const noun = view.route.query.get('text') ? 'matching key' : 'key';
+  const summary = `${pluralize(data.total_keys, noun)} in use${listed}`;
   return [
     h(
       'header',
@@ -50,6 +54,7 @@ function draw(view, data) {
     h('h2', { key: 'overrides-title' }, 'Overrides'),
     overrideTable(view, data.overrides),
     h('h2', { key: 'keys-title' }, 'Busiest keys'),
+    limitFilterBar(view),
     keyTable(view, data.keys),
   ];
 }
@@ -126,7 +131,7 @@ function keyTable(view, rows) {
     rows,
     rowClass: () => 'folds',
     empty: emptyState(
-      'No keys in use',
+      view.route.query.get('text') ? 'No key matches' : 'No keys in use',
       'A key is listed while a task with a limit or fair_by is unfinished.',
     ),
     columns: [

@@ -73,7 +73,11 @@ function draw(view, data) {
 /** @param {View} view @returns {import('../components/table.js').Column<Schedule>[]} */
 function columns(view) {
   return [
-    { title: 'Schedule', isHead: true, cell: (each) => h('span', { class: 'name' }, escapeName(each.name)) },
+    {
+      title: 'Schedule',
+      isHead: true,
+      cell: (each) => h('span', { class: 'name wraps' }, escapeName(each.name)),
+    },
     { title: 'Status', cell: (each) => badge(each.paused ? 'paused' : 'active') },
     { title: 'When', cell: when },
     {
@@ -83,7 +87,7 @@ function columns(view) {
         h('span', { class: 'name' }, each.workflow ? escapeName(each.workflow) : typeName(each.task_type)),
     },
     { title: 'Next run', cell: (each) => ago(each.next_run_at) },
-    { title: 'Last run', minScreen: 'wide', cell: (each) => ago(each.last_run_at) },
+    { title: 'Last run', minScreen: 'huge', cell: (each) => ago(each.last_run_at) },
     {
       title: 'Latest outcomes',
       grows: true,

@@ -76,7 +76,7 @@ export const task = {
     socket: null,
     dialog: null,
     hasWorkflows: true,
-    graph: { pages: new Map(), isFiltered: false },
+    graph: { pages: new Map(), isFiltered: false, calls: new Map() },
     stepOffsets: [],
     hasTimelines: true,
     unfolded: new Set(),

@@ -13,7 +13,7 @@ import { submitTask } from '../components/task_form.js';
 import { icon } from '../components/icon.js';
 import { absentNote, unreadableNote } from './bulk_counts.js';
 import { ACTIONS, actOnTasks, PERMISSIONS } from './bulk_tasks.js';
-import { filterBar, filterOf, shownFilter, STATUSES } from './filters.js';
+import { filterBar, filterOf, SEARCH_FILTERS, shownFilter, STATUSES } from './filters.js';
 import { countTable, groupingOf, GROUPINGS, readCounts } from './task_counts.js';
 import { refreshMs, sortNote, readRows, SORTS, taskOrder } from './task_list.js';
 import { taskTable } from './task_table.js';
@@ -30,8 +30,7 @@ const PARAMETERS = {
   task_type: validName,
   queue: validName,
   key: validName,
-  argument: (/** @type {string} */ value) =>
-    /^[^=]+=/.test(value) ? null : 'is not a valid name=value; the search box finds a value under any name',
+  argument: validName,
   metadata: validName,
   published: validName,
   release: validName,
@@ -60,7 +59,7 @@ let trail = [];
 /** The selection outlasts it too. @type {State} */
 const selection = { ticked: new Map(), except: null, filterShown: '' };
 
-/** @type {import('../app/types.js').Page<Rows|Tally, State>} */
+/** @type {import('../app/types.js').Page<Rows|Tally|null, State>} */
 export const tasks = {
   name: 'tasks',
   heading: 'Tasks',
@@ -77,7 +76,7 @@ export const tasks = {
   draw,
 };
 
-/** @param {View} view @param {State} state @returns {Promise<Rows|Tally>} */
+/** @param {View} view @param {State} state @returns {Promise<Rows|Tally|null>} null: an argument has no name */
 async function load(view, state) {
   const { query } = view.route;
   if (query.get(FORM) !== null) queueMicrotask(() => openForm(view));
@@ -90,14 +89,11 @@ async function load(view, state) {
   // "Back" may lead to a page that is on the trail.
   const at = trail.indexOf(query.get('cursor') ?? '');
   if (at !== -1) trail = trail.slice(0, at);
+  if (filter.argument !== undefined && !/^[^=]+=/.test(filter.argument)) return null;
   const by = groupingOf(query);
   if (by === '') return readRows(query, filter, view.signal);
   return readCounts(filter, by, view.signal, (progress) =>
-    view.showMeanwhile([
-      h('header', { class: 'page-head', key: 'head' }, h('h1', null, 'Tasks')),
-      filterBar(view),
-      progress,
-    ]),
+    view.showMeanwhile([plainHead(), filterBar(view), progress]),
   );
 }
 
@@ -121,8 +117,9 @@ async function submit(view) {
   if ((await submitTask({ suggestions: { types, queues } })) !== null) void view.reload();
 }
 
-/** @param {View} view @param {Rows|Tally} data @param {State} state */
+/** @param {View} view @param {Rows|Tally|null} data @param {State} state */
 function draw(view, data, state) {
+  if (data === null) return [plainHead(), filterBar(view), namelessNotice(view)];
   const { query } = view.route;
   const isCount = data instanceof Tally;
   const noun = isCount && !query.get('status') && query.get('by') !== 'status' ? 'unfinished task' : 'task';
@@ -154,6 +151,20 @@ function draw(view, data, state) {
     isCount && absentNote(data) ? notice('warn', 'absent', absentNote(data)) : h('span', { key: 'present' }),
     ...(isCount ? countTable(view, data) : list(view, data, state)),
   ];
+}
+
+const plainHead = () => h('header', { class: 'page-head', key: 'head' }, h('h1', null, 'Tasks'));
+
+/** Only a search takes a part of the arguments, since an action needs an exact filter. @param {View} view */
+function namelessNotice(view) {
+  const { query } = view.route;
+  const href = address('/search', Object.fromEntries(SEARCH_FILTERS.map((name) => [name, query.get(name)])));
+  const link = h(
+    'a',
+    { href, 'data-link': true },
+    `search all arguments for ${escapeName(query.get('argument') ?? '')}`,
+  );
+  return notice('info', 'nameless', 'Give the argument’s name too, as in order_id=4711, or ', link, '.');
 }
 
 /** Acts on all matches, and so is offered only with a filter. @param {View} view @param {BulkAction} name */

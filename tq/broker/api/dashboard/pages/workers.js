@@ -14,7 +14,7 @@ import { ago } from '../components/time.js';
 import { toast } from '../components/toast.js';
 import { errorRate, percent } from './error_rate.js';
 import { failureTable } from './failures.js';
-import { names, releaseLink, taskLink, typeName } from './links.js';
+import { names, releaseLink, taskLink, typeName, workerLink } from './links.js';
 import { releaseSection } from './releases.js';
 import { heldWorker } from './held_worker.js';
 import { slotsAdvice } from './slots_advice.js';
@@ -123,16 +123,7 @@ function columns(view, all) {
       title: 'Worker',
       sort: 'id',
       isHead: true,
-      cell: (worker) =>
-        h(
-          'a',
-          {
-            class: 'name',
-            href: `/workers?worker=${encodeURIComponent(worker.worker_id)}`,
-            'data-link': true,
-          },
-          escapeName(worker.worker_id),
-        ),
+      cell: (worker) => workerLink(worker.worker_id),
     },
     { title: 'Status', sort: 'status', cell: (worker) => badge(worker.status) },
     {
@@ -183,7 +174,7 @@ function columns(view, all) {
       minScreen: hasReleases ? 'widest' : 'wide',
       cell: (worker) => [escapeName(worker.host), h('span', { class: 'faint' }, ` ${worker.pid}`)],
     },
-    { title: 'Version', minScreen: 'widest', isHidden: hasReleases, cell: (worker) => worker.version },
+    { title: 'Version', minScreen: 'huge', isHidden: hasReleases, cell: (worker) => worker.version },
     {
       title: 'Actions',
       isSticky: true,

@@ -1,20 +1,23 @@
 /** @file Draws a workflow: chains run left to right and groups top to bottom. Large groups start collapsed. */
 
+import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { count, duration, escapeName, firstLine, pluralize } from '../app/format.js';
+import { count, duration, escapeName, escapeText, firstLine, pluralize } from '../app/format.js';
 import { taskBadge } from '../components/badge.js';
+import { callLine, SMALL_BYTES } from '../components/payload.js';
 import { taskLink, typeName } from './links.js';
 
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('../app/schemas.js').WorkflowNodeShown} WorkflowNode */
 /** @typedef {{node: WorkflowNode, listed: Branch[], offset: number}} Branch `listed` starts at `offset` */
 /**
- * @typedef {{pages: Map<string, number>, isFiltered: boolean}} Choices pages: the offset of each node that the
- *   user has opened or paged; isFiltered: only members with a failed task are listed
+ * @typedef {{pages: Map<string, number>, isFiltered: boolean, calls: Map<string, string>}} Choices pages: the
+ *   offset of each node that the user has opened or paged; isFiltered: only members with a failed task are
+ *   listed; calls: the arguments of the failed members
  */
 
-const ERROR_CHARS_MAX = 60;
+const LINE_CHARS_MAX = 120;
 const PAGE_MEMBERS = 20;
 const EXPANDED_MEMBERS_MAX = 8;
 /** The failed members that a collapsed group still shows. */
@@ -29,7 +32,8 @@ const OPEN_PAGES_MAX = 8;
  * @param {AbortSignal} signal
  * @returns {Promise<Branch>}
  */
-export async function loadTree(id, { pages, isFiltered }, signal) {
+export async function loadTree(id, choices, signal) {
+  const { pages, isFiltered } = choices;
   const failed = isFiltered ? 'only' : 'first';
   const ids = [...new Set([id, ...pages.keys()])];
   const roots = await Promise.all(
@@ -43,7 +47,32 @@ export async function loadTree(id, { pages, isFiltered }, signal) {
     const found = roots[ids.indexOf(branch.node.task_id)] ?? branch;
     return { ...found, listed: found.listed.map(withPages) };
   };
-  return withPages(/** @type {Branch} */ (roots[0]));
+  const root = withPages(/** @type {Branch} */ (roots[0]));
+  const unread = root.listed.flatMap(failedIds).filter((each) => !choices.calls.has(each));
+  await Promise.all(
+    unread.slice(0, PAGE_MEMBERS).map(async (each) => choices.calls.set(each, await readCall(each, signal))),
+  );
+  return root;
+}
+
+/** @param {WorkflowNode} node */
+const isFailedTask = (node) => node.role === 'task' && node.status === 'dead_letter';
+
+/** @param {Branch} branch @returns {string[]} */
+const failedIds = ({ node, listed }) => [
+  ...(isFailedTask(node) ? [node.task_id] : []),
+  ...listed.flatMap(failedIds),
+];
+
+/** A member's arguments, or nothing if they are large or it is gone. @param {string} id @param {AbortSignal} signal */
+async function readCall(id, signal) {
+  try {
+    if (((await calls.task(id, {}, signal)).payload_bytes ?? 0) > SMALL_BYTES) return '';
+    return firstLine(callLine(await calls.task(id, { with_payload: true }, signal)), LINE_CHARS_MAX);
+  } catch (error) {
+    if (error instanceof ApiError && error.status === 404) return '';
+    throw error;
+  }
 }
 
 /** @param {WorkflowNode[]} nodes depth first @param {number} offset */
@@ -88,7 +117,7 @@ export function workflowGraph(view, root, choices) {
     h(
       'div',
       { class: 'graph', 'data-test': 'graph', role: 'group', 'aria-label': 'Graph', tabindex: '0' },
-      draw(root, { pages, isFiltered, turn }),
+      draw(root, { ...choices, turn }),
     ),
   );
 }
@@ -109,13 +138,7 @@ function draw(branch, paging) {
     'div',
     { class: 'node', 'data-role': node.role, 'data-kind': node.status, 'data-id': node.task_id },
     heading(node),
-    node.role === 'task' && node.status === 'dead_letter'
-      ? h(
-          'p',
-          { class: 'bad-text', 'data-test': 'member-error' },
-          firstLine(node.state_reason, ERROR_CHARS_MAX),
-        )
-      : null,
+    isFailedTask(node) ? failure(node, paging.calls.get(node.task_id)) : null,
     node.role === 'task' ? null : progress(node),
     node.failed_task_id === null || node.failed_task_id === node.task_id || showsFailure
       ? null
@@ -129,6 +152,15 @@ function draw(branch, paging) {
         ),
     isCollapsible || listed.length < members ? pager(branch, members, paging, isCollapsible) : null,
   );
+}
+
+/** @param {WorkflowNode} node @param {string|undefined} call */
+function failure({ state_reason: reason }, call) {
+  const error = reason.replace(/^failed .*?; the last time: /, '');
+  return [
+    call ? h('p', { class: 'arguments', 'data-test': 'member-call' }, escapeText(call)) : null,
+    h('p', { class: 'bad-text', 'data-test': 'member-error' }, firstLine(error, LINE_CHARS_MAX)),
+  ];
 }
 
 /** @param {WorkflowNode} node */
