@@ -269,6 +269,13 @@ def test_an_operator_counts_by_key_and_is_asked_before_a_cancel(site):
         site.client.cancel_tasks()
 
 
+def test_a_count_of_more_queues_than_one_reply_holds_has_them_all(site):
+    queues = [f"q{number}" for number in range(2_500)]
+    site.client.submit_tasks([Task("echo", queue=queue) for queue in queues])
+
+    assert site.client.count_tasks(by="queue").groups == dict.fromkeys(queues, 1)
+
+
 def test_a_rate_paces_the_steps(site):
     site.client.submit_tasks([Task("echo", b"") for _ in range(30)])
     began = time.monotonic()

@@ -439,7 +439,6 @@ async def test_the_count_and_the_report_of_an_action_equal_what_happens(engine, 
 
 
 async def test_a_count_of_many_queues_reads_no_task(engine, monkeypatch):
-    monkeypatch.setattr(search, "STEP_QUEUE_TYPES", 3)
     monkeypatch.setattr(search, "Scan", None)
     await engine.submit(*(spec(queue=f"q{number % 10}") for number in range(20)), spec(task_type="other"))
 

@@ -157,10 +157,10 @@ class TaskSearcher(Component):
         """Return the queue types that one request counts, and the next cursor."""
         found = self._state.find_queue_types(wanted.queue, wanted.task_type)
         by_number = self._state.queue_types_by_number
-        if not request.cursor and (len(found) <= STEP_QUEUE_TYPES or not request.by):
+        if not request.cursor and (len(found) <= GROUPS_MAX or request.by in ("", "status")):
             return list(found), 0
         end = request.cursor - _INDEX_CURSOR if request.cursor else max(by_number) + 1
-        start = max(0, end - STEP_QUEUE_TYPES)
+        start = max(0, end - GROUPS_MAX)
         return [
             by_number[each] for each in range(start, end) if each in by_number
         ], start and _INDEX_CURSOR + start
