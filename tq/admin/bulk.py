@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tq.client.sync.client import Client
 
 PACED_STEP_S = 0.1
-"""A step under --rate takes the tasks of this much time."""
+"""How much time's worth of tasks one step takes under --rate."""
 
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")]
 
@@ -134,7 +134,7 @@ def change(client: Client, request: Change, action: Action, total: int | None, p
 
 
 def result_of(changed: Outcome, action: Action) -> Result:
-    """Also prints why tasks were left out."""
+    """Return the result of a bulk action, and print why tasks were left out."""
     if changed.reason:
         print_message(f"tq-admin: for example, {escape_line(changed.reason)}")
     rest = f"{action.done} or skipped" if changed.is_partial else "skipped"

@@ -100,7 +100,7 @@ def _result_bytes(task: TaskView) -> int:
 
 
 def inline_result(task: TaskView) -> bytes | None:
-    """Return None for a reference, which a reader must not take for the result."""
+    """Return a task's result, or None for a reference, which a reader must not take for the result."""
     return None if result_error(task) else task.result
 
 

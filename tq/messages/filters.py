@@ -73,12 +73,12 @@ class TaskFilter(NamedTuple):
         return {name: value for name, value in zip(self._fields, self, strict=True) if value}
 
     def has_only(self, *names: str) -> bool:
-        """Whether it sets nothing but these fields and those of the index: state, type and queue."""
+        """Whether the filter sets only these fields and those of the index: state, type and queue."""
         return self.given.keys() <= {"state", "task_type", "queue", *names}
 
     @property
     def reads_content(self) -> bool:
-        """Whether its matches tell something about what tasks contain."""
+        """Whether the filter's matches tell something about what tasks contain."""
         return bool(self.argument or self.metadata or self.published or self.key or self.release)
 
     def check(self, *, is_search: bool = False) -> TaskFilter:

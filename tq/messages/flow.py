@@ -178,5 +178,8 @@ class Limits(NamedTuple):
 
 
 def override_of(request: SetLimit, reply: LimitSet) -> LimitOverride:
-    """A broker that does not report the override has replaced it with the request's values."""
+    """Return the override that a SetLimit has left.
+
+    A broker that does not report the override has replaced it with the request's values.
+    """
     return reply.override or LimitOverride(*request[:5], request.rate_burst if request.rate_count else 0)

@@ -219,7 +219,7 @@ class WorkerView(NamedTuple):
 
     @property
     def busy_slots(self) -> int:
-        """Its tasks, with each batch counted as one."""
+        """The number of the worker's tasks, with each batch counted as one."""
         return len(self.task_ids) - self.batch_items + self.batches
 
     @property

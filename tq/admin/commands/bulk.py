@@ -325,7 +325,10 @@ def _advise_on_parked(client: Client, wanted: TaskFilter, changed: Outcome) -> l
 
 
 def _has_dead_dependents(client: Client) -> bool:
-    """Unlike the rest of a workflow, tasks submitted with `dependencies` need their own retry."""
+    """Whether other dead letters depend on a task.
+
+    Unlike the rest of a workflow, tasks submitted with `dependencies` need their own retry.
+    """
     try:
         groups = call(client, messages.GroupDeadLetters(), messages.DeadLetters).groups
     except TqError:  # the retry has succeeded, and this is only advice

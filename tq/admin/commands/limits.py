@@ -182,7 +182,7 @@ def _check_clear(request: SetLimit, overrides: tuple[LimitOverride, ...]) -> Non
 
 
 def _check_limit(name: str, limits: Limits, roles: tuple[str, ...]) -> None:
-    """The broker knows only the limits that tasks are using now."""
+    """Check the name of a limit. The broker knows only the limits that tasks are using now."""
     known = {key.name for key in limits.keys if key.role in roles}
     if name not in known and limits.total_keys <= len(limits.keys):
         warn_unknown(f"no task is using a limit named {name!r} now", name, known)

@@ -65,7 +65,7 @@ SEARCHED_ROWS_MAX = 20_000
 CONTINUE_MS = 10_000
 """How long a search that reached SEARCHED_ROWS_MAX can be continued."""
 SPAN_MS = 60_000
-"""Adjacent spans with update times this close are merged, since the same pass would reread both."""
+"""How close the update times of adjacent spans must be to merge them, since one pass rereads both."""
 
 
 @dataclass(slots=True, eq=False)
@@ -225,12 +225,12 @@ def _last_seq(span: _Span) -> int:
 
 
 QUEUE_TYPES_KEPT_MAX = 50
-"""With more queue types, one that a purge empties is freed at once and not by the next retention pass."""
+"""The most queue types at which an emptied one waits for the next retention pass to be freed."""
 RETENTION_CHUNK = 1_000
 DELETE_CHUNK_TASKS = 500
 """Tasks per delete command: about 10 ms on the loop, including cancels. Other requests run in between."""
 MANY_DEAD_LETTERS = 1_000
-"""From this many on, health reports those that no retention deletes."""
+"""The number of dead letters from which health reports those that no retention deletes."""
 PAUSE_S = 0.01
 """The pause between retention steps, which leaves the disk thread mostly free for commits."""
 
@@ -269,7 +269,7 @@ class Purger(Component):
         self._cursors: dict[tuple[TaskFilter, int], tuple[int, int]] = {}
 
     def set_retention(self, retention_ms: int, dead_letter_retention_ms: int) -> None:
-        """A retention of 0 is for ever."""
+        """Set both retention periods. One of 0 is for ever."""
         self._retention_ms = dict.fromkeys((COMPLETED, CANCELLED, EXPIRED), retention_ms)
         self._retention_ms[DEAD_LETTER] = dead_letter_retention_ms
 
@@ -288,7 +288,10 @@ class Purger(Component):
         return await self._purge_matches(wanted, request.limit)
 
     async def _purge_matches(self, wanted: TaskFilter, limit: int) -> Purged:
-        """A client repeats the same request, so the leader remembers how far the scan has come."""
+        """Delete the next tasks that match a purge.
+
+        A client repeats the same request, so the leader remembers how far the scan has come.
+        """
         since_ms = self._now_ms() - CONTINUE_MS
         self._cursors = {key: one for key, one in self._cursors.items() if one[0] > since_ms}
         _, cursor = self._cursors.pop((wanted, limit), (0, 0))
@@ -372,7 +375,10 @@ class Purger(Component):
         )
 
     def _history_problems(self) -> tuple[str, ...]:
-        """The health of `default` is also the node's, so it reports the other namespaces, without names."""
+        """Return the problems with the size of the history.
+
+        The health of `default` is also the node's, so it reports the other namespaces, without names.
+        """
         number, undeletable = self._proposer.number, self._history.undeletable
         if number not in undeletable and not (undeletable and number == DEFAULT_NUMBER):
             return ()

@@ -141,7 +141,7 @@ def _override_of(state: MachineState, target: OverrideId) -> LimitOverride:
 
 
 def _is_used(state: MachineState, scope: str, name: str, key: str, roles: tuple[str, ...]) -> bool:
-    """A limit and a key exist only while tasks use them."""
+    """Whether a limit or key is in use. A limit and a key exist only while tasks use them."""
     flow = state.flow
     if key:
         return any((role, name, key) in flow.keys for role in roles)

@@ -23,7 +23,7 @@ from tq.messages import Reply
 READS_MAX = 200
 """Reads in one batch."""
 BATCH_NS_MAX = 4_000_000
-"""A batch starts no more reads after this long. A write waits at most this plus one read."""
+"""How long a batch may start further reads. A write waits at most this plus one read."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
 """Result and payload bytes per batch. Up to three batches are read before backpressure shows."""
 POLL_SECONDS = 0.005

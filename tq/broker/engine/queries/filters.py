@@ -77,7 +77,10 @@ class TaskRows:
         self._declared = DeclaredParameters(store, state, as_of_ms)
 
     def find(self, task_id: bytes, known: LiveTask | None = None) -> Candidate | None:
-        """Return None if the task was deleted. known: the task as it was in memory before this read."""
+        """Return a task's stored state, or None if it was deleted.
+
+        known: the task as it was in memory before this read.
+        """
         if (task := known or self._state.live_tasks.get(task_id)) is not None:
             return Candidate(task_id, task, task.policy.queue_type, task.extras, task.updated_ms)
         if (value := self.store.get(Table.ENDED, task_id)) is None:
@@ -105,7 +108,7 @@ class TaskRows:
                 yield unpack_attempt(row)
 
     def release(self, found: Candidate) -> str:
-        """Return that of the last failed attempt."""
+        """Return the release of the worker that ran the task's last failed attempt."""
         return next((each.release for each in self.attempts(found) if each.cause in _FAILURES), "")
 
     def find_text(self, found: Candidate, wanted: str) -> SearchMatch | None:
@@ -157,7 +160,7 @@ class Matcher:
         self._dead_letters = dead_letters
         self._as_of_ms, self._last_seq = wanted.as_of or (INT_MAX, INT_MAX)
         self.before_ms = INT_MAX
-        """A match has not changed since this time."""
+        """The time since which a match must not have changed."""
         if wanted.older_than_ms:
             self.before_ms = (self._as_of_ms if wanted.as_of else now_ms) - wanted.older_than_ms
         # The cheapest come first.
@@ -194,7 +197,9 @@ class Matcher:
         return state in self._states and all(test(found) for test in self._tests)
 
     def _was_delayed(self, found: Candidate) -> bool:
-        """Whether nothing but its start time has come since `as_of`, so that it was counted as scheduled."""
+        """Whether nothing but a task's start time has come since `as_of`, so that it was counted as
+        scheduled.
+        """
         extras = found.extras
         if self._is_count or extras is None or extras.schedule_at_ms <= self._as_of_ms or found.task.attempts:
             return False

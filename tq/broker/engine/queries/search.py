@@ -35,12 +35,12 @@ from tq.model.parsing import fit_key
 from tq.model.task import DEAD_LETTER, STATUS_OF_STATE, TaskView
 
 GROUPS_MAX = 1_000
-"""A count replies with a cursor once it has this many groups, or this many runs."""
+"""The number of groups, or of runs, at which a count replies with a cursor."""
 TICK_S = 0.002
-"""Long enough for the entry clock to advance."""
+"""A pause that is long enough for the entry clock to advance."""
 _INDEXED = ("", "status", "type", "queue")
 _INDEX_CURSOR = 2**52
-"""A count's cursor above this is the number of a queue type, and any other a seq."""
+"""The value above which a count's cursor is the number of a queue type. Any other is a seq."""
 
 
 class _Match(NamedTuple):
@@ -93,7 +93,10 @@ class TaskSearcher(Component):
         return SearchPage(tuple(views), scan.scanned, scan.next_cursor, places, scan.matcher.unreadable)
 
     def _view_reader(self, matches: list[_Match], state: int) -> Callable[[], list[TaskView]]:
-        """The job leaves out tasks that were deleted, or have left the wanted state, since they matched."""
+        """Return a job that reads the views of the matches.
+
+        The job leaves out tasks that were deleted, or have left the wanted state, since they matched.
+        """
         tasks, pages = self._state.live_tasks, PageViews(self._machine, self._scanner.warm)
         live = {one.task_id: pages.of(tasks[one.task_id]) for one in matches if one.task_id in tasks}
         stored = ViewReader(

@@ -109,7 +109,7 @@ class AdminHandlers:
         return self._counted[1] if self._counted is not None else None
 
     async def _count(self) -> tuple[Stats, tuple[TypeStats, ...]]:
-        """Raises StoreUnavailable."""
+        """Count the jobs. Raises StoreUnavailable."""
         now_ms = self._context.clock.now_ms()
         if self._counted is None or now_ms - self._counted[0] > STATS_AGE_MS:
             rows = await self._context.rows.fetch(_COUNTS)
@@ -277,7 +277,7 @@ class AdminHandlers:
         )
 
     async def cancel_many(self, request: CancelMany) -> Changed:
-        """Raises StoreUnavailable, Unsupported."""
+        """Cancel the selected jobs. Raises StoreUnavailable or Unsupported."""
         ids, cursor = await self._select(request, LIVE_STATES)
         force = request.force and (request.where or TaskFilter()).state in (0, IN_PROGRESS)
         done = await _change_each(ids, lambda job_id: self._control.cancel(job_id, force))

@@ -134,7 +134,7 @@ class NoLog:
 
 
 class StackDuckBackend:
-    """A `Backend`."""
+    """A `Backend` on StackDuck's Redis and PostgreSQL."""
 
     def __init__(
         self,
@@ -145,7 +145,7 @@ class StackDuckBackend:
         *,
         new_id: Callable[[], bytes],
     ) -> None:
-        """`new_id` generates this broker's name among those that share the stores."""
+        """Prepare the backend. `new_id` generates this broker's name among those that share the stores."""
         self.log = NoLog()
         self._row_store = StoreStatus("PostgreSQL", clock)
         rows = PostgresRows(
@@ -262,7 +262,7 @@ class StackDuckBackend:
         return self._monitor.depth + len(self._context.fallback) + self._submitter.in_flight
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:
-        """Assume that all are new: this call is synchronous and cannot query PostgreSQL."""
+        """Assume that all tasks are new: this call is synchronous and cannot query PostgreSQL."""
         return len(tasks)
 
     async def start(self) -> None:

@@ -54,7 +54,7 @@ _FILTERS = {
     "older_than_ms",
     "as_of",
 }
-"""The `seq` of an `AsOf` is its time in microseconds here."""
+"""The SQL of each filter. The `seq` of an `AsOf` is its time in microseconds here."""
 _UNSUPPORTED = {
     "awaited_signal": "awaited_signal: the StackDuck backend has no signals",
     "parked": "the StackDuck backend saves no steps, so it parks no task",
@@ -112,7 +112,7 @@ class Queries:
         return await self._view(request.task_id, request)
 
     async def _view(self, job_id: bytes, request: GetTask) -> TaskView:
-        """Raises TaskNotFound, StoreUnavailable."""
+        """Return a job as a task. Raises TaskNotFound or StoreUnavailable."""
         job = await self._control.known(job_id)
         view = self.view(job)
         if not request.with_payload:

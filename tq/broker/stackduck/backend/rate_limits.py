@@ -21,7 +21,7 @@ from tq.errors import BadRequest, OutcomeUnknown, Unsupported
 from tq.messages import LimitKey, LimitOverride, Limits, LimitSet, ListLimits, SetLimit
 
 SET_ATTEMPTS_MAX = 100
-"""An attempt fails only if a concurrent change has succeeded."""
+"""The attempts to set a rate. One fails only if a concurrent change has succeeded."""
 _COUNTS = """
 SELECT job_type, count(*) FILTER (WHERE lower(status) = 'running') AS running,
   count(*) FILTER (WHERE lower(status) = 'queued' AND COALESCE(scheduled_at, created_at) <= NOW()) AS waiting
