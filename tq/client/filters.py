@@ -17,7 +17,7 @@ _log = get_logger("client")
 
 
 class ContentFilters(TypedDict, total=False):
-    """Every filter but `status`. An empty text or None is an error.
+    """The filters that select tasks, apart from `status`. An empty text or None is an error.
 
     argument: an exact `name=value`. The name may be that of a field, as in `order.id`. An omitted argument
     has its default. Quotes are optional, so `order=7` matches 7 and "7".

@@ -42,7 +42,7 @@ class ReplayChecks:
         client: Client,
         call_sync: Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]],
     ) -> None:
-        """Call before the task is settled, while the broker has its steps."""
+        """Check that a task replays its steps, before it is settled and while the broker has them."""
         if not (self.is_enabled and definition.is_strict):
             return
         history = history_of(delivery, client)._replace(has_code_changed=delivery.task_id in self._deployed)

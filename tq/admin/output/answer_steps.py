@@ -1,4 +1,4 @@
-"""Finds the steps that only record that a message was answered. Its own row shows the answer."""
+"""Finds the steps that only record that a message was answered. The message's own row shows the answer."""
 
 import re
 from collections.abc import Mapping

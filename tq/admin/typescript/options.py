@@ -66,7 +66,7 @@ class Templates:
 
 
 def translate(options: SubmitOptions, templates: Templates) -> dict[str, object]:
-    """Return the options that are set. Raises BadRequest."""
+    """Convert a task's options to TypeScript's, leaving out those that are not set. Raises BadRequest."""
     if (
         options.schedule_at
         or options.task_id

@@ -80,7 +80,10 @@ class ResourceUser(Attempt):
 
 
 def begin_use(task: RunningTask) -> ResourceUser | None:
-    """Call in an attempt's own context, before its handler. Finish the result after the handler."""
+    """Begin to track the resources that an attempt uses.
+
+    Call in an attempt's own context, before its handler. Finish the result after the handler.
+    """
     if not HAS_RESOURCES.is_set():
         return None
     USER.set(user := ResourceUser(task, USER.get()))

@@ -51,7 +51,7 @@ class Mistakes:
         return list(filter(may_be_repeated, replay.unreached()))
 
     def warn_of_changing_names(self) -> None:
-        """Call when a run fails. Explain why the steps that it saved are not progress."""
+        """Explain why the steps that a failing run has saved are not progress."""
         replay = self._replay
         new = replay.new_steps()
         is_stuck = new and replay.added and not self._context.has_progressed
@@ -63,7 +63,7 @@ class Mistakes:
             )
 
     def warn_of_futile_retry(self) -> None:
-        """Call when a run fails without having called a step. Name the saved outcomes that led there."""
+        """Name the saved outcomes that made a run fail without calling a step."""
         replay = self._replay
         outcomes = [key for key in self._outcomes() if not replay.fingerprint(key).flags & PATCH_ANSWER]
         has_only_replayed = not (replay.added or replay.new_steps())
@@ -77,7 +77,7 @@ class Mistakes:
             )
 
     def warn_of_futile_snooze(self, *, has_called_step: bool) -> None:
-        """Call when a run ends with a snooze. Warn if the last thing that it got was a saved outcome."""
+        """Warn if the last thing that a snoozing run got was a saved outcome."""
         replay, outcomes = self._replay, self._outcomes()
         if not outcomes or self._context.delivery.attempt <= 1 or replay.added:
             return

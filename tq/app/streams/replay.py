@@ -125,7 +125,7 @@ class StreamReplay:
         self.phase = Phase.LIVE if self.phase.is_live else Phase.CAUGHT_UP
 
     def end_unless_repeating(self) -> None:
-        """Call before a value is added. End the replay unless an earlier run may have emitted that value."""
+        """End the replay unless an earlier run may have emitted the value that is about to be added."""
         if self._writer.is_continuing:
             may_repeat = len(self._replayed_values) < len(self._earlier_values)
         else:

@@ -74,7 +74,7 @@ class StoreRegistry:
         )
 
     def record(self, store: ObjectStore, ids: set[str], earlier: Sequence[ObjectStore]) -> None:
-        """Call after a write, and before the request that refers to the object."""
+        """Record a store at the broker, after a write and before the request that refers to the object."""
         if time.monotonic() < self._record_at_s:
             return
         try:

@@ -35,7 +35,7 @@ class Sweeper:
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        """Idempotent."""
+        """Start sweeping. Idempotent."""
         if self._timer is None:
             self._swept_ms = self._now_ms()
             self._set_timer()

@@ -61,7 +61,10 @@ class VersionManager(Component):
         return self._state.version
 
     async def start(self, *, is_standalone: bool) -> None:
-        """Call after replay. A standalone node has no peers to wait for and raises the version here."""
+        """Begin to manage the cluster version.
+
+        Call after replay. A standalone node has no peers to wait for and raises the version here.
+        """
         if self.allowed < self.current:
             _log.warning(
                 "cluster_version_above_limit",

@@ -17,7 +17,7 @@ UNREPORTED_MAX = 1_000
 
 
 def await_report(state: MachineState, lease: Lease) -> None:
-    """Call after recording the attempt of a revoked lease."""
+    """Keep a revoked lease's recorded attempt for its worker's late report."""
     session = state.sessions[lease.session_id]
     if state.version >= LATE_REPORTS_VERSION and len(session.unreported) < UNREPORTED_MAX:
         task, attempt = state.attempts[-1]

@@ -67,7 +67,7 @@ class ParkedTasks(ListedTasks):
                 self.resumable.pop(key, None)
 
     def review(self) -> None:
-        """Call when a session may have got its first slots, or other code."""
+        """Reconsider the parked tasks, because a session may have got its first slots, or other code."""
         self.resumable = dict.fromkeys(self.backlogs)
 
 

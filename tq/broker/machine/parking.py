@@ -127,7 +127,7 @@ def put_back(state: MachineState, task: LiveTask) -> None:
 
 
 def end_backoff(state: MachineState, task: LiveTask) -> None:
-    """Call before making a scheduled task pending. If it is parked, it stays so."""
+    """End a parked task's backoff, before it is made pending. It stays parked."""
     if (parking := parking_of(task)) is not None:
         state.parked.leave_backlog(task, parking.codes)
 
@@ -166,7 +166,10 @@ def restore(state: MachineState, task: LiveTask, extras: TaskExtras, parking: Pa
 
 
 def _find_takers(state: MachineState, queue_type: ReadyQueue, codes: tuple[str, ...]) -> Takers:
-    """Call only once the entry's commands are applied. A queue type's own links differ between nodes."""
+    """Find the sessions whose code may replay parked tasks.
+
+    Call only once the entry's commands are applied. A queue type's own links differ between nodes.
+    """
     groups, is_mixed = [], False
     for group in state.groups.values():
         if not group.serves(queue_type):

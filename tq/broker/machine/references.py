@@ -24,7 +24,7 @@ _ID_HEAD, _ID_VALUE_BYTES = b"\xd9\x24", 38
 
 
 def note_copy(state: MachineState, holder_seq: int, source_id: bytes, result: bytes) -> None:
-    """Call when a task gets a copy of the result of one that may be deleted before it."""
+    """Note that a task has a copy of the result of one that may be deleted before it."""
     if reference_in(result) is not None:
         restore_reference(state, holder_seq, source_id)
         state.write(Table.META, f"{REFERENCE_PREFIX}{holder_seq}", (holder_seq, source_id))
@@ -37,7 +37,7 @@ def restore_reference(state: MachineState, holder_seq: int, source_id: bytes) ->
 
 
 def release_reference(state: MachineState, holder_seq: int) -> None:
-    """Call when a task is deleted."""
+    """Release the task that a deleted task referred to."""
     if (source_id := state.references.pop(holder_seq, None)) is not None:
         state.count_dependencies((source_id,), -1)
         state.referenced[source_id] -= 1
@@ -49,7 +49,7 @@ def release_reference(state: MachineState, holder_seq: int) -> None:
 def count_dependencies(
     state: MachineState, seq: int, dependencies: tuple[bytes, ...], first: int = 0
 ) -> None:
-    """Call when a task becomes live, or gains the dependencies from `first` on."""
+    """Count a task's dependencies when it becomes live, or gains those from `first` on."""
     state.count_dependencies(dependencies[first:], 1)
     for position in range(first, len(dependencies)) if state.version >= KEPT_TASKS_VERSION else ():
         if (run_id := _find_run(state, dependencies[position])) and run_id != dependencies[position]:
@@ -64,7 +64,7 @@ def release_dependencies(state: MachineState, seq: int, dependencies: tuple[byte
 
 
 def keep_named_task(state: MachineState, seq: int, number: int, value: bytes) -> None:
-    """Call when a live task saves the result of a step."""
+    """Keep the task that a step's saved result names, if any."""
     if len(value) == _ID_VALUE_BYTES and value.startswith(_ID_HEAD) and state.version >= KEPT_TASKS_VERSION:
         with suppress(BadRequest):
             if run_id := _find_run(state, from_text(value[len(_ID_HEAD) :].decode(errors="replace"))):

@@ -495,7 +495,7 @@ class MachineState:
         return task
 
     def count_dependencies(self, dependencies: tuple[bytes, ...], change: int) -> None:
-        """Call with 1 when a task becomes live, and with -1 when it ends."""
+        """Count these dependencies: with 1 when a task becomes live, and with -1 when it ends."""
         counts = self.dependency_counts
         for dependency in dependencies:
             if count := counts.get(dependency, 0) + change:

@@ -49,20 +49,20 @@ def record_key(seq: int, number: int) -> bytes:
 
 
 def note_suspension(state: MachineState, task: LiveTask, lease: Lease) -> None:
-    """Call before the attempt is undone."""
+    """Add a suspension to a task's timeline, before the attempt is undone."""
     details = (task.attempts, lease.worker_id, lease.token)
     _append(state, task, TimelineRecord(SUSPENDED_RUN, lease.started_ms, state.clock_ms, details))
 
 
 def note_parking(state: MachineState, task: LiveTask, lease: Lease, reason: str) -> None:
-    """Call before the attempt is undone. Its row lasts only until the task runs again."""
+    """Add a parking to a task's timeline, before the attempt is undone. Its row lasts until the next run."""
     if state.version >= PARKED_RUNS_VERSION:
         details = (task.attempts, lease.worker_id, lease.token, reason[:TIMELINE_ERROR_CHARS_MAX])
         _append(state, task, TimelineRecord(PARKED_RUN, lease.started_ms, state.clock_ms, details))
 
 
 def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is_restart: bool) -> None:
-    """Call before the task forgets its schedule."""
+    """Add a manual retry to a task's timeline, before the task forgets its schedule."""
     details = (record.state, 0 if task.extras is None else task.extras.schedule_at_ms)
     kind = RESTART if is_restart else RETRY
     _append(state, task, TimelineRecord(kind, record.ended_ms, state.clock_ms, details))

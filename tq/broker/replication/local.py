@@ -26,7 +26,7 @@ REPLAY_BYTES_MAX = 4 * 1024**2
 
 
 class LocalLog:
-    """Implements `ReplicatedLog`. The caller opens and closes the journal."""
+    """The `ReplicatedLog` of a single broker. The caller opens and closes the journal."""
 
     def __init__(
         self,

@@ -8,7 +8,7 @@ from tq.errors import OutcomeUnknown
 
 
 class MemoryLog:
-    """Implements `ReplicatedLog`.
+    """A `ReplicatedLog` in memory.
 
     fails_next: the next proposal fails with OutcomeUnknown.
     holds: proposals wait for `commit_held`.

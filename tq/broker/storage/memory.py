@@ -16,7 +16,7 @@ _Content: TypeAlias = dict[AnyTable, dict[bytes, bytes]]
 
 
 class MemoryStore:
-    """Implements `NodeStore`, and adds fault injection: `crash`, `fail_next` and a size limit."""
+    """A `NodeStore` in memory, with fault injection: `crash`, `fail_next` and a size limit."""
 
     def __init__(self, *, disk_bytes_max: int | None = None) -> None:
         """Create an empty store. A write that would exceed `disk_bytes_max` fails with ENOSPC."""

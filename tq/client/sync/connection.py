@@ -74,7 +74,7 @@ class ThreadWaiter:
             self.wake()
 
     def prepare_sleep(self) -> None:
-        """Call with the connection's mutex held, so that no wake-up is missed."""
+        """Prepare to wait. Call with the connection's mutex held, so that no wake-up is missed."""
         if self._lock is None:
             self._lock = threading.Lock()
             self._lock.acquire()
@@ -86,7 +86,7 @@ class ThreadWaiter:
         self._lock.acquire(timeout=seconds)
 
     def wake(self) -> None:
-        """Call with the connection's mutex held. Idempotent."""
+        """Wake the thread. Call with the connection's mutex held. Idempotent."""
         if self._lock is not None and self._lock.locked():
             self._lock.release()
 

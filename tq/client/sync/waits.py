@@ -20,7 +20,7 @@ class Signal:
         self._sleepers: list[threading.Lock] = []
 
     def set(self) -> None:
-        """Call from one thread only. Idempotent."""
+        """Set the event. Call from one thread only. Idempotent."""
         self._is_set = True
         for sleeper in self._sleepers:
             if sleeper.locked():

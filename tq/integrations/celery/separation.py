@@ -40,7 +40,10 @@ class SharedQueueCheck:
         self._settings = _settings_of(connection)
 
     def claim(self, queue: str) -> None:
-        """Call before using a queue. Raises BadRequest if an application with other settings was first."""
+        """Claim a queue for this application.
+
+        Call before using a queue. Raises BadRequest if an application with other settings was first.
+        """
         _claim(self._client, self._settings, queue)
 
     def check_purge(self, queue: str) -> None:

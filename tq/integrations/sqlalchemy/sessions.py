@@ -125,7 +125,7 @@ class SessionRows:
             del self._unflushed[row]
 
     def end(self, session: Session, has_committed: bool) -> None:
-        """Called when the outermost transaction has released its connections."""
+        """Finish the rows once the outermost transaction has released its connections."""
         inserted, self._inserted, self._unflushed = self._inserted, {}, {}
         for connection, rows in inserted.items() if has_committed else ():
             # The session may only have joined a transaction, which its owner can still roll back.

@@ -27,7 +27,10 @@ RENEW_MS = 30_000
 
 
 class BatchCollector:
-    """Runs on the main loop. Implements `LeaseHolder` and `SlotConsumer`."""
+    """Collects a batch handler's items into batches.
+
+    Runs on the main loop. Implements `LeaseHolder` and `SlotConsumer`.
+    """
 
     def __init__(
         self,

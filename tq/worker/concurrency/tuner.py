@@ -116,7 +116,7 @@ def _run_of(attempt: RunningAttempt, now_ms: int) -> Run:
 
 
 class SlotTuner:
-    """Runs on the main loop."""
+    """Adapts the slots of a worker's executors. Runs on the main loop."""
 
     def __init__(
         self,

@@ -15,7 +15,7 @@ RETRY_SECONDS = 0.05
 
 
 class ClaimSender:
-    """Runs on the session's loop, and receives all of the session's deliveries.
+    """Claims tasks on demand. Runs on the session's loop, and receives all of the session's deliveries.
 
     A claimed task can also arrive as a push: after a reconnect, or when the broker had no room for it in the
     reply. One that no claim is waiting for is requeued.

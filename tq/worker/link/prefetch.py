@@ -57,7 +57,10 @@ def hold_back_count_for(tasks_per_s: float, run_ms: float, latency_s: float) -> 
 
 
 class PrefetchController:
-    """Runs on the main loop, and only while tasks wait for its slots. Otherwise the limit is 0."""
+    """Adapts how many tasks a worker prefetches.
+
+    Runs on the main loop, and only while tasks wait for its slots. Otherwise the limit is 0.
+    """
 
     def __init__(
         self,
@@ -92,7 +95,7 @@ class PrefetchController:
         """Reports made without a connection, at most two for each lease."""
 
     def forget_unsent(self) -> None:
-        """Call when listing the leases for a registration, which replaces all earlier reports."""
+        """Drop the unsent reports, which the leases listed in a registration replace."""
         self._unsent.clear()
 
     def connect(self, connection: Requester) -> None:

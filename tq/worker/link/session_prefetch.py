@@ -19,7 +19,9 @@ CONFIRM_SECONDS, CONFIRM_POLL_SECONDS = 1.0, 0.001
 
 
 class SessionPrefetch:
-    """Runs on the session's loop, except for `note_start` and `wait_for_confirmation`.
+    """Reports which of a `Session`'s prefetched tasks have started.
+
+    Runs on the session's loop, except for `note_start` and `wait_for_confirmation`.
 
     The framework may keep a task waiting although a slot is free, for a rate limit or a batch. That slot is
     offered again, because the broker sends the tasks of a crashed worker only to free slots.

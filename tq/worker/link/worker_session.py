@@ -87,7 +87,7 @@ class SessionContext(NamedTuple):
 
 
 class WorkerSession:
-    """Runs on one event loop, and implements `ConnectionListener`."""
+    """A worker's session at the broker. Runs on one event loop, and implements `ConnectionListener`."""
 
     def __init__(
         self,

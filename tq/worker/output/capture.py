@@ -50,7 +50,10 @@ def application_logging(level: str, log_format: str) -> Iterator[None]:
 
 
 def end_task_output(context: RunningTask) -> None:
-    """Call when the handler has returned. Code that it has left running no longer logs in its name."""
+    """Stop capturing a task's output.
+
+    Call when the handler has returned. Code that it has left running no longer logs in its name.
+    """
     if _partial_lines:
         _log_partial_line(context)
     if context.unfinished_lines is not None:  # it has printed, or started a command

@@ -76,7 +76,7 @@ class WarmRuns:
         return len(executors) < self._scheduler.running and executors.count(run.executor) < pool.limit
 
     def make_room(self) -> None:
-        """Call when a slot has been taken."""
+        """Let a warm run give way if necessary, because a slot has been taken."""
         full = [executor for executor in WARM_EXECUTORS if not self.may_keep(executor)]
         for run in list(self.holds) if full else ():
             if run.executor not in full or run.is_hold_ending:
@@ -188,7 +188,7 @@ class WarmRun:
                 self._runs.loop.call_soon_threadsafe(self._runs.end_hold, self)
 
     def close(self) -> None:
-        """Call when the attempt has ended, even if its handler still runs."""
+        """Release the warm run once its attempt has ended, even if its handler still runs."""
         self.end(has_outcome=False)
         self._runs.leaving.pop(self, None)
         self._context.warmth = None

@@ -246,7 +246,7 @@ def record(owner: Owner, find_pids: Callable[[], list[int]]) -> Command:
 
 
 def _check_subprocesses(context: RunningTask, step: Key, ended_at: float) -> Subprocesses | Killed:
-    """See `Steps.check_subprocesses`."""
+    """Return whether a step's subprocesses were disturbed; see `Steps.check_subprocesses`."""
     commands = [each for each in commands_of(context) if step in each.steps]
     if any(each.is_ended_by_worker for each in commands):
         return Killed("the worker has ended its command")

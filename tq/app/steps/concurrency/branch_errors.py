@@ -71,9 +71,7 @@ class BranchErrors:
             self._forget_oldest(branch.get_loop(), self._iterations)
 
     def holds_back_caller(self) -> bool:
-        """Whether a branch's error is on its way, and the caller is not cleaning up after an error or
-        cancel.
-        """
+        """Whether a branch's error is on its way, unless the caller is already cleaning up."""
         ended = [peek_exception(each) for each in self._between_operations if has_unread_exception(each)]
         recent = [error for error, route in self._recent if not route.has_absorbed_error()]
         errors = {id(each) for each in (*recent, *ended) if is_failure(each)}

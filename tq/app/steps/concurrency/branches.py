@@ -52,7 +52,7 @@ class Branches:
         )
 
     def forget(self) -> None:
-        """Call when the run goes on after all."""
+        """Forget the last look at the branches, because the run goes on after all."""
         self._family = {}
         self._checks = 0
 

@@ -117,7 +117,7 @@ class FailureTracker:
         return [runner for each in list(self._branches) if (runner := each.runner) is not None]
 
     def end_branches(self) -> None:
-        """Call when the run has ended. A branch forms a cycle with its asyncio task's context."""
+        """Release the branches once the run has ended. Each forms a cycle with its asyncio task's context."""
         self._begun.clear()
         while self._branches:
             branch = self._branches.pop()
@@ -125,7 +125,7 @@ class FailureTracker:
             branch.inherited = ()
 
     def raised(self, error: BaseException, *, lists_branches: bool = False) -> Raised:
-        """Call in the branch that is about to get the exception."""
+        """Record an exception. Call in the branch that is about to get it."""
         branch, number = self._branch(), self.failures
         self.failures += 1
         if lists_branches and branch and isinstance(branch.runner, asyncio.Task) and not branch.has_failed:

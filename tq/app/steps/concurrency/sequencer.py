@@ -188,7 +188,7 @@ class Sequencer:
 
     @contextmanager
     def keep_running(self) -> Iterator[None]:
-        """Count the block like a step's function: the run ends only once it has ended or waits."""
+        """Keep the run going during the block: like a step's function, it must end or wait first."""
         block = object()
         outer = _BUSY_BLOCKS.set((*_BUSY_BLOCKS.get(), block))
         self.busy_blocks.add(block)
@@ -202,7 +202,7 @@ class Sequencer:
             self.note_work()
 
     def note_work(self) -> None:
-        """Call when an operation or its function ends, and around a `keep_running` block."""
+        """Note that an operation or its function has ended, or a `keep_running` block has begun or ended."""
         if self._lapse is not None:
             self._lapse.cancel()
             self._lapse = None
@@ -250,7 +250,10 @@ class Sequencer:
             listener.opened_ms, listener.turn, listener.is_outdated = opened_ms, turn, False
 
     def wake_listeners(self, signal: str, opened_ms: int) -> None:
-        """A wait that was opened at this time has got a signal. The broker serves older waits first."""
+        """Wake the waits for a signal that one opened at this time has got.
+
+        The broker serves older waits first.
+        """
         for listener in self.listeners.values():
             if signal in listener.signals and listener.opened_ms <= opened_ms:
                 if listener.turn is None or listener.turn.has_come:
@@ -264,7 +267,7 @@ class Sequencer:
             _give(turn)
 
     def end(self, turn: Turn) -> None:
-        """Call when the code gets the outcome, or no longer wants the turn."""
+        """End a turn, because the code gets its outcome or no longer wants it."""
         turn.has_come = True
         if self._current is turn:
             self._current = None

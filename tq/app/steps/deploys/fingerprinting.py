@@ -46,7 +46,10 @@ class Fingerprinter:
         """The task's own call, until its first step has recorded it."""
 
     def complete(self, op: Operation, fingerprint: StepFingerprint) -> None:
-        """Call in the code that begins the operation. The fingerprint is saved with the operation."""
+        """Complete an operation's fingerprint.
+
+        Call in the code that begins the operation. The fingerprint is saved with the operation.
+        """
         replay, key = self._replay, op.key
         if not op.is_in_function:
             fingerprint.flags |= IN_BRANCH

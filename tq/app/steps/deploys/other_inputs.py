@@ -167,7 +167,7 @@ class InputComparer:
     # Following the values that differ
 
     def follow(self, key: Key, fingerprint: StepFingerprint, use: Use, *, is_declared: bool) -> None:
-        """Call when an operation gets its saved outcome, although its inputs may differ."""
+        """Remember the differing inputs of an operation that gets its saved outcome anyway."""
         for parameter, name, value in self._differing(fingerprint, use, is_declared=is_declared):
             if value is not None and type(value) is not bool and not self._has_token(value):
                 self.followed.append(_Followed(key, parameter, name or parameter, value, _texts_of(value)))

@@ -40,7 +40,7 @@ class StepChanges:
         self._restorer = edits.Restorer()
 
     def start(self, op: Operation, inputs: Inputs) -> InputWatch:
-        """Call before a step's function."""
+        """Begin to watch a step's inputs for changes. Call before its function."""
         return self._tracker.start(_scope_of(op), op.key.name, _roots_of(inputs), is_alone=_is_alone(op))
 
     def finish(self, op: Operation, watch: InputWatch, types: ValueTypes) -> None:

@@ -145,7 +145,7 @@ class ChangeTracker:
         """By step name, whether a checksum has ever found a change in a long collection."""
 
     def start(self, scope: object, step_name: str, roots: Mapping[str, Any], *, is_alone: bool) -> InputWatch:
-        """Call before a step's function. scope: the step around it."""
+        """Begin to watch a step's inputs, before its function. scope: the step around it."""
         with self._lock:
             watch = InputWatch(step_name, roots, self._copies.setdefault(scope, {}), was_alone=is_alone)
             self._running[scope] = self._running.get(scope, 0) + 1

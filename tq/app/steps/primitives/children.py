@@ -280,7 +280,7 @@ class Children:
         return step
 
     async def let_finish(self, op: Operation) -> None:
-        """Call when the handler has failed, for the children that no branch waits for any more."""
+        """Give the children that no branch waits for any more time to finish, once the handler has failed."""
         if not self._in_progress.is_final:
             return
         for key in self._replay.unreached() if self._tracker.branches > 1 else ():

@@ -160,7 +160,9 @@ class Compensations:
             self._checker.check_compensation(key, saved, self._use_of(key, wanted.flow))
 
     def check_mismatched(self) -> None:
-        """Call when every branch has asked for its compensations."""
+        """Judge the compensations that differ from the saved ones, once every branch has asked for its
+        own.
+        """
         for key, wanted in list(self._mismatched.items()):
             self._check(key, wanted)
 
@@ -287,7 +289,7 @@ class Compensations:
         self._replay.on_saved(ref)
 
     def warn_of_changes(self) -> None:
-        """Call at the end of a run."""
+        """Warn of the compensations that a deploy has changed. Call at the end of a run."""
         for key in list(self._mismatched) if self._replay.history.has_code_changed else ():
             self._replay.warn(
                 "compensation_changed",

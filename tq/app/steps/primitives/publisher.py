@@ -97,7 +97,7 @@ class Publisher:
         return [key for key in runners if key in at_work]
 
     def note_new_work(self, op: Operation) -> None:
-        """Call when an operation without a saved outcome has passed the replay checks."""
+        """Note that an operation without a saved outcome has passed the replay checks."""
         checker = self._checker
         if self._has_caught_up or not checker.has_unreplayed_steps or checker.is_inserting:
             return

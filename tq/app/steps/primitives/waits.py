@@ -122,7 +122,7 @@ class Waits:
         return step
 
     async def begin_new(self, op: Operation, fingerprint: StepFingerprint) -> None:
-        """Call before a wait or call that was not saved has any effect."""
+        """Check a wait or call that was not saved, before it has any effect."""
         if self._replay.history.has_code_changed and self.checker.has_unreplayed_steps and not op.is_alone:
             await op.await_start()  # the other branches replay first
         await self.checker.check_new(op)

@@ -80,7 +80,7 @@ class WarmWaits:
         return step
 
     async def wait_for_any(self, op: Operation) -> bool:
-        """Call when every branch waits. Return whether one of the waits has an outcome to ask for."""
+        """Keep the run open while every branch waits. Return whether a wait has an outcome to ask for."""
         if (warmth := self._context.warmth) is None:
             return False
         hold = HoldWait(self._replay.ref(op.key), op.key.kind, warmth.duration_ms, is_for_any=True)
@@ -97,7 +97,7 @@ class WarmWaits:
         return has_outcome
 
     def warn_if_replays_dominate(self) -> None:
-        """Call when a wait ends the run. Says why it was not warm, once for each task type."""
+        """Say why a run that a wait has ended was not warm, once for each task type."""
         context, replay = self._context, self._replay
         if replay.took_ms < SLOW_REPLAY_MS or not replay.added or len(replay.saved) < LONG_HISTORY_STEPS:
             return

@@ -300,7 +300,7 @@ class Failures:
         return [key for key in later if key in self._replay.reached and key not in failed]
 
     def forget(self) -> None:
-        """Call when the run has ended. The frames of an exception lead back to the steps."""
+        """Release the exceptions once the run has ended. Their frames lead back to the steps."""
         self.unsaved.clear()
         self._saved.clear()
         self._first_raised.clear()

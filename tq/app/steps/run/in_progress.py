@@ -65,7 +65,7 @@ class StepsInProgress:
         )
 
     def note_abandoned(self, key: Key) -> None:
-        """Call in a branch whose operation ends without an outcome, because the handler has ended."""
+        """Note that a branch's operation ends without an outcome, because the handler has ended."""
         runner = current_runner()
         is_only_wait = isinstance(runner, asyncio.Task) and _is_only_wait(runner, key)
         if self.has_returned and not (is_only_wait or _is_cancelled(runner)):

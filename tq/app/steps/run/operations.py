@@ -269,10 +269,10 @@ class Operation:
         """Let the run end when all its branches wait."""
 
     def listen(self, signals: Sequence[str]) -> None:
-        """Call before asking the broker for one of these signals."""
+        """Register the wait for these signals, before it asks the broker for one."""
 
     def note_signal(self, step: Step) -> None:
-        """Call when this wait has got a signal. Another may hold an earlier one, which must come first."""
+        """Note that this wait has got a signal. Another may hold an earlier one, which must come first."""
 
     async def await_watchers(self) -> None:
         """Let the waits that have ended while this step ran go first."""

@@ -146,7 +146,7 @@ class Replay:
         )
 
     def count_bytes(self, size: int) -> None:
-        """Call when the result of a step has been saved."""
+        """Count the size of a step's result once it has been saved."""
         self._value_bytes += size
         if self._value_bytes - size < STEPS_BYTES_MAX // 2 <= self._value_bytes:
             self.warn(

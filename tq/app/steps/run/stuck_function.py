@@ -42,7 +42,7 @@ class StuckFunctionWatch:
             self._later(branch, lambda: self._report(cause) if self._is_ignored(branch) else None)
 
     def stop(self) -> None:
-        """Call when the function has ended, so that no timer keeps the run's history in memory."""
+        """Stop watching once the function has ended, so that no timer keeps the run's history in memory."""
         while self._cancels:
             self._cancels.pop()()
 

@@ -31,7 +31,7 @@ class Tracebacks:
         return stop
 
     def drop(self, branches: Iterable[BranchRunner]) -> None:
-        """Call in the handler's own branch."""
+        """Release the run's tracebacks. Call in the handler's own branch."""
         pending = [stop for reference in list(self._stops) if (stop := reference()) is not None]
         pending += [stop for branch in branches if (stop := _take_stop(branch)) is not None]
         if self.of_handler is not None:

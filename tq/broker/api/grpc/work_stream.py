@@ -211,7 +211,7 @@ REJECTING_MAX = 32
 
 
 class Work:
-    """Opens and serves the streams."""
+    """Opens and serves the workers' bidirectional gRPC streams."""
 
     def __init__(self, calls: GrpcDispatcher) -> None:
         self._calls = calls

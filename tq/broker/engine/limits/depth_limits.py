@@ -51,7 +51,10 @@ class DepthLimits(Component):
         cluster: ClusterUsage | None = None,
         namespace: str = DEFAULT_NAMESPACE,
     ) -> None:
-        """A limit of 0 is off. count_new: returns how many of the tasks are not duplicates."""
+        """Set the limits.
+
+        A limit of 0 is off. count_new: returns how many of the tasks are not duplicates.
+        """
         self.checks_submits = self._checks_queues = bool(queue_max or scheduled_max)
         self.threshold = broker_max or INT_MAX
         self._cluster = cluster or ClusterUsage()

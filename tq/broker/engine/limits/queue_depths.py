@@ -32,7 +32,7 @@ class QueueDepths:
         return self._totals[queue]
 
     def update(self) -> None:
-        """Call after every entry."""
+        """Bring the depths up to date. Call after every entry."""
         state = self._state
         if self._totals and self._index != state.index:
             queue_types = {task.policy.queue_type for task in state.touched.values()}

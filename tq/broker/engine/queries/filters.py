@@ -197,9 +197,7 @@ class Matcher:
         return state in self._states and all(test(found) for test in self._tests)
 
     def _was_delayed(self, found: Candidate) -> bool:
-        """Whether nothing but a task's start time has come since `as_of`, so that it was counted as
-        scheduled.
-        """
+        """Whether only a task's start time has come since `as_of`, so that it was counted as scheduled."""
         extras = found.extras
         if self._is_count or extras is None or extras.schedule_at_ms <= self._as_of_ms or found.task.attempts:
             return False

@@ -374,7 +374,7 @@ class FlowControl:
         return self._state.find_queue_types(queue, task_type)
 
     def update_target(self, target: Target) -> None:
-        """Call when a pause or a cap changes."""
+        """Apply a changed pause or cap to the tasks of its queue or type."""
         cap = self.caps.get(target)
         if (cap is not None and not cap.is_open) or (target[0] == QUEUE and target[1] in self._state.pauses):
             self.closed[target] = None
@@ -498,7 +498,7 @@ class FlowControl:
         self._update(key)
 
     def _update(self, key: Key) -> None:
-        """Call after any change to a key. Forgets it if it is idle."""
+        """Process a change to a key, and forget the key if it is idle."""
         if self.resizes:
             self._catch_up(key)
         if key.tasks or key.closure is not None or self._is_needed(key):

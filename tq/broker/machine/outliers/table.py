@@ -48,12 +48,12 @@ class OutlierTable:
         self._index(number, session_id, CLEAN, Record(*fields))
 
     def review_held(self) -> None:
-        """Call when a session begins or ceases to offer slots."""
+        """Review the held workers, because a session has begun or ceased to offer slots."""
         for _, number, _ in self.probes:
             self.unjudged.setdefault(number, {})
 
     def review_alone(self, now_ms: int) -> None:
-        """Call in each entry, to end the holds of workers that no other has joined in time."""
+        """End the holds of workers that no other has joined in time. Call in each entry."""
         for _, number, session_id in self.probes:
             if 0 < self.get(number, session_id).alone_until_ms <= now_ms:
                 self.unjudged.setdefault(number, {})

@@ -57,7 +57,7 @@ def note_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def forget_unserved(state: MachineState, session: Session) -> None:
-    """Call when a session has registered or closed."""
+    """Drop the records of the queue types that a session no longer serves, after it registers or closes."""
     is_open = session.session_id in state.sessions
     for number in sorted(state.outliers.by_session.get(session.session_id, ())):
         record = state.outliers.get(number, session.session_id)
@@ -156,7 +156,7 @@ def _replace(state: MachineState, number: int, session_id: bytes, record: Record
 
 
 def write_rows(state: MachineState) -> None:
-    """Call at the end of an entry that has changed a record."""
+    """Write the changed records. Call at the end of an entry."""
     table = state.outliers
     table.unjudged.clear()  # `judge_all` is skipped if no worker is failing any more
     for number, session_id in table.changed:

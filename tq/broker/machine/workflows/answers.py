@@ -39,7 +39,7 @@ def record_answer(state: MachineState, command: RecordAnswer) -> Step | TqError:
 
 
 def reject_unusable(state: MachineState, owner: Durable, signal: StepRecord, reason: str) -> None:
-    """Call when the task cannot use a signal. No limit applies, so a bad value cannot fail the task."""
+    """Reject a signal that the task cannot use. No limit applies, so a bad value cannot fail the task."""
     if signal.is_asked and state.workflows.read(rows.answer_key(owner.seq, signal.signal_id)) is None:
         _store(state, owner, signal.signal_id, Answer(REJECTED, reason=reason))
 

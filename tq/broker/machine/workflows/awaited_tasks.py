@@ -47,7 +47,7 @@ def _origin_seq(state: MachineState, task: LiveTask) -> int:
 
 
 def add_dependency(state: MachineState, root: LiveTask, task_id: bytes) -> None:
-    """Call before a child starts. It may be dead-lettered at once."""
+    """Make a child depend on a task, before the child starts. It may be dead-lettered at once."""
     extras = membership(root)[0]
     if task_id in extras.dependencies:
         return

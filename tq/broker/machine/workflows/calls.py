@@ -91,7 +91,10 @@ def _remember_failure(owner: Durable, number: int) -> None:
 
 
 def time_out_calls(state: MachineState, owner: Durable) -> None:
-    """Call when a suspended task is due. Its children may hold every slot, so it cannot ask itself."""
+    """Time out the calls of a suspended task that is due.
+
+    Its children may hold every slot, so it cannot ask.
+    """
     for number in owner.waits:
         step = state.workflows.step(owner.seq, number)
         if step.kind == CALL:

@@ -132,7 +132,7 @@ def note_failure(state: MachineState, parent: Composite, task_id: bytes, record:
 
 
 def note_failed_call(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
-    """Call before a fatal error dead-letters a task with steps. A failed call may have caused it."""
+    """Note the failed call, if any, that has caused a fatal error of a task with steps."""
     owner = state.workflows.durable(task.seq)
     step = state.workflows.step(task.seq, owner.failed_calls[-1]) if owner.failed_calls else None
     if step is not None and step.state == FAILED:

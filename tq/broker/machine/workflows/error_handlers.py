@@ -20,7 +20,7 @@ _decode_task = row_decoder(TaskSpec)
 
 
 def send_handlers(state: MachineState, owner: Composite) -> str:
-    """Call before the owner is dead-lettered. Returns the text to append to its reason."""
+    """Send the error handlers of an owner that is about to be dead-lettered. Return text for its reason."""
     skipped = _after_failed_group(state, owner) if state.version >= HANDLER_AFTER_GROUP_VERSION else []
     refusals = [_send(state, each, owner.failed_id) for each in (*reversed(skipped), owner)]
     return "".join(f"; its error handler was refused: {error.text}" for error in refusals if error)

@@ -10,7 +10,7 @@ from tq.messages.workflows import TASK
 
 
 def count_failure(table: WorkflowTable, member: Member | None, change: int) -> None:
-    """Call with 1 when a task has ended without a result, and with -1 when it is revived."""
+    """Count a member's failure: with 1 when it has ended without a result, and with -1 when it is revived."""
     if member is None or member.role != TASK or not member.parent_seq:
         return
     parent = table.owner(member.parent_seq)

@@ -163,7 +163,10 @@ def return_signal(state: MachineState, owner: Durable, number: int, step: StepRe
 
 
 def delete_if_empty(state: MachineState, owner: Durable, step: StepRecord) -> None:
-    """Call when a wait is discarded by a rewind. It also removes the others that will be."""
+    """Delete a wait's inbox if it is empty.
+
+    Call when a wait is discarded by a rewind. It also removes the others that will be.
+    """
     for name in names_of(step):
         inbox = load(state, owner, name)
         waiting = tuple([each for each in inbox.waiting if not owner.discards(each)])

@@ -162,7 +162,7 @@ def on_run_resumed(owner: Durable, number: int) -> None:
 
 
 def note_member(state: MachineState, owner: Owner, record: EndedRecord, child: Child) -> None:
-    """Call once for each member that has wound down. record: that of the owner, which has ended."""
+    """Note a member's uncompensated work, once it has wound down. record: that of the ended owner."""
     table = state.workflows
     call = table.step(owner.seq, child.step) if isinstance(owner, Durable) else None
     if record.state == COMPLETED and call is not None and call.state == DONE:

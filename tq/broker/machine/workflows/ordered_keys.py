@@ -20,7 +20,7 @@ KEY_CHARS_KEPT = 200
 
 
 def retain_ordered_key(state: MachineState, task: LiveTask) -> None:
-    """Call when a task with steps and flow control has ended, before flow control forgets it."""
+    """Keep the ordered key of a task with steps that has ended, before flow control forgets the task."""
     if (
         task.state != COMPLETED
         and state.version >= HELD_ORDERED_KEYS_VERSION

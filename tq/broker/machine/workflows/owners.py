@@ -58,7 +58,7 @@ def begin_stopping(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def skip_compensations(state: MachineState, task: LiveTask) -> str:
-    """Call before a task is cancelled without compensation. Returns the text to append to its reason."""
+    """Mark a task for a cancel without compensation. Return the text to append to its reason."""
     if task.extras is None or not task.extras.is_owner:
         return ""
     state.workflows.owner(task.seq).skips_compensations = True
@@ -66,7 +66,7 @@ def skip_compensations(state: MachineState, task: LiveTask) -> str:
 
 
 def continue_waiting_parent(state: MachineState, owner: Owner) -> None:
-    """Call when the owner stops winding down, which its parent's pass may be waiting for."""
+    """Continue the parent's pass, which may be waiting for an owner that has stopped winding down."""
     if owner.parent_seq and (parent := state.workflows.owner(owner.parent_seq)).phase in (
         DRAINING,
         COLLECTING,

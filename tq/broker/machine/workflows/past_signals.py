@@ -19,7 +19,7 @@ def answer_bytes(answer: Answer) -> int:
 
 
 def remember(state: MachineState, owner: Durable, step: StepRecord) -> int:
-    """Call when the row of a received signal is removed. Returns the further work that this took."""
+    """Remember the id of a received signal whose row is removed. Return the further work that this took."""
     table = state.workflows
     table.rows[rows.signal_id_key(owner.seq, step.signal_id)] = rows.pack_small(NO_STEP)
     answer = table.answer(owner.seq, step.signal_id) if step.is_asked else None

@@ -32,7 +32,7 @@ from tq.model.task import CANCELLED, COMPLETED
 
 
 def stop(state: MachineState, owner: Durable, number: int) -> StepRecord:
-    """Call once the task has given up on a call. Returns the call."""
+    """Stop a call that the task has given up on, and return the call."""
     table = state.workflows
     call = table.step(owner.seq, number)
     has_compensation = table.read(rows.value_key(owner.seq, number)) is not None

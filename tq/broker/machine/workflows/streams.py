@@ -127,21 +127,21 @@ def _write(state: MachineState, seq: int, stream: Stream) -> Stream:
 
 
 def drop_checkpoint(state: MachineState, seq: int) -> None:
-    """Call when a task starts over. The stream stays, so that its readers can resume."""
+    """Drop the checkpoint of a task that starts over. The stream stays, so that its readers can resume."""
     stream = state.workflows.stream(seq)
     if stream.checkpoint or stream.follows or stream.inherited:
         _write(state, seq, stream._replace(checkpoint=b"", follows=(), inherited=0))
 
 
 def rewind_round(state: MachineState, seq: int) -> None:
-    """Call when a task is retried from a step. The values of its earlier rounds stay in its pass."""
+    """Rewind the stream of a task that is retried from a step. The values of its earlier rounds stay."""
     stream = state.workflows.stream(seq)
     if stream.checkpoint or stream.follows:
         _write(state, seq, stream._replace(checkpoint=b"", follows=()))
 
 
 def begin_round(state: MachineState, seq: int, token: int) -> None:
-    """Call when the attempt with this lease continues as new. The next values follow those so far.
+    """Begin a stream's next round, when its attempt continues as new. New values follow those so far.
 
     Values that a failed attempt left, and that this one has not repeated, are not inherited.
     """

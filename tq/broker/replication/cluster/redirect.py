@@ -24,7 +24,7 @@ class LeaderRedirect:
         self._led_until_s = -inf
 
     def note_leader(self, leader: str) -> None:
-        """Call when the known leader changes. leader: a node id, which may be this node's, or empty."""
+        """Record the known leader. leader: a node id, which may be this node's, or empty."""
         self._led_until_s = inf if leader else min(self._led_until_s, self._clock())
 
     def not_leader(self, leader: str) -> NotLeader:

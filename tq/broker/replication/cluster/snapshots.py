@@ -112,7 +112,7 @@ class _Checkpoint(NamedTuple):
 
 
 class StoreSnapshots:
-    """Implements `Snapshots`. Hashing and unpacking run on a dedicated thread."""
+    """The `Snapshots` of a node's store. Hashing and unpacking run on a dedicated thread."""
 
     def __init__(
         self,

@@ -62,7 +62,10 @@ class SnapshotSender:
         self._transfers.clear()
 
     def end_if_caught_up(self, peer: str, lagging_peers: Callable[[], Collection[str]]) -> None:
-        """Call when the peer has advanced. By the next trim it may be down, and look as if it never had."""
+        """End a transfer if the peer has caught up.
+
+        Call when the peer has advanced. By the next trim it may be down, and look as if it never had.
+        """
         if peer in self._transfers and peer not in lagging_peers():
             del self._transfers[peer]
 

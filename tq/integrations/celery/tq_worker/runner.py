@@ -91,7 +91,7 @@ class _Run:
 
 
 class Runner:
-    """One per process; thread-safe."""
+    """Runs Celery's tasks. There is one per process, and it is thread-safe."""
 
     def __init__(self, node: Node, shared: SharedState, client: Callable[[], Client]) -> None:
         track_requests()

@@ -67,7 +67,7 @@ class LossDetector:
         """When the worker first lost its channel after the canary was last seen."""
 
     async def connecting(self, job_types: Collection[str]) -> None:
-        """Call before declaring the queues. Raises BrokerUnavailable."""
+        """Prepare to detect losses, before the queues are declared. Raises BrokerUnavailable."""
         self._job_types = frozenset(job_types)
         queues = (*self._names.by_priority, self._names.dead)
         missing = [queue for queue in queues if await self._link.counts(queue) is None]

@@ -189,7 +189,7 @@ class HistoryRecorder(Component):
         self._is_leader = False
 
     def save(self) -> None:
-        """Call every SAVE_SECONDS. It proposes nothing if nothing has happened."""
+        """Propose to store the history, if anything has happened. Call every SAVE_SECONDS."""
         if not self._saves_in_flight:
             self.save_now()
 
