@@ -299,12 +299,12 @@ class Registry(dict[str, Definition]):
 
     @property
     def parking_types(self) -> tuple[str, ...]:
-        """The `Register.parking_types`. A batch handler saves no steps, so it is never parked."""
+        """The task types that `on_exhausted` parks. A batch handler saves no steps, so it is never parked."""
         return tuple(name for name in self.ordinary_types if self[name].parks)
 
     @property
     def deploy_parking(self) -> tuple[bool, tuple[str, ...]]:
-        """The `Register.parks_on_deploys` and `deploy_exceptions`."""
+        """Whether tasks park after a deploy by default, and the task types that are exceptions."""
         parks = self.fallback is None or self.fallback._parks_on_deploys
         return parks, tuple(name for name in self.ordinary_types if self[name]._parks_on_deploys != parks)
 

@@ -160,9 +160,7 @@ class Compensations:
             self._checker.check_compensation(key, saved, self._use_of(key, wanted.flow))
 
     def check_mismatched(self) -> None:
-        """Judge the compensations that differ from the saved ones, once every branch has asked for its
-        own.
-        """
+        """Judge the compensations that differ from the saved ones. Call once all branches have asked."""
         for key, wanted in list(self._mismatched.items()):
             self._check(key, wanted)
 

@@ -111,7 +111,7 @@ class Replay:
         return self.ref(key)._replace(signature=self.fingerprint(self.stored(key)).pack())
 
     def new_ref(self, key: Key, emitted_before: bytes = b"", *, is_progress: bool = True) -> StepRef:
-        """Like `fingerprinted_ref`, for a step that is about to be saved."""
+        """Return the reference of a step that is about to be saved; see `fingerprinted_ref`."""
         self._log.note_new(key)
         self.added += 1
         self.count += 1
