@@ -51,7 +51,8 @@ def test_a_viewer_has_all_that_the_dashboard_reads(cluster):
                 method, path, body, prefix = sample.rest
                 status = http.request(method, prefix + path, json=body).status_code
                 is_read = OPERATIONS[request_type].idempotency is Idempotency.READ
-                assert (status in (200, 404)) if is_read else (status == 403), request_type
+                # A profile gets 409, because no worker is connected.
+                assert (status in (200, 404, 409)) if is_read else (status == 403), request_type
 
 
 def test_an_operator_runs_a_namespace_but_not_the_cluster(cluster):
