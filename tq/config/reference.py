@@ -7,6 +7,9 @@ from tq.config.models import File
 from tq.config.settings import Setting, settings_of, variable_of
 from tq.config.values import Optional
 
+_UNSET = {("broker", "host"): "unset (binds `0.0.0.0`)", ("auth", "enabled"): "unset"}
+"""Settings that open the broker if the file states their field's default, so the page must not show it."""
+
 
 def reference() -> str:
     """Return Markdown with one table per section."""
@@ -14,15 +17,17 @@ def reference() -> str:
 
 
 def _section(name: str, model: type[Any]) -> str:
-    rows = [_row(".".join(path[1:]), field) for path, field in settings_of(model, (name,))]
+    rows = [_row(path, field) for path, field in settings_of(model, (name,))]
     head = "| Setting | Default | Value | Description | Flag, variable |\n|---|---|---|---|---|"
     return f"### `{name}`\n\n{(model.__doc__ or '').strip()}\n\n{head}\n" + "\n".join(rows) + "\n"
 
 
-def _row(name: str, field: dataclasses.Field[Any]) -> str:
+def _row(path: tuple[str, ...], field: dataclasses.Field[Any]) -> str:
     setting: Setting = field.metadata["setting"]
     flag = f"`--{setting.flag}`, `{variable_of(setting.flag)}`" if setting.flag else ""
-    cells = (f"`{name}`", _default(field, setting), setting.value_type.expected, setting.doc, flag)
+    name = ".".join(path[1:])
+    default = _UNSET.get(path) or _default(field, setting)
+    cells = (f"`{name}`", default, setting.value_type.expected, setting.doc, flag)
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 
