@@ -77,6 +77,9 @@ nav:
       - Test fixtures: reference/testing.md
       - Python clients: reference/client.md
       - Key-value store and topics: reference/kv.md
+      - Celery: reference/celery.md
+      - Django: reference/django.md
+      - TypeScript: reference/typescript.md
       - Python API: reference/api.md
       - tq-admin: reference/admin.md
       - Configuration: reference/configuration.md

@@ -1,8 +1,8 @@
-"""Measure throughput, latency, failover and the cost of each feature.
+"""Measure throughput, latency and the cost of each feature.
 
 A run updates docs/operations/performance.md.
 
-Run it on an idle machine. It takes about 14 minutes on two cores. Each section is printed and written
+Run it on an idle machine. Each section is printed and written
 as soon as it is measured, so after a failure you can name the sections that remain.
 """
 
@@ -21,11 +21,9 @@ import uvloop
 from benchmarks import (
     celery_speed,
     cluster,
-    cluster_faults,
     production,
     rest,
     senders,
-    start_latency,
     unbatched,
 )
 from benchmarks.cluster_lab import PAYLOAD, WARM_UP, ClusterLab, cluster_lab, submit_one_by_one
@@ -46,11 +44,30 @@ BEGIN = (
 RIGHT = "--:"
 KEYS = 10_000
 GROUP_MEMBERS = 1_000
-OPTIONS_NOTE = "Each figure is a ratio to plain tasks, which were measured in turns with that option."
-LATENCY_NOTE = (
-    "The handler's start is timed with `AsyncClient`, an empty `async def` task and 256 slots. The\n"
-    "[comparison](../project/benchmarks.md#speed) times a blocking `send` to a `def` task in a default "
-    "worker's thread."
+CONDITIONS_NOTE = (
+    "Unless a section says otherwise, a task has a 200-byte payload and an empty `async def` handler, one\n"
+    "worker has 256 slots, and a rate is the median of five rounds. Brokers, client and worker share the\n"
+    "machine, and rates vary by 20 % or more between runs."
+)
+THROUGHPUT_NOTE = (
+    "A round has 30,000 tasks. Submits are timed without a worker, with four bulk submits in flight. Each\n"
+    "latency is that of 2,000 tasks, sent one after another. Send to result uses a `def` task on a default\n"
+    "worker."
+)
+SENDS_NOTE = (
+    "A round has 500 sends without a pause, and 50 with a pause of 9 ms before each, while a default worker\n"
+    "runs them. The last column is what a send adds to a request in a web application."
+)
+FLEET_NOTE = (
+    "Here 200 senders each send one task at a time for 2 s, with at most 400 unfinished, to 50 workers with\n"
+    "four slots. The CPU time is the leader's, from a task's submit to its result. For a leader with a core\n"
+    "to itself, divide one second by that time."
+)
+OPTIONS_NOTE = "Each figure is a ratio to plain tasks, measured in turns on a new node, in rounds of 15,000."
+FEATURES_NOTE = (
+    "REST makes 4,000 requests over 16 connections, or 30 bulk submits over two. Workflows run on 1,000\n"
+    "slots: a group of 1,000 members, or 100 concurrent tasks of 50 steps. Celery drains a backlog of 1,000\n"
+    "tasks with results and `acks_late`."
 )
 
 OPTIONS: dict[str, Callable[[int], Task]] = {
@@ -70,12 +87,11 @@ OPTIONS: dict[str, Callable[[int], Task]] = {
 
 
 class Sizes(NamedTuple):
-    """The Method section of the page states those of a full run."""
+    """The notes above state those of a full run."""
 
     rounds: int = 5
     tasks: int = 30_000
     latencies: int = 2_000
-    failovers: int = 10
     celery_tasks: int = 1_000
     option_tasks: int = 15_000
     sends: int = 500
@@ -87,7 +103,6 @@ QUICK = Sizes(
     rounds=1,
     tasks=2_000,
     latencies=200,
-    failovers=2,
     celery_tasks=100,
     option_tasks=500,
     sends=50,
@@ -109,6 +124,7 @@ def conditions(sizes: Sizes) -> str:
     return (
         f"tq {VERSION}, Python {platform.python_version()}, {hardware()} and {memory_gb:.0f} GiB of memory.\n"
         f"On this machine, a bare TCP round trip with a write and an fsync takes {rounded(floor_ms)} ms."
+        f"\n\n{CONDITIONS_NOTE}"
     )
 
 
@@ -130,20 +146,7 @@ def throughput_and_latency(sizes: Sizes) -> str:
         ),
         align=RIGHT,
     )
-    return f"## Throughput\n\n{rates}\n\n## Latency\n\n{latencies}\n\n{LATENCY_NOTE}"
-
-
-def failover(sizes: Sizes) -> str:
-    kills = uvloop.run(cluster_faults.kill_leaders(sizes.failovers))
-    if kills.lost:
-        raise RuntimeError(f"{kills.lost:,} acknowledged tasks were lost")
-    gaps_ms = {
-        "The leader is killed": [seconds * 1000 for seconds in kills.recoveries_s],
-        "Leadership is transferred": uvloop.run(cluster_faults.transfer_gaps_ms(sizes.failovers)),
-    }
-    rows = ([title, rounded(median(gaps)), rounded(max(gaps))] for title, gaps in gaps_ms.items())
-    gaps = table(("Milliseconds without writes", "Median", "Longest"), rows, align=RIGHT)
-    return f"## Failover\n\n{gaps}\n\nThe kills lost none of the {kills.acknowledged:,} acknowledged tasks."
+    return f"## Throughput\n\n{rates}\n\n## Latency\n\n{latencies}\n\n{THROUGHPUT_NOTE}"
 
 
 def task_options(sizes: Sizes) -> str:
@@ -176,20 +179,19 @@ def other_features(sizes: Sizes) -> str:
         drain_rates[command].append(celery_speed.run_trial(*case, sizes.celery_tasks).drain_rate)
     rates |= {f"Celery tasks run by `{command}`": median(found) for command, found in drain_rates.items()}
     rows = ([title, rounded(rate)] for title, rate in rates.items())
-    return f"## REST, workflows and Celery\n\n{table(('Work', 'Per second'), rows, align=RIGHT)}"
+    figures = table(("Work", "Per second"), rows, align=RIGHT)
+    return f"## REST, workflows and Celery\n\n{figures}\n\n{FEATURES_NOTE}"
 
 
 def single_sends(sizes: Sizes) -> str:
     rates = defaultdict(list)
     times_ms = defaultdict(list)
-    with senders.serving(1) as one, senders.serving(3) as three, ExitStack() as stack:
+    with senders.serving(1) as one, ExitStack() as stack:
         kinds = {
-            "`send`": senders.blocking(one),
-            "The same with TLS, an API key, quotas and two limits": production.sending(),
+            "`send` with TLS, an API key, quotas and two limits": production.sending(),
             "`asend`": senders.asynchronous(one),
             "Django's `enqueue`": senders.with_django(one),
             "Celery's `apply_async`": senders.with_celery(one),
-            "`send` on three nodes": senders.blocking(three),
         }
         opened = [(title, stack.enter_context(kind)) for title, kind in kinds.items()]
         for _, sender in opened:
@@ -198,7 +200,8 @@ def single_sends(sizes: Sizes) -> str:
             rates[title].append(sender.rate(sizes.sends))
             times_ms[title].append(sender.spaced_ms(sizes.spaced_sends))
     rows = ([title, rounded(median(rates[title])), rounded(median(times_ms[title]))] for title in kinds)
-    return table(("One task at a time", "Sends a second", "A send after a pause, ms"), rows, align=RIGHT)
+    figures = table(("One task at a time", "Sends a second", "A send after a pause, ms"), rows, align=RIGHT)
+    return f"## Single sends\n\n{figures}\n\n{SENDS_NOTE}"
 
 
 def fleet_ceiling(sizes: Sizes) -> str:
@@ -211,7 +214,7 @@ def fleet_ceiling(sizes: Sizes) -> str:
         "Leader of three: µs",
         "Tasks per second",
     )
-    return table(header, rows, align=RIGHT)
+    return f"{table(header, rows, align=RIGHT)}\n\n{FLEET_NOTE}"
 
 
 @contextmanager
@@ -245,9 +248,6 @@ async def _measure_nodes(nodes: int, sizes: Sizes) -> Figures:
         async with AsyncClient(addresses) as client:
             await cluster.warm_up(client)
             found.latencies["Submit to acknowledgement"] = await submit_one_by_one(client, sizes.latencies)
-            found.latencies["Submit to the handler's start"] = await start_latency.latencies_ms(
-                client, sizes.latencies, cluster.RATE_PER_SECOND
-            )
             rates = [await cluster.end_to_end_rate(client, sizes.tasks) for _ in rounds]
             found.rates["End to end: submit, run and store the result"] = median(rates)
     return found
@@ -297,7 +297,6 @@ SECTIONS = {
     "fleet": fleet_ceiling,
     "sends": single_sends,
     "throughput": throughput_and_latency,
-    "failover": failover,
     "options": task_options,
     "features": other_features,
 }

@@ -169,7 +169,7 @@ def main() -> int:
         "docs/operations/security.md": with_tables(
             "docs/operations/security.md", role_rows(), permission_rows()
         ),
-        "docs/integrations/celery.md": with_tables("docs/integrations/celery.md", celery_setting_rows()),
+        "docs/reference/celery.md": with_tables("docs/reference/celery.md", celery_setting_rows()),
     }
     stale = [name for name, text in pages.items() if (ROOT / name).read_text(encoding="utf-8") != text]
     if check and stale:

@@ -12,11 +12,7 @@ from benchmarks.peers.workloads import WORKLOADS
 
 Results = Mapping[Trial, Sequence[float]]
 BEGIN = "<!-- `make peers` writes everything from here to the next comment. -->"
-LATENCY_NOTE = (
-    "For tq, send to start times a blocking `send` to a `def` task in a default worker's thread.\n"
-    "[Performance](../operations/performance.md#latency) times `AsyncClient` and an empty `async def` task "
-    "with 256 slots."
-)
+LATENCY_NOTE = "For tq, send to start times a blocking `send` to a `def` task in a default worker's thread."
 CHART_SERIES = ("default", "auto", "tuned")
 SINGLE_TASKS = {"send": "sent one at a time", "latency": "send to start, ms"}
 """Measures that are taken only with default settings, and their titles."""

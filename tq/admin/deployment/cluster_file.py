@@ -60,7 +60,7 @@ def load(path: Path, hosts: Sequence[str]) -> tuple[str, BrokerConfig]:
             f"raft.enabled in {path} does not fit {len(hosts)} node(s). To change between a single broker "
             f"and a cluster, set it to {json.dumps(len(hosts) > 1)} there and run this again, which keeps "
             "the keys and the CA. Then restore a backup on each host before you run deploy.sh; see 'Turn one "
-            "broker into three' in docs/operations/production.md"
+            "broker into three' in docs/operations/cluster.md"
         )
     if not config.broker.port or not raft_port(config):
         raise InitFailed(f"broker.port and raft.bind in {path} need fixed ports, not 0")
