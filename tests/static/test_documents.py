@@ -17,6 +17,8 @@ from tq.model import limits, task
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MAKE_TARGET = re.compile(r"^([a-z-]+):.*## ", re.MULTILINE)
 GUIDE_WORDS_MAX = 15_000
+MANUAL_WORDS_MAX = 110_000
+GENERATED_PAGES = ("api.md", "protocol.md")
 PAGES_WITH_A_VERSION_FIELD = ("admin", "configuration", "dashboard", "metrics", "protocol", "rest")
 """They describe a setting, a column or a field that holds the cluster version."""
 
@@ -138,6 +140,12 @@ def test_only_the_upgrade_pages_say_which_cluster_version_a_feature_needs() -> N
 
 def test_the_guide_can_be_read_in_an_hour() -> None:
     assert sum(len(text_of(chapter).split()) for chapter in sources("docs/guide/*.md")) <= GUIDE_WORDS_MAX
+
+
+def test_the_manual_stays_short() -> None:
+    pages = [page for page in sources("docs/*.md") if page.name not in GENERATED_PAGES]
+
+    assert sum(len(text_of(page).split()) for page in pages) <= MANUAL_WORDS_MAX
 
 
 def test_every_page_that_the_code_names_exists() -> None:
