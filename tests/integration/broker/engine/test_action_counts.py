@@ -93,6 +93,16 @@ async def test_a_cancel_without_force_lets_the_running_members_of_a_workflow_fin
     assert (await engine.call(m.CancelMany(state=BLOCKED, force=True))).done == 2
 
 
+@pytest.mark.parametrize("role", [CHAIN, GROUP])
+async def test_a_cancel_of_a_whole_workflow_leaves_no_dead_letter(engine, role, monkeypatch):
+    root = await send(engine, Composite(role, [call(), Composite(CHAIN, [call(), call()])]))
+    monkeypatch.setattr("tq.broker.engine.commit.group_commit.ENTRY_TASKS_MAX", 1)
+
+    outcome = await change_in_steps(engine.call, m.CancelMany())
+
+    assert (outcome.done, outcome.skipped, (await engine.call(m.GetTask(root))).state) == (5, 0, CANCELLED)
+
+
 async def test_a_purge_reports_the_members_that_it_cancelled_and_kept(engine):
     await send(engine, Composite(GROUP, [call(), call()]))
     await engine.submit(spec())
