@@ -7,7 +7,10 @@ from tq.config.models import File
 from tq.config.settings import Setting, settings_of, variable_of
 from tq.config.values import Optional
 
-_UNSET = {("broker", "host"): "unset (binds `0.0.0.0`)", ("auth", "enabled"): "unset"}
+_UNSET: dict[tuple[str, ...], str] = {
+    ("broker", "host"): "unset (binds `0.0.0.0`)",
+    ("auth", "enabled"): "unset",
+}
 """Settings that open the broker if the file states their field's default, so the page must not show it."""
 
 
