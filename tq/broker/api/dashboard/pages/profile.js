@@ -24,7 +24,7 @@ export function profileButton(view, type, state) {
   const onclick = () => void (isBusy || ask(view, type, state));
   const label = `Profile ${escapeName(type)}`;
   const attributes = { type: 'button', class: 'small', 'data-test': 'profile', 'aria-label': label };
-  return h('button', { ...attributes, 'aria-disabled': String(isBusy), onclick }, 'Profile');
+  return h('button', { ...attributes, 'aria-disabled': isBusy ? 'true' : null, onclick }, 'Profile');
 }
 
 /** @param {ProfileState} state */
