@@ -17,20 +17,7 @@ _log = get_logger("client")
 
 
 class ContentFilters(TypedDict, total=False):
-    """The filters that select tasks, apart from `status`. An empty text or None is an error.
-
-    argument: an exact `name=value`. The name may be that of a field, as in `order.id`. An omitted argument
-    has its default. Quotes are optional, so `order=7` matches 7 and "7".
-    metadata, published: an exact `name` or `name=value`. Like `argument`, each may be a list of up to 8.
-    key: the `fair_by` key, or the key of any limit.
-    release: that of the last failed attempt.
-    since, until: the range of creation times.
-    fingerprint: a group of dead letters, from `tq-admin dead-letters`.
-    parked: if true, only parked tasks.
-    top_level: if true, leave out the members of chains and groups, and the children of tasks.
-    awaited_signal: only tasks that wait for this signal.
-    uncompensated: if true, only tasks whose state reason names work that may not be compensated.
-    """
+    """The `Filters` without `status`, for methods that take the status as an argument of its own."""
 
     task_type: str
     queue: str
@@ -49,7 +36,21 @@ class ContentFilters(TypedDict, total=False):
 
 
 class Filters(ContentFilters, total=False):
-    """Selects the tasks that match every filter. `status` is a string such as `pending` or `dead_letter`."""
+    """Keyword arguments that select tasks. A task must match all of them. An empty text or None is an error.
+
+    status: a string such as `pending` or `dead_letter`.
+    argument: an exact `name=value`. The name may be that of a field, as in `order.id`. An omitted argument
+    has its default. Quotes are optional, so `order=7` matches 7 and "7".
+    metadata, published: an exact `name` or `name=value`. Like `argument`, each may be a list of up to 8.
+    key: the `fair_by` key, or the key of any limit.
+    release: the release of the worker that ran the task's last failed attempt.
+    since, until: the range of creation times.
+    fingerprint: a group of dead letters, from `tq-admin dead-letters`.
+    parked: if true, only parked tasks.
+    top_level: if true, leave out the members of chains and groups, and the children of tasks.
+    awaited_signal: only tasks that wait for this signal.
+    uncompensated: if true, only tasks whose state reason names work that may not be compensated.
+    """
 
     status: str
 

@@ -61,7 +61,8 @@ class TaskInfo(NamedTuple):
 
     @property
     def is_parked(self) -> bool:
-        """Whether the task waits for a compatible release, a repair of its object store, or a manual retry.
+        """Whether the task is parked until a compatible release, a repair of its object store, or a manual
+        retry.
 
         `state_reason` says why, and `error` has the details.
         """
@@ -83,7 +84,7 @@ class TaskInfo(NamedTuple):
     def result(self) -> bytes | None:
         """The task's result, or None until it has completed.
 
-        For a group's above 8 MiB, a reference; use `wait_for_result`.
+        If a group's result exceeds 8 MiB, this is only a reference to it; use `wait_for_result`.
         """
         return self.view.result
 
@@ -104,7 +105,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def cause(self) -> Cause | None:
-        """The cause of the last finished attempt, if any."""
+        """Why the last finished attempt ended, or None if there is none."""
         ended = [attempt for attempt in self.view.attempts if attempt.ended_ms]
         return Cause(ended[-1].cause) if ended else None
 
@@ -186,7 +187,7 @@ class TaskInfo(NamedTuple):
         return self.view.result_ttl_ms / 1000 or None
 
     def result_or_raise(self) -> bytes:
-        """Return the result. Raises TaskFailed unless the task has completed."""
+        """Return the task's result. Raises TaskFailed unless the task has completed."""
         if self.succeeded:
             return self.view.result or b""
         raise self.failure()

@@ -209,7 +209,9 @@ class AppUnderTest:
         return clients[connection.encryption]
 
     def register_members[R](self, workflow: Workflow[R]) -> Workflow[R]:
-        """Register the Apps of a workflow that is about to be sent. Some may send nothing themselves."""
+        """Let `drain` run the tasks of every App in a workflow, including Apps that send nothing
+        themselves.
+        """
         for app in workflow.apps():
             self._register(app)
         return workflow

@@ -134,20 +134,20 @@ class FrameworkApp(App):
         return WorkerPlan(flags.kind, flags.queues)
 
     def attach(self, worker: RunningWorker) -> None:
-        """Called in the main process, before the startup hooks."""
+        """Receive the running worker. tq calls this in the main process, before the startup hooks."""
 
     def attach_child(self, link: WorkerLink) -> None:
-        """Called in a child process, before the startup hooks."""
+        """Receive the link to the main process. tq calls this in each child, before the startup hooks."""
 
     def before_child_start(self) -> None:
-        """Called in a thread of the main process before each child is started."""
+        """Prepare for a new child process. tq calls this in a thread of the main process."""
 
     def initial_messages(self) -> Iterable[bytes]:
-        """Return what a new child must receive before its first task. Must not block."""
+        """Return the messages that a new child process must receive before its first task. Must not block."""
         return ()
 
     def on_message(self, message: bytes) -> None:
         """Receive what another process of this worker has sent. Must not block."""
 
     def on_stop_signal(self, name: str) -> None:
-        """Called in the main process when a signal that stops the worker arrives. Must not block."""
+        """React to a signal that stops the worker, in the main process. Must not block."""

@@ -50,8 +50,8 @@ _STEP_RUNTIME = tuple(
 class AttemptResult(NamedTuple):
     """Tells the broker how an attempt ended.
 
-    `cause` is a `tq.Cause`, and a `delay_ms` of -1 uses the retry policy. The fields are those of a
-    `SettleItem` between the token and the progress, and then its last four.
+    `cause` is a `tq.Cause`, and a `delay_ms` of -1 uses the retry policy. The other fields mean the same as
+    in `tq.messages.SettleItem`.
     """
 
     cause: int
@@ -68,7 +68,10 @@ class AttemptResult(NamedTuple):
     def as_item(
         self, lease: tuple[bytes, int], progress: tuple[int, str] | None, failed_steps: tuple[str, ...]
     ) -> SettleItem:
-        """Return what the broker is told."""
+        """Convert the result to the `SettleItem` that reports it to the broker.
+
+        The fields are copied by position, so the two classes must list them in the same order.
+        """
         fields = (*lease, *self[:-4], progress, failed_steps, *self[-4:])
         return tuple.__new__(SettleItem, fields)  # skips a Python call
 

@@ -145,7 +145,8 @@ class Session:
         backlog: how many of your tasks are waiting to start. With a backlog, the session sends results in
         batches.
         retried_error: with DONE, the failure for which your framework has sent the task again.
-        is_unintended: with FATAL, the task's code did not ask to end. Both count towards holding the worker.
+        is_unintended: with FATAL, the task's code did not ask to end. The broker counts both of these as
+        failures when it decides whether to hold the worker.
         """
         if cause == DONE:
             self._outbox.append((key, AttemptResult(DONE, text.encode("utf-8", "replace"), retried_error)))
@@ -167,7 +168,9 @@ class Session:
         self._call(self._start_call, lambda: self._claim_sender().claim(timeout_s), on_done)
 
     def flush(self, on_done: Callable[[TqError | None], object], timeout_s: float) -> None:
-        """Call `on_done` on the session's thread: with None once all settles are durable, or an error.
+        """Call `on_done` with None once the broker has stored all reported results, or else with an error.
+
+        It runs on the session's thread.
 
         After a change of queues, it first waits for the deliveries that were on their way.
         """

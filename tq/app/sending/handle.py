@@ -104,7 +104,7 @@ class Handle[R]:
         return self._id
 
     def result(self, timeout: Duration | None = None) -> R:
-        """Wait for the task and return its result. Tuples are returned as lists.
+        """Wait for the task and return its result. A tuple arrives as a list, unless it is annotated as one.
 
         Raises TaskFailed if the task ended without a result, or TimeoutError. By default there is no timeout.
         Raises DecryptionFailed if the result is encrypted and the App lacks its key, and OffloadFailed if
@@ -148,9 +148,9 @@ class Handle[R]:
     def cancel(self, *, force: bool = False, compensate: bool = True) -> None:
         """Cancel the task, with its unfinished members or children.
 
-        compensate: if false, neither its compensations nor those of its unfinished children run.
-        Raises InvalidStatus if it has finished, or if a worker is running it and `force` is false. Cancelling
-        a cancelled task does nothing, unless `compensate` is false, which it is too late for.
+        compensate: if false, neither its compensations nor those of its unfinished children run. Raises
+        InvalidStatus if it has finished, or if a worker is running it and `force` is false. Cancelling a
+        cancelled task does nothing, but raises InvalidStatus if `compensate` is false.
         """
         try:
             self._connection.client.cancel_task(self._id, force=force, compensate=compensate)
@@ -199,7 +199,7 @@ class Handle[R]:
         await self._connection.async_client.retry_task(self._id, restart=restart, from_step=from_step)
 
     def progress(self) -> Progress:
-        """Count the tasks of a chain, a group or a task and its calls, and get a task's latest report."""
+        """Return how many of the workflow's tasks have completed, and a task's latest `ctx.progress`."""
         tree = cast("WorkflowTree", self._connection.client.call(self._counting()))
         return _progress(tree, self.info() if _may_have_report(tree) else None)
 
@@ -214,7 +214,8 @@ class Handle[R]:
     def failures(self) -> list[TaskFailed]:
         """Return the error of each task that `Progress.failed` counts, in member order, without waiting.
 
-        They include the members that were cancelled after an earlier one failed. A retry takes tasks out.
+        They include the members that were cancelled after an earlier one failed. A task that you retry leaves
+        the list.
         """
         return [self._error_of(task) for task in sync_results.failed_tasks(self._connection.client, self._id)]
 

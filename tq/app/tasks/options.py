@@ -178,7 +178,7 @@ class SubmitOptions:
 
     @property
     def limits(self) -> Limit:
-        """The limits that these options turn on."""
+        """The kinds of flow control that these options use, as flags."""
         given = {
             Limit.CONCURRENCY: self.concurrency,
             Limit.RATE: self.rate,
@@ -191,7 +191,7 @@ class SubmitOptions:
 
     @property
     def flow_templates(self) -> FlowSpec | None:
-        """The flow control, with format strings as its keys. Raises BadRequest."""
+        """The flow-control options, with their keys not yet filled from the arguments. Raises BadRequest."""
         limits = self.concurrency, self.rate, self.fair_by, self.debounce, self.breaker
         return flow_spec(*limits, has_templates=True)
 

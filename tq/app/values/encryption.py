@@ -68,7 +68,7 @@ class Encryption:
     def __init__(
         self, keys: Mapping[str, bytes], *, encrypt_errors: bool = True, hash_key: bytes | None = None
     ) -> None:
-        """Say with which keys values are encrypted.
+        """Validate the keys.
 
         keys: 32 random bytes for each key id. The first key encrypts, and all of them decrypt.
 

@@ -33,7 +33,7 @@ class Offload:
     __slots__ = ("_earlier", "_store", "above")
 
     def __init__(self, store: object, *, above: int | str = "512KiB", read_from: object = None) -> None:
-        """Say where large values are stored, and from which size.
+        """Validate the store and the size above which values go there.
 
         store: an `s3://`, `gs://`, `az://` or `file://` URL, or an obstore store.
 
