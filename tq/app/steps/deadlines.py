@@ -17,7 +17,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def timeout_ms(key: Key, deadline: Deadline, clock: Clock) -> int:
-    """Return 0 for a time in the past. Raises BadRequest if it is invalid or more than a year away."""
+    """Convert a wait's duration or deadline to milliseconds from now, or to 0 if it has passed.
+
+    Raises BadRequest if it is invalid or more than a year away.
+    """
     if deadline is None and key.kind != SLEEP:
         return NO_TIMEOUT
     what = "duration" if key.kind == SLEEP else "timeout"
@@ -37,7 +40,7 @@ def timeout_ms(key: Key, deadline: Deadline, clock: Clock) -> int:
 
 
 def describe(deadline: Deadline) -> str:
-    """Complete "did not end ..." for a wait that timed out."""
+    """Describe a wait's deadline for a timeout message, such as "within 3d"."""
     if isinstance(deadline, datetime):
         return f"by {deadline.isoformat()}"
     if deadline is None:  # it had one when it was saved

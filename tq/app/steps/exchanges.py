@@ -1,4 +1,4 @@
-"""Runs the conversations that steps have with the broker.
+"""Sends the requests that steps make to the broker, and repeats them through outages.
 
 An exchange is a generator that yields calls on a client, so the blocking and async forms share their logic.
 The requests use the App's clients, are fenced by the lease token and are idempotent.
@@ -28,13 +28,19 @@ from tq.messages.workflows import CALL
 REQUEST_SECONDS = 5.0
 """Deadline of one try of a request. Between tries the attempt checks whether it must stop."""
 REQUEST_TRIES_MAX = 24
-"""Tries of a step's request. They outlast a broker's restart, since giving up discards a step's result."""
+"""How often a step's request is tried.
+
+The tries outlast a broker's restart, since giving up discards the step's result.
+"""
 POSTPONE_MS = 5_000
 """The delay after which a task resumes if the broker cannot take its request."""
 
 type ClientCall = Callable[[Any], Any]
 type Exchange[T] = Generator[ClientCall, Any, T]
-"""Yields calls on a blocking or async client, and receives their results. A rejection is raised in it."""
+"""A generator that yields requests to the broker and receives their replies, for sync or async clients.
+
+If the broker rejects a request, the error is raised inside the generator.
+"""
 
 
 class EndRun(BaseException):
@@ -46,12 +52,15 @@ class EndRun(BaseException):
 
 @dataclass(frozen=True)
 class BestEffort:
-    """A call that gives None if it fails. It is tried once or, with `is_repeated`, until it is rejected."""
+    """A request to the broker that returns None instead of raising.
+
+    It is tried once or, with `is_repeated`, until it succeeds or is rejected.
+    """
 
     call: ClientCall
     is_repeated: bool = False
     needs_lease: bool = False
-    """The loss of the lease stops the attempt, as it does for any other call."""
+    """Whether the attempt stops if this request finds its lease lost, as it does for ordinary requests."""
 
     def __call__(self, client: Any) -> Any:
         return self.call(client)
@@ -74,7 +83,7 @@ def waiting_for(key: Key, delay_ms: int = 0) -> EndRun:
 
 
 class Exchanges:
-    """Sends the calls of exchanges, and repeats them through an outage.
+    """Sends the requests that an `Exchange` yields to the broker, and repeats them through an outage.
 
     With `is_save`, an exchange records something that has already happened, so a cancel does not end it.
     """
@@ -128,7 +137,7 @@ class Exchanges:
     def _after_error(
         self, key: Key, exchange: Exchange[Any], call: ClientCall, error: TqError, tries: int, is_save: bool
     ) -> tuple[ClientCall, int]:
-        """Return the next call and how often it has been tried.
+        """Handle a failed request. Return the request to send next, and how often that has been tried.
 
         An outage must not reach the handler as an Exception, which it would take for the step's own failure.
         """

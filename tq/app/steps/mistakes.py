@@ -11,7 +11,7 @@ from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, STEP, TIMED_OUT, W
 
 
 class Mistakes:
-    """Looks at what one run has done, and logs advice. It changes nothing."""
+    """Logs advice about likely mistakes in a task's code, from what one run has done. It changes nothing."""
 
     def __init__(self, context: RunningTask, replay: Replay) -> None:
         self._context = context
@@ -37,7 +37,7 @@ class Mistakes:
         replay.warn("step_not_reached", text)
 
     def _left_out(self, new: list[Key], required: set[Key]) -> list[Key]:
-        """Return the unreached steps whose work the new steps may have repeated."""
+        """Return the unreached saved steps whose work the run's new steps may have repeated."""
         replay = self._replay
         new_undo_tasks = {replay.fingerprint(key).function for key in new if key.kind == COMPENSATION}
         if new_undo_tasks:
@@ -51,7 +51,10 @@ class Mistakes:
         return list(filter(may_be_repeated, replay.unreached()))
 
     def warn_of_changing_names(self) -> None:
-        """Explain why the steps that a failing run has saved are not progress."""
+        """Warn if a failing run saved steps under new names instead of replaying the old ones.
+
+        Such steps do not count as progress, so they do not reset the count of failures.
+        """
         replay = self._replay
         new = replay.new_steps()
         is_stuck = new and replay.added and not self._context.has_progressed
@@ -63,7 +66,7 @@ class Mistakes:
             )
 
     def warn_of_futile_retry(self) -> None:
-        """Name the saved outcomes that made a run fail without calling a step."""
+        """Warn if a retry failed after only replaying saved outcomes, since every retry will do the same."""
         replay = self._replay
         outcomes = [key for key in self._outcomes() if not replay.fingerprint(key).flags & PATCH_ANSWER]
         has_only_replayed = not (replay.added or replay.new_steps())
@@ -77,7 +80,7 @@ class Mistakes:
             )
 
     def warn_of_futile_snooze(self, *, has_called_step: bool) -> None:
-        """Warn if the last thing that a snoozing run got was a saved outcome."""
+        """Warn if a run snoozes right after a saved outcome, since every later run may do the same."""
         replay, outcomes = self._replay, self._outcomes()
         if not outcomes or self._context.delivery.attempt <= 1 or replay.added:
             return

@@ -1,4 +1,4 @@
-"""Notices that a branch has just failed, while its error is still on its way to the task's function.
+"""Detects that a branch has just failed, before its error has reached the task's function.
 
 A branch that fails releases its locks first. The next holder would start a step with what the failed branch
 has left half done, and in an order that the retry does not repeat. A lock does not record its holder, so no
@@ -23,7 +23,10 @@ from tq.app.steps.concurrency.failure_tracker import contexts
 
 
 class _Route:
-    """The tasks through which a branch's error would pass. A task that has ended no longer shows them."""
+    """The asyncio tasks that a branch's error will pass through, recorded before the branch ends.
+
+    They can no longer be found from a task that has ended.
+    """
 
     def __init__(self, branch: asyncio.Task[Any], handler_id: int) -> None:
         self.tasks = tasks_above(branch, handler_id)
@@ -48,7 +51,10 @@ class BranchErrors:
         self._iterations = iterations
         self._routes: dict[asyncio.Task[Any], _Route] = {}
         self._between_operations: set[asyncio.Task[Any]] = set()
-        """The branches that may have ended. The next holder of a lock runs before their callbacks do."""
+        """The branches that are in no step or wait, and so may have failed.
+
+        They are polled, because a lock's next holder runs before their done callbacks do.
+        """
         self._recent: list[tuple[BaseException, _Route]] = []
 
     def on_operation_begun(self, branch: asyncio.Task[Any]) -> None:
@@ -71,7 +77,10 @@ class BranchErrors:
             self._forget_oldest(branch.get_loop(), self._iterations)
 
     def holds_back_caller(self) -> bool:
-        """Whether a branch's error is on its way, unless the caller is already cleaning up."""
+        """Whether the caller must delay a new step, because another branch's error is still propagating.
+
+        It need not if it is already cleaning up after that error or a cancellation.
+        """
         ended = [peek_exception(each) for each in self._between_operations if has_unread_exception(each)]
         recent = [error for error, route in self._recent if not route.has_absorbed_error()]
         errors = {id(each) for each in (*recent, *ended) if is_failure(each)}

@@ -1,4 +1,4 @@
-"""Looks at a run's asyncio tasks before a wait ends it, so that none is cut off unnoticed."""
+"""Inspects a run's asyncio tasks before a wait ends the run, to find those that are still working."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -7,7 +7,7 @@ from typing import Any
 from tq.app.interpreter.asyncio_internals import Awaiting, find_family, has_timeout
 
 CHECKS_MAX = 2_000
-"""How often the end of a run is put off for branches that are still running. One may never stop."""
+"""The most times that a run's end is postponed for running branches, since one may never stop."""
 
 
 class Branches:
@@ -20,7 +20,10 @@ class Branches:
         self._checks = 0
 
     def look(self, known: Collection[asyncio.Task[Any]]) -> bool:
-        """Return whether any has moved since the last look. known: those that have begun an operation."""
+        """Inspect the branches, and return whether any is running or has advanced since the last call.
+
+        known: the asyncio tasks that have begun a step or wait.
+        """
         before, self._family = self._family, self._find(known)
         self._checks += 1
         is_running = any(each.future is None or each.future.done() for each in self._family.values())
@@ -28,12 +31,14 @@ class Branches:
         return self._checks <= CHECKS_MAX and (is_running or has_moved)
 
     def can_go_on(self, known: Collection[asyncio.Task[Any]], waiting: Collection[asyncio.Task[Any]]) -> bool:
-        """Whether any that is not `waiting` is running, or awaits a timer, a thread or I/O."""
+        """Whether a branch that is not in `waiting` is running, or awaits a timer, a thread or I/O."""
         family = self._find(known)
         return any(not each.needs_other_task for task, each in family.items() if task not in waiting)
 
     def can_any_go_on(self, branches: Collection[asyncio.Task[Any]]) -> bool:
-        """Whether any of these branches, or a task that it awaits, can go on by itself."""
+        """Whether one of these branches, or a task that it awaits, can progress without another task's
+        help.
+        """
         family = find_family(branches, self._handler_id)
         return any(
             not awaiting.needs_other_task and id(task) != self._handler_id
@@ -41,18 +46,18 @@ class Branches:
         )
 
     def has_busy_branch(self, waiting: Collection[asyncio.Task[Any]]) -> bool:
-        """Whether, at the last look, a branch that is not `waiting` awaited a timer, a thread or I/O."""
+        """Whether the last `look` found a branch outside `waiting` that awaited a timer, a thread or I/O."""
         return any(task not in waiting and not each.needs_other_task for task, each in self._family.items())
 
     def only_wait_for(self, waiting: Collection[asyncio.Task[Any]]) -> bool:
-        """Whether, at the last look, the task's function and all branches depended on these waits alone."""
+        """Whether the last `look` found all of the run's asyncio tasks blocked only by those in `waiting`."""
         return any(id(task) == self._handler_id for task in self._family) and all(
             (task in waiting or awaiting.needs_other_task) and not has_timeout(task)
             for task, awaiting in self._family.items()
         )
 
     def forget(self) -> None:
-        """Forget the last look at the branches, because the run goes on after all."""
+        """Discard what `look` has found, because the run continues after all."""
         self._family = {}
         self._checks = 0
 
@@ -64,7 +69,7 @@ class Branches:
         return family
 
     def warn_of_cut_off(self, waiting: Collection[asyncio.Task[Any]]) -> None:
-        """Warn of the branches that awaited a timer, a thread or I/O at the last look, except `waiting`."""
+        """Warn of each branch outside `waiting` that the run's end interrupts in a timer, a thread or I/O."""
         for task, awaiting in self._family.items():
             if task not in waiting and not awaiting.needs_other_task:
                 self._warn(

@@ -1,15 +1,17 @@
-"""Lets the branches that pass on a step's values finish, before a wait ends the run."""
+"""Delays the end of a run while branches are still emitting values that a step has queued for them."""
 
 FIRST_VALUE_SECONDS = 0.25
-"""How long a wait gives a busy branch to emit its first value."""
+"""How long the end of a run is delayed for a busy branch to emit its first value."""
 NEXT_VALUE_SECONDS = 1.0
-"""How long a wait gives a busy branch to emit each further value."""
+"""How long the end of a run is delayed for a busy branch to emit each further value."""
 LINGER_SECONDS_MAX = 10.0
-"""How long branches may emit after the last step. One may never stop."""
+"""The longest that emitting branches can delay the end of a run, since one may never stop."""
 
 
 class Emitters:
-    """Tracks what one run emits outside steps. A replay skips a step, and so the values that it has queued.
+    """Decides how long a run stays open for branches that emit values outside steps.
+
+    A step may have queued those values. A replay skips the step, so any that are left would be lost.
 
     is_cut_off: a branch was still emitting when its time ran out.
     """
@@ -30,7 +32,7 @@ class Emitters:
         self._has_emitted = self._has_new_value = True
 
     def may_finish(self, now_s: float) -> bool:
-        """Whether the run goes on for a branch that is busy outside steps, although a wait could end it."""
+        """Whether to keep the run open a little longer, so that a busy branch can finish emitting."""
         if not self._has_step_run:
             return False
         if self._began_s is None or self._has_new_value:

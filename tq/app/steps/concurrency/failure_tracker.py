@@ -1,4 +1,4 @@
-"""Tells the steps that handle a failure from those that concurrent branches begin meanwhile.
+"""Distinguishes the steps that handle a failure from those that other branches begin meanwhile.
 
 A step handles a failure if it begins afterwards, and either in an `except` or `finally` block for it or
 outside any sibling branch. A sibling is a branch that had begun a step before the failure, other than the
@@ -72,7 +72,9 @@ class Raised(NamedTuple):
         return (error := task.exception()) is not None and self.is_in(error)
 
     def has_only_passed(self, error: BaseException) -> bool:
-        """Whether the code has not kept this exception to raise it later. `error` has ended the task.
+        """Whether this exception only propagated, and no code caught it to raise it later.
+
+        `error` is the exception that has ended the task.
 
         Either the exception became `error` without a `raise` statement, or it still lies unread in its
         branch.
@@ -87,9 +89,10 @@ class Raised(NamedTuple):
 
 
 class FailureTracker:
-    """The failures of one run, and the steps that began after the first.
+    """Tracks one run's failures and the steps that began after them, to find which steps handled each.
 
-    branches: how many asyncio tasks and threads have begun a step. failures: how many there have been.
+    branches: how many asyncio tasks and threads have begun a step.
+    failures: how many failures there have been.
     """
 
     def __init__(self) -> None:
@@ -117,7 +120,7 @@ class FailureTracker:
         return [runner for each in list(self._branches) if (runner := each.runner) is not None]
 
     def end_branches(self) -> None:
-        """Release the branches once the run has ended. Each forms a cycle with its asyncio task's context."""
+        """Drop the references to the branches once the run has ended, to break their reference cycles."""
         self._begun.clear()
         while self._branches:
             branch = self._branches.pop()
@@ -125,7 +128,7 @@ class FailureTracker:
             branch.inherited = ()
 
     def raised(self, error: BaseException, *, lists_branches: bool = False) -> Raised:
-        """Record an exception. Call in the branch that is about to get it."""
+        """Record that a step or call is about to raise `error`. Call this in the branch that gets it."""
         branch, number = self._branch(), self.failures
         self.failures += 1
         if lists_branches and branch and isinstance(branch.runner, asyncio.Task) and not branch.has_failed:
@@ -136,7 +139,10 @@ class FailureTracker:
         return Raised(error, branch, number, len(self._begun), lists_branches)
 
     def handlers(self, raised: Raised, handler: BranchRunner) -> Iterator[Key]:
-        """Yield the steps that handle a failure. `handler` runs the task's function."""
+        """Yield the keys of the steps that handle a failure.
+
+        handler: the thread or asyncio task that runs the task's function.
+        """
         own = {handler, *(each.runner for each in _lineage(raised.branch))}
         for key, branch, handled in self._begun[raised.position :]:
             is_sibling = any(
@@ -158,9 +164,10 @@ class FailureTracker:
                 yield key
 
     def reactions(self, raised: Raised, handler: BranchRunner) -> list[Key]:
-        """Return the steps that code has begun in knowledge of a failure, unlike those of a pool's next item.
+        """Return the steps that the code began because of a failure, and not merely after it.
 
-        Those are its `catchers`, and the steps of the task's function if that has kept the exception.
+        Those are its `catchers`, and the steps of the task's function if that has kept the exception. The
+        steps of a pool's next item do not count.
         """
         found = set(self.catchers(raised))
         is_caught = raised.branch is not None and raised.branch.runner is handler

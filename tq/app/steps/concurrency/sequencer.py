@@ -1,7 +1,7 @@
 """Gives the asyncio tasks of a run their outcomes one at a time, so that a replay can use the same order.
 
 After each outcome the code gets some iterations of the event loop to react, as by cancelling the losers of a
-race. Then the waiting turn with the lowest rank is next.
+race. Then the waiting `Turn` with the lowest rank is next.
 """
 
 import asyncio
@@ -21,26 +21,37 @@ from tq.app.steps.keys import Key
 from tq.app.steps.lazy import lazy
 
 PLACED, ARRIVED, STARTING, BLOCKED = range(4)
-"""What a turn is for, which is the first item of its rank.
+"""The kinds of `Turn`, in the order in which they are served. The kind begins the turn's rank.
 
-PLACED: an outcome that has a position, which follows. ARRIVED: that of a wait, which has none yet.
-STARTING: calling the function of a step. BLOCKED: ending the run. All turns of these two come together.
+PLACED: to get an outcome whose position is saved. The position is the rank's second item.
+ARRIVED: to get a wait's outcome, which has no position yet.
+STARTING: to call the function of a step. All such turns are served together.
+BLOCKED: to end the run. All such turns are served together.
 """
 REACTION_ITERATIONS = 10
-"""Loop iterations in which an outcome can pass through three levels of `gather`, `wait` or TaskGroup."""
-QUIET_ITERATIONS = 20
-"""Loop iterations without an operation before a run ends. It also waits for branches that still run."""
-LOOK_ITERATIONS = 5
-"""Loop iterations between two looks at the branches.
+"""How many event loop iterations the code gets to react to an outcome, before it gets the next.
 
-An outcome passes from one task to the next within this many.
+That is enough for three levels of `gather`, `wait` or TaskGroup.
+"""
+QUIET_ITERATIONS = 20
+"""How many event loop iterations must pass without a step or wait before a wait may end the run.
+
+The run also stays open for branches that are still running.
+"""
+LOOK_ITERATIONS = 5
+"""How many event loop iterations pass between two inspections of the branches.
+
+An outcome passes from one asyncio task to the next within this many.
 """
 STALL_CHECK_SECONDS = 0.002
-"""How long the operations that stand by share one look at the branches."""
+"""How long `Sequencer.is_stalled` caches its answer, since many waiting operations ask for it."""
 LINGER_CHECK_SECONDS = 0.01
-"""The time between two looks at the branches that may still emit."""
+"""How often the branches are inspected while the run stays open for their emitted values."""
 BUSY_SECONDS_MAX = 10.0
-"""How long a `keep_running` block delays the end of a run without a step. It may be waiting for that wait."""
+"""How long a `keep_running` block can keep a run open while no step or wait ends.
+
+The limit prevents a deadlock if the block depends on the wait that would end the run.
+"""
 
 _BUSY_BLOCKS: ContextVar[tuple[object, ...]] = ContextVar("tq_busy_blocks", default=())
 """The `keep_running` blocks that the code is in."""
@@ -48,9 +59,10 @@ _BUSY_BLOCKS: ContextVar[tuple[object, ...]] = ContextVar("tq_busy_blocks", defa
 
 @dataclass(order=True, slots=True)
 class Turn:
-    """An asyncio task's place in the order in which a run's outcomes are given out.
+    """An asyncio task's place in the queue for getting an outcome, starting a step or ending the run.
 
-    enclosing: the steps whose functions wait for it. is_held: neither it nor a later turn may come yet.
+    enclosing: the steps whose functions wait for this turn.
+    is_held: neither this turn nor a later one may be served yet.
     """
 
     rank: tuple[int, ...]
@@ -65,11 +77,11 @@ class Turn:
 
 @dataclass(slots=True)
 class Listener:
-    """An open wait for signals.
+    """A wait for signals that the broker has opened, and that has no outcome yet.
 
     opened_ms: when the broker opened it, or 0 until that is known.
-    turn: its latest as a watcher.
-    is_outdated: the reply that is on its way may be too old, so it must ask once more.
+    turn: its latest turn in `Sequencer.watchers`.
+    is_outdated: the reply that is on its way may be too old, so it must ask the broker once more.
     """
 
     signals: Sequence[str]
@@ -103,9 +115,9 @@ class Sequencer:
         emitters: Emitters,
         may_stay_warm: Callable[[], bool] | None = None,
     ) -> None:
-        """Begin with no branch but the task's function.
+        """Create the sequencer of one event loop.
 
-        handler_id: that of the asyncio task that runs the task's function.
+        handler_id: the `id` of the asyncio task that runs the task's function.
         """
         self.working: set[Key] = set()
         self.watchers: dict[int, Turn] = {}
@@ -163,12 +175,14 @@ class Sequencer:
         self._report_branch_done(task)
 
     def owe_cancel(self, task: asyncio.Task[Any]) -> None:
-        """Cancel a task again at its next await or step, having let it take an outcome first."""
+        """Defer an asyncio task's cancellation to its next await or step, so that it gets an outcome
+        first.
+        """
         self.owed_cancels.add(task)
         self._loop.call_soon(self._cancel_again, task)
 
     def take_owed_cancel(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether an asyncio task is owed a cancellation, and clear that.
+        """Return whether `owe_cancel` has deferred a cancellation of this asyncio task, and clear that mark.
 
         The cancel lapses if the task has left the TaskGroup or timeout that it came from.
         """
@@ -188,7 +202,7 @@ class Sequencer:
 
     @contextmanager
     def keep_running(self) -> Iterator[None]:
-        """Keep the run going during the block: like a step's function, it must end or wait first."""
+        """Keep waits from ending the run until the block exits or waits itself, for `ctx.keep_running`."""
         block = object()
         outer = _BUSY_BLOCKS.set((*_BUSY_BLOCKS.get(), block))
         self.busy_blocks.add(block)
@@ -202,7 +216,10 @@ class Sequencer:
             self.note_work()
 
     def note_work(self) -> None:
-        """Note that an operation or its function has ended, or a `keep_running` block has begun or ended."""
+        """Restart the timers that end an idle run.
+
+        Call this when an operation or its function ends, and when a `keep_running` block begins or ends.
+        """
         if self._lapse is not None:
             self._lapse.cancel()
             self._lapse = None
@@ -225,9 +242,9 @@ class Sequencer:
         *,
         is_next: bool = False,
     ) -> Turn:
-        """Give an asyncio task its turn.
+        """Queue a turn for an asyncio task, and return it.
 
-        is_next: nothing comes before it, so it need not wait.
+        is_next: no other turn can come first, so this one is served at once.
         """
         turn = Turn(rank, next(self.numbers), runner, enclosing, is_next)
         if is_next:
@@ -250,9 +267,10 @@ class Sequencer:
             listener.opened_ms, listener.turn, listener.is_outdated = opened_ms, turn, False
 
     def wake_listeners(self, signal: str, opened_ms: int) -> None:
-        """Wake the waits for a signal that one opened at this time has got.
+        """Make the waits for `signal` that were opened by `opened_ms` ask the broker again.
 
-        The broker serves older waits first.
+        Call this when a wait has got that signal. The broker serves older waits first, so they may have one
+        too.
         """
         for listener in self.listeners.values():
             if signal in listener.signals and listener.opened_ms <= opened_ms:
@@ -262,7 +280,7 @@ class Sequencer:
                     self.wake(listener.turn)
 
     def wake(self, turn: Turn) -> None:
-        """Let a watcher ask the broker again."""
+        """Wake a blocked wait, so that it asks the broker for its outcome again."""
         if not turn.has_come and self.watchers.pop(turn.number, None) is not None:
             _give(turn)
 
@@ -278,7 +296,7 @@ class Sequencer:
         return any(turn.rank[0] == STARTING and not turn.has_come for turn in self.turns)
 
     def postpone(self) -> None:
-        """Count the iterations before the next turn from now."""
+        """Restart the count of event loop iterations that must pass before the next turn is served."""
         self._iterations = 0
         if self.turns and not self._is_ticking and not self._loop.is_closed():
             self._is_ticking = True
@@ -303,7 +321,7 @@ class Sequencer:
                 _give(heappop(turns))
 
     def _is_at_rest(self) -> bool:
-        """Whether the run may end. If a branch has moved since the last look, look again soon."""
+        """Whether all branches are idle, so that a wait may end the run. If not, schedule another check."""
         if self._has_ended:
             return True
         waiting = {turn.runner for turn in self.turns if not turn.has_come}
@@ -322,7 +340,10 @@ class Sequencer:
         return True
 
     def _begin_warm_wait(self, waiting: set[asyncio.Task[Any]]) -> bool:
-        """Wake the oldest watcher to keep the run warm, if nothing but an outcome can make the code go on."""
+        """Wake the oldest blocked wait so that it keeps the run warm, and return whether that was done.
+
+        It is done only if nothing but a wait's outcome can make the code continue.
+        """
         if self.may_stay_warm is None or not self.has_moved_on or self.working or self.busy_blocks:
             return False
         turns = [turn for turn in self.turns if not turn.has_come]
@@ -342,7 +363,7 @@ class Sequencer:
             self.wake(turn)
 
     def is_stalled(self) -> bool:
-        """Whether no branch can get any further, unless one that stands by does."""
+        """Whether every branch is blocked, apart from those that wait for other branches to replay."""
         waiting = [turn for turn in self.turns if not turn.has_come]
         if self._current is None:
             is_turn_due = any(turn.rank[0] != BLOCKED for turn in waiting)

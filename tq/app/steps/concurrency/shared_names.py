@@ -16,7 +16,7 @@ _SHAREABLE = (SLEEP, COMPENSATION)
 
 
 class ThreadOrder:
-    """Threads run in no fixed order, so they cannot use a name at the same time."""
+    """Checks that two threads do not use one step name at the same time, since their order can vary."""
 
     def __init__(self) -> None:
         self._users: dict[tuple[int, str], Key] = {}
@@ -47,7 +47,7 @@ class LoopOrder:
         self._last_uses: dict[tuple[int, str], tuple[object, int]] = {}
         self._open: dict[Key, tuple[object, int]] = {}
         self._spans: dict[object, list[tuple[int, int]]] = {}
-        """The first and last turn of each branch's finished steps, in the order they ended."""
+        """The first and last loop iteration of each branch's finished steps, in the order they ended."""
 
     def enter(self, key: Key, branch: object) -> None:
         if key.kind in _SHAREABLE:

@@ -1,4 +1,4 @@
-"""Words the warning, or the reason for parking, that a difference leads to."""
+"""Builds the text of the warning, or of the reason for parking, for a replay that differs."""
 
 from typing import NamedTuple
 
@@ -95,7 +95,7 @@ _REMEDIES = {
     ),
     Kind.TIMEOUT_AFTER_SIGNAL: "to time out, write ctx.renamed({subject!r}, to={subject!r}) before the wait",
 }
-"""What resolves each difference that parks a task, where that is not _ROLL_BACK."""
+"""The remedy that a parked task's reason names, by kind of difference. The default is _ROLL_BACK."""
 _NOT_ABOUT_CODE = (
     *(Kind.DIFFERING_VALUE_USED, Kind.LOST_CHANGE),
     *(Kind.UNREADABLE_ARGUMENTS, Kind.UNREADABLE_SIGNAL, Kind.MISCONFIGURED, Kind.MIXED_PATCH),
@@ -105,7 +105,7 @@ _WITH_OWN_REMEDY = (
     *(Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME, Kind.OTHER_ARGUMENTS_OF_HANDLER),
     *(Kind.OTHER_PROMPT, Kind.REPEATED_SEND, Kind.SEND_AT_WAIT, Kind.OTHER_COMPENSATION),
 )
-"""The differences whose remedies also hold if nothing was deployed."""
+"""The kinds of replay difference whose usual remedy applies even if nothing was deployed."""
 _ARGUMENTS = (Kind.OTHER_ARGUMENTS, Kind.OTHER_ARGUMENTS_OWN_NAME)
 _ERRORS = (Kind.ERROR, Kind.ERROR_AFTER_NEW_WORK)
 _VARYING = "a value that differs in each run is the likely cause, such as the time or the order of a set"
@@ -119,7 +119,7 @@ _ELLIPSIS = "..."
 
 
 def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
-    """Return the log event and the text."""
+    """Return the log event and the text of the warning about a replay that differs."""
     event, advice = _WARNINGS[difference.kind]
     cause = difference.cause
     if not cause and code is Code.SAME and difference.kind is Kind.OTHER_ARGUMENTS:
@@ -128,9 +128,11 @@ def warning_of(difference: Difference, code: Code) -> tuple[str, str]:
 
 
 def reason_of(difference: Difference, code: Code, line: str, *, is_dry: bool) -> str:
-    """Say why the task is parked, and what resolves that. A rollback cannot if nothing was deployed.
+    """Return the text that says why the task is parked, and how to fix it.
 
-    is_dry: the run is a check, which only assumes that the code has changed.
+    A rollback is suggested only if something was deployed.
+
+    is_dry: the run is a replay check, which only assumes that the code has changed.
     """
     remedy = _REMEDIES.get(difference.kind, _ROLL_BACK).format(
         subject=difference.subject, earlier=difference.earlier

@@ -7,13 +7,16 @@ from tq.app.steps.run.in_progress import StepsInProgress
 from tq.app.steps.run.operations import Operation
 
 CATCH_UP_SECONDS_MAX = 5.0
-"""How long a run waits for branches that await a timer, a thread or I/O."""
+"""How long a replay waits for slow branches to reach their saved steps."""
 STALLS_MIN = 2
-"""Looks at the branches that must find a stall. One is too few, since an outcome may be on its way."""
+"""How many inspections must find every branch blocked before a replay stops waiting for them.
+
+One is too few, since an outcome may be on its way.
+"""
 
 
 class BranchWaiter:
-    """Lets a run's operations wait for its other branches to catch up.
+    """Lets an operation wait until the run's other branches have replayed their saved steps.
 
     `ctx.patched` gives up first, because its answer lets its own branch catch up.
     """
@@ -24,7 +27,9 @@ class BranchWaiter:
         self._patches: set[Operation] = set()
         self._answers = 0
         self._ends_ms: dict[bool, int] = {}
-        """When the patches give up, and when the other operations do."""
+        """The deadlines of the waits for other branches: under True for `ctx.patched`, under False for
+        others.
+        """
 
     async def wait(self, op: Operation, is_decided: Callable[[], bool], *, is_patch: bool = False) -> None:
         """Wait for the other branches until `is_decided` holds.

@@ -37,16 +37,19 @@ def optional_steps() -> Iterator[None]:
 
 
 class Fingerprinter:
-    """Records where the new operations of one run begin. Its threads and asyncio tasks may share it."""
+    """Records in each new operation's fingerprint where in the code it began, for later replays.
+
+    The threads and asyncio tasks of one run may share it.
+    """
 
     def __init__(self, replay: Replay, origins: ErrorOrigins, call: TaskCall | None) -> None:
         self._replay = replay
         self._origins = origins
         self._unrecorded_call = call
-        """The task's own call, until its first step has recorded it."""
+        """The task's own function and arguments, until the first step's fingerprint has recorded them."""
 
     def complete(self, op: Operation, fingerprint: StepFingerprint) -> None:
-        """Complete an operation's fingerprint.
+        """Add to a new operation's fingerprint where it began, such as in a branch or an exception handler.
 
         Call in the code that begins the operation. The fingerprint is saved with the operation.
         """
@@ -97,7 +100,7 @@ class Fingerprinter:
         ]
 
     def _note_retry(self, stored: Key, fingerprint: StepFingerprint) -> None:
-        """Keep the facts about the task that a withdrawn or cancelled operation has saved."""
+        """Carry facts from a failed or cancelled operation's old fingerprint over to that of its retry."""
         replay = self._replay
         earlier = replay.fingerprint(stored)
         rows_before = rows_saved_by(replay.history, replay.saved[stored].ended_ms)

@@ -1,4 +1,4 @@
-"""Judges the steps of release 0.4.0, which have no fingerprints, by their positions and times."""
+"""Interprets the steps that release 0.4.0 saved without fingerprints, by their positions and times."""
 
 from tq.messages.workflows import Step
 
@@ -12,8 +12,5 @@ def is_unmarked_branch_step(step: Step) -> bool:
 
 
 def retried_until_ms(step: Step) -> int:
-    """Return the time until which an old step was retried.
-
-    A step was retried if a row after it was saved earlier than it was.
-    """
+    """Return the time before which later steps belong to failed tries of a step that has no fingerprint."""
     return step.ended_ms - 1

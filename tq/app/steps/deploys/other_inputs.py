@@ -1,4 +1,4 @@
-"""Compares the inputs of an operation with their saved digests, and follows the values that differ.
+"""Compares an operation's inputs with their saved digests, and tracks the values that differ.
 
 `ctx.renamed` lets a task keep a result that was saved for another value. That is safe only while no new work
 gets the value: a random id would otherwise create one order and ship another.
@@ -22,14 +22,17 @@ from tq.app.steps.saved.fingerprints import StepFingerprint
 FOLLOWED_MAX = 1_000
 """How many values that differ from the saved ones are remembered, so that new work does not get them."""
 COMMON_NUMBER_MAX, COMMON_CHARS_MAX = 999, 3
-"""A smaller number or a shorter text is only recognized under the same name, since others may equal it."""
+"""The largest number and the longest text that are too common to recognize by their value alone.
+
+They match a differing input only under the same name.
+"""
 QUOTED_CHARS_MIN = 8
-"""The shortest value that is also recognized inside a text."""
+"""The length from which a differing input is also recognized as a part of a longer string."""
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 
 
 class Use(NamedTuple):
-    """What an operation does.
+    """The function or task that an operation calls, and its inputs, to compare with what was saved.
 
     functions: the name of its function or task, and any earlier names. digests: those of its inputs.
     whole_digests: yields what `StepFingerprint.arguments` may be for the same work.
@@ -58,7 +61,11 @@ class _Pair(NamedTuple):
 
 
 class _Followed(NamedTuple):
-    """A scalar that differs. name: its parameter, key or field. texts: its forms inside a text."""
+    """A scalar input that differs from the saved one, and so must not reach new work.
+
+    name: its parameter, key or field.
+    texts: the forms that it may have inside a string.
+    """
 
     step: Key
     parameter: str
@@ -73,9 +80,9 @@ class _Followed(NamedTuple):
 
 
 class InputComparer:
-    """Compares the inputs of one run's operations.
+    """Compares the inputs of one run's operations with their saved digests.
 
-    followed: the values that differ from those for which a declared step was saved.
+    followed: the input values that differed although their step kept its saved result.
     """
 
     def __init__(self, context: RunningTask, replay: Replay) -> None:
@@ -133,7 +140,10 @@ class InputComparer:
         return not differ(digest.plain, self._replay.digester.of_value("", defaults[digest.name], True)[1])
 
     def _differs_in_full(self, pair: _Pair) -> bool:
-        """Whether an input differs from the saved one. Of a lasting object, only the name counts."""
+        """Whether an input's full digest differs from the saved one.
+
+        An object that outlives runs, such as a module's cache, is compared only by its name.
+        """
         saved, present, value = pair
         if not differ(saved.full, present.full):
             return False
@@ -167,7 +177,7 @@ class InputComparer:
     # Following the values that differ
 
     def follow(self, key: Key, fingerprint: StepFingerprint, use: Use, *, is_declared: bool) -> None:
-        """Remember the differing inputs of an operation that gets its saved outcome anyway."""
+        """Remember the input values that differ from the saved ones, to check that no new work gets them."""
         for parameter, name, value in self._differing(fingerprint, use, is_declared=is_declared):
             if value is not None and type(value) is not bool and not self._has_token(value):
                 self.followed.append(_Followed(key, parameter, name or parameter, value, _texts_of(value)))
@@ -176,7 +186,10 @@ class InputComparer:
     def _differing(
         self, fingerprint: StepFingerprint, use: Use, *, is_declared: bool
     ) -> Iterator[tuple[str, object, object]]:
-        """Yield a parameter, a key and a scalar. Where a deploy may explain a difference, only ids count."""
+        """Yield the parameter, key and value of each scalar input that differs from the saved ones.
+
+        Where a deploy may explain a difference, only values that look like ids count.
+        """
         flatten = self._replay.digester.flatten
         if is_declared and fingerprint.arguments and not self._fits_whole_digest(fingerprint.arguments, use):
             scalars = [
@@ -208,9 +221,11 @@ class InputComparer:
             yield from ((present.name, *each) for each in found)
 
     def find_followed(self, use: Use, *, is_declared: bool) -> tuple[str, Key, str] | None:
-        """Return the input of new work that has a followed value, and the step and input where that differed.
+        """Find an input of new work that contains a value which `follow` has remembered.
 
-        is_declared: the code declares that the new work changes too, which cannot be meant for a random id.
+        Returns that input's name, and the step and parameter at which the value differed.
+
+        is_declared: `ctx.renamed` says that the new work changes too, so only random ids count.
         """
         followed = [each for each in self.followed if not is_declared or _is_random_id(each.value)]
         for parameter, value, _ in named_values(use.inputs) if followed else ():

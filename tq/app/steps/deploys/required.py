@@ -39,7 +39,7 @@ from tq.messages.workflows import COMPENSATION, SIGNAL, STEP, Step
 
 
 class Unreached:
-    """Tells which of some saved steps the run has not passed. Each is passed once, so `first` is O(1)."""
+    """Tracks which of a list of saved steps the run has not reached yet. `first` takes amortized O(1)."""
 
     def __init__(self, keys: list[Key], replay: Replay) -> None:
         self._keys = keys
@@ -84,7 +84,7 @@ class Required(NamedTuple):
 
 
 class _RetryWindow(NamedTuple):
-    """The rows that were saved before a failed step was called again: up to an index, or up to a time."""
+    """The part of the history that was saved before a failed step was retried, by index or by time."""
 
     rows: int = 0
     until_ms: int = -1
@@ -131,7 +131,10 @@ def _required_keys(replay: Replay) -> Iterator[Key]:
 
 
 def _window_of(step: Step, fingerprint: StepFingerprint) -> _RetryWindow:
-    """Return the retry window of a step. That of a step which never failed covers no later row."""
+    """Return the part of the history that was saved before a step's retry.
+
+    If the step never failed, that part has nothing that follows the step.
+    """
     if is_withdrawn(step):
         return _RetryWindow(fingerprint.retried_at_index, step.ended_ms)
     if fingerprint.retried_at_index:

@@ -21,7 +21,7 @@ from tq.messages.workflows import Step
 
 
 def may_change(use: Use) -> bool:
-    """Whether a step has anything to watch."""
+    """Whether a step has mutable inputs, which must be watched for changes."""
     inputs = use.inputs
     return use.is_function and (
         bool(inputs.captured)
@@ -31,7 +31,10 @@ def may_change(use: Use) -> bool:
 
 
 class StepChanges:
-    """Handles the changes of one run's steps. Its threads and asyncio tasks may share it."""
+    """Saves the changes that one run's steps make to their inputs, and restores them in a replay.
+
+    The run's threads and asyncio tasks may share it.
+    """
 
     def __init__(self, replay: Replay, checker: ReplayChecker) -> None:
         self._replay = replay
@@ -44,7 +47,7 @@ class StepChanges:
         return self._tracker.start(_scope_of(op), op.key.name, _roots_of(inputs), is_alone=_is_alone(op))
 
     def finish(self, op: Operation, watch: InputWatch, types: ValueTypes) -> None:
-        """Call as soon as the function has ended. Its operation then has the changes."""
+        """Record in `op` what the step has changed in its inputs. Call as soon as its function has ended."""
         op.changes = self._tracker.finish(_scope_of(op), watch, types, is_alone=_is_alone(op))
         fingerprint = self._replay.fingerprint(self._replay.stored(op.key))
         if op.changes is not None:
@@ -81,7 +84,11 @@ class StepChanges:
         return step._replace(value=outcome)
 
     def _renamed_roots(self, key: Key, inputs: Inputs) -> Mapping[str, Any]:
-        """Also give the inputs that a deploy has renamed their saved names, by their order."""
+        """Return the step's inputs by name, with those that a deploy has renamed also under their saved
+        names.
+
+        Old and new names are paired by their order.
+        """
         roots = _roots_of(inputs)
         saved = [each[0] for each in self._replay.fingerprint(self._replay.stored(key)).inputs]
         added = [value for name, value in roots.items() if name[:NAME_CHARS_MAX] not in (*saved, DEPS)]

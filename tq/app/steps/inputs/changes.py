@@ -24,18 +24,18 @@ from tq.app.values.classes import ValueTypes
 from tq.errors import TqError
 
 ITEMS_MAX = 5_000
-"""The longest collection that is copied.
+"""The most items that a step's input can have and still be copied to detect changes.
 
-Of a longer one, the length, the ends and at times a checksum are watched.
+Of a longer collection, only the length, the ends and sometimes a checksum are compared.
 """
 CONTAINERS_MAX = 500
-"""The most containers that are watched in one input.
+"""The most containers in one input of a step that are copied to detect changes.
 
 Beyond that, a collection has a checksum, and any change saves all of it.
 """
 END_ITEMS = 2
 FEW_ITEMS = 10
-"""How many containers in one collection are always watched."""
+"""The number of nested containers up to which a collection's are always watched for changes."""
 DEPTH_MAX = 32
 PROBLEM_CHARS_MAX = 160
 DEPS = "ctx.deps"
@@ -55,7 +55,7 @@ def watching_deps(deps: object) -> Iterator[None]:
 
 
 class _Copy:
-    """What a container held when a step last began or ended.
+    """A snapshot of a container in a step's inputs, taken when a step last began or ended.
 
     contents: a shallow copy or, if `is_long`, a dict of the items at its ends.
     children: the watched containers in it, by key. is_partial: it has others.
@@ -131,7 +131,10 @@ class InputWatch:
 
 
 class ChangeTracker:
-    """Watches the steps of one run. Its threads and asyncio tasks may share it."""
+    """Detects the changes that one run's steps make to their inputs.
+
+    The run's threads and asyncio tasks may share it.
+    """
 
     def __init__(self, lasting: Callable[[], Lasting]) -> None:
         self._lasting = lasting
@@ -140,7 +143,7 @@ class ChangeTracker:
         """The copies of watched containers, by enclosing step and then by the container's id."""
         self._running: dict[object, int] = {}
         self._changed: dict[int, object] = {}
-        """The containers that any step has changed."""
+        """The containers that any step of the run has changed, by their ids."""
         self._changes_long: dict[str, bool] = {}
         """By step name, whether a checksum has ever found a change in a long collection."""
 
@@ -160,7 +163,10 @@ class ChangeTracker:
     def finish(
         self, scope: object, watch: InputWatch, types: ValueTypes, *, is_alone: bool
     ) -> Changes | None:
-        """Call as soon as the function has ended. is_alone: no branch runs beside the step."""
+        """Return what a step has changed in its inputs, if anything. Call as soon as its function has ended.
+
+        is_alone: no other branch is running.
+        """
         is_alone &= watch.was_alone
         with self._lock:
             watch.is_running = False
@@ -185,7 +191,9 @@ class ChangeTracker:
         return _packed([edit for _, edit in finder.found], finder.paths, types)
 
     def note_restored(self, scope: object, containers: list[Any]) -> None:
-        """Call when a replay has restored a step's changes, which the steps beside it must not save again."""
+        """Update the snapshots of containers that a replay has restored, so that no step saves that as a
+        change.
+        """
         with self._lock:
             self._changed.update({id(each): each for each in containers})
             self._renew(self._copies.get(scope, {}), containers)
@@ -198,7 +206,7 @@ class ChangeTracker:
 
 
 class _Copier:
-    """Copies the containers of one input, unless a running step has a copy already."""
+    """Takes snapshots of the containers in one input, except those that a running step already has one of."""
 
     def __init__(
         self,
@@ -260,7 +268,7 @@ class _Copier:
 
 
 class _Finder:
-    """Compares a step's inputs with their copies.
+    """Finds what a step has changed, by comparing its inputs with their snapshots.
 
     paths: by id, those of the objects that an edit can refer to, instead of holding a copy.
     long_changes: for each long collection with a checksum, whether that differs.
@@ -277,7 +285,7 @@ class _Finder:
         self._forgotten: set[int] = set()
 
     def add_root(self, name: str, value: object) -> set[int]:
-        """Return the ids of the input's containers."""
+        """Compare one input with its snapshot, and return the ids of its containers."""
         self._seen = set()
         self._visit((name,), value)
         return self._seen
@@ -303,7 +311,11 @@ class _Finder:
         return self._compared[id(value)]
 
     def _forget_partial(self, copy: _Copy, depth_left: int) -> bool:
-        """Refer to no container inside this one that may hide a change. Return whether this one may."""
+        """Keep edits from referring to nested containers that are only partly watched, and so may have
+        changed.
+
+        Returns whether this container is or holds such a one.
+        """
         may_hide = copy.is_partial
         for _, child in copy.children if depth_left and id(copy) not in self._forgotten else ():
             self._forgotten.add(id(copy))

@@ -18,7 +18,10 @@ class _Sum:
 
 
 class _Walker(pickle.Pickler):
-    """Walks the built-in containers in C. It calls no method of an application's object."""
+    """A pickler that feeds built-in containers to a checksum at C speed.
+
+    It calls no method of an application's object.
+    """
 
     def reducer_override(self, value: Any) -> Any:
         if value is tuple:
@@ -31,7 +34,7 @@ class _Walker(pickle.Pickler):
 
 
 def checksum_of(contents: object) -> int:
-    """Return a number that stays the same while the contents do, in this process. Nothing is ever loaded."""
+    """Return a checksum of nested containers, valid only in this process. Their pickle is never loaded."""
     total = _Sum()
     try:
         _Walker(total).dump(contents)

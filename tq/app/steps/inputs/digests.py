@@ -20,13 +20,13 @@ from tq.app.values.encryption import digest as keyed_digest
 from tq.model.payloads import SCALARS
 
 INPUTS_MAX = 12
-"""Inputs with a digest of their own. Further ones share one."""
+"""How many of a step's inputs get a digest of their own. Any further ones share one."""
 NAME_CHARS_MAX = 24
 MARKS_MAX, MARK_BYTES, LABEL_BYTES = 12, 2, 3
 SAMPLE_ROWS = 3
-"""Items that count at each end of a long list, if they are no scalars."""
+"""How many items at each end of a long list go into its digest, unless the items are scalars."""
 DEPTH_MAX = 4
-"""How deep sets inside the members of sets are followed."""
+"""How many levels of nested sets go into a digest."""
 OTHERS = "further arguments"
 _SHORT = frozenset({type(None), bool, float})
 _TEXT = frozenset({str})
@@ -34,10 +34,12 @@ _PLAIN_CONTAINERS = frozenset({list, tuple, dict})
 
 
 class InputDigest(NamedTuple):
-    """Describes one input. It is stored without its empty last fields, and an empty digest matches any.
+    """The digests of one input of a step, which a replay compares with its own.
 
-    marks: checksums of the first scalars inside it, which tell the ones that differ. For a lasting object, a
-    checksum of its name, which has another length.
+    It is stored without its empty last fields, and an empty digest matches any.
+
+    marks: checksums of the first scalars inside the input, to find which ones differ. For an object that
+    outlives runs, it is a checksum of its name, which has another length.
     """
 
     name: str
@@ -54,11 +56,12 @@ class InputDigest(NamedTuple):
 
 
 class Flat:
-    """The parts of a value that count, breadth first.
+    """A value flattened, breadth first, into the parts that go into its digest.
 
-    is_full: records, enums and sets count too, apart from the `lasting` objects inside the value.
-    scalars: each with the key or field that holds it.
-    has_more: a full one would have more parts. has_lasting: a lasting object was left out.
+    is_full: records, enums and sets are included too, apart from the `lasting` objects, which outlive runs.
+    scalars: each scalar, with the key or field that holds it.
+    has_more: with `is_full`, there would be more parts.
+    has_lasting: an object that outlives runs was left out.
     """
 
     __slots__ = ("_depth", "_lasting", "_pending", "has_lasting", "has_more", "is_full", "parts", "scalars")
@@ -176,7 +179,7 @@ def named_values(inputs: Inputs) -> Iterator[tuple[str, Any, bool]]:
 
 
 class Digester:
-    """Makes the digests of one run."""
+    """Computes the digests of step inputs for one run."""
 
     def __init__(self, keys: Encryption | None, lasting: Callable[[], Lasting]) -> None:
         self.lasting = lasting

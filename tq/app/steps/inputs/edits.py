@@ -24,21 +24,21 @@ from tq.model.limits import OFFLOADED_BYTES_MAX
 from tq.model.payloads import Tag
 
 type Path = tuple[Any, ...]
-"""The name of an input, and the keys, indexes and attributes that led to an object before the step."""
+"""Where an object was in a step's inputs: an input's name, and then keys, indexes and attributes."""
 
 _PREFIX = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, b"tq:Changed")) + b"\x82\xa7changes"
 _OUTCOME = b"\xa7outcome"
 _BIN_32, _LENGTH_BYTES = b"\xc6", 4
 _SPARE_BYTES = 512
-"""Room for the bytes around the changes, and for encryption."""
+"""The bytes of a step's size limit that are reserved for framing its changes, and for encryption."""
 _REFERENCE_CODE = 127
-"""An extension that holds the path of an object that the step has only moved."""
+"""The msgpack extension code for the path of an object that a step has moved but not created."""
 _SHARED_CODE = 126
-"""An extension that holds the number and the value of a new object that is in several places."""
+"""The msgpack extension code for a new object that a step has stored in several places, with its number."""
 
 
 class Edit(NamedTuple):
-    """The change of one container.
+    """The change that a step has made to one container in its inputs.
 
     removed: keys or members, or for a list how many items from `start`. None stands for all.
     added: items, members, or pairs of a key and a value. size: the length before the step.
@@ -59,9 +59,10 @@ class Edit(NamedTuple):
 
 
 class Changes(NamedTuple):
-    """What a step has changed.
+    """All the changes that a step has made to its inputs.
 
-    first: the first input that it concerns. problem: why that input's change cannot be saved, if so.
+    first: the name of the first changed input.
+    problem: why that input's change cannot be saved, or an empty string.
     """
 
     edits: Sequence[bytes] = ()
@@ -142,7 +143,7 @@ def _unpack(packed: bytes, types: ValueTypes) -> Edit:
 
 
 def _mapped(value: Any, convert: Callable[[Any], Any]) -> Any:
-    """Convert the objects in nested lists, tuples and dicts."""
+    """Return nested lists, tuples and dicts with `convert` applied to the objects in them."""
     if type(value) in SIMPLE_TYPES or (converted := convert(value)) is value:
         cls = type(value)
         if cls is dict:
@@ -152,11 +153,11 @@ def _mapped(value: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 class Misfit(Exception):
-    """The present inputs lack an object that a step changed. The argument is the input's name."""
+    """Raised if a replay's inputs lack an object that the step changed. The argument is the input's name."""
 
 
 def checksum(contents: Mapping[Any, Any], key: object) -> int:
-    """Return what tells the scalar under a key from another, from a container and from no value."""
+    """Return a checksum of the scalar under a key. All containers share one, and a missing key gives 0."""
     if key not in contents:
         return 0
     value = contents[key]
@@ -164,7 +165,9 @@ def checksum(contents: Mapping[Any, Any], key: object) -> int:
 
 
 class Restorer:
-    """Applies the saved changes in one run. Its threads and asyncio tasks may share it.
+    """Applies the changes that saved steps made to their inputs, during one replay.
+
+    The run's threads and asyncio tasks may share it.
 
     A step beside other branches may have saved what their code did, which a replay does again. So such an
     edit applies only to the state that preceded it. Threads replay in any order, so theirs wait for it.
@@ -185,7 +188,9 @@ class Restorer:
         *,
         is_ordered: bool,
     ) -> list[Any]:
-        """Return the changed objects. Raises Misfit, or BadRequest for an unreadable value.
+        """Apply a saved step's changes to its inputs, and return the changed objects.
+
+        Raises Misfit, or BadRequest for an unreadable value.
 
         is_ordered: the steps of the branches are replayed in the order in which they ended.
         """

@@ -19,11 +19,14 @@ from tq.app.tasks.workflows import Workflow, calls_of
 from tq.model.payloads import SCALAR_OF_CODE, TAGS, Tag
 
 FUNCTIONS_MAX = 16
-"""Functions of one step whose captured values count: its own, and those that it gets or captures."""
+"""The most functions whose captured values count as one step's inputs.
+
+They are the step's own function, and those that it is passed or has captured.
+"""
 SIGNATURES_MAX = 1_024
 TASKS = "its tasks' arguments"
 SUPPLIED_ARGUMENTS = "_tq_supplied_arguments"
-"""The attribute of a wrapper that says how many leading arguments it passes itself."""
+"""The name of the attribute in which a wrapper says how many leading arguments it passes itself."""
 _NO_DEFAULTS: Mapping[str, object] = {}
 
 
@@ -150,7 +153,7 @@ def _signature_of_task(definition: Definition) -> tuple[Sequence[str], Mapping[s
 
 
 class _Collector:
-    """Gathers what functions have captured, apart from opaque objects."""
+    """Collects the values that a step's functions have captured, except opaque objects such as clients."""
 
     def __init__(self, lasting: Callable[[], Lasting], arguments: Mapping[str, object]) -> None:
         self.captured: dict[str, Any] = {}
@@ -206,7 +209,10 @@ class _Collector:
 
 
 def _arguments_of(definition: Definition, payload: bytes) -> dict[str, Any]:
-    """Decode a call without the application's classes. A large one has no arguments that count."""
+    """Decode a call's payload into arguments by name, without the application's classes.
+
+    A large or unreadable payload gives none, so its arguments are not compared.
+    """
     if len(payload) > PAYLOAD_BYTES_MAX:
         return {}
     if definition.is_raw:

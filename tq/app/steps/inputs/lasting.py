@@ -17,18 +17,20 @@ from tq.app.steps.inputs.shapes import CELL, DICT, FUNCTION, LIST, OPAQUE, RECOR
 from tq.app.tasks.definition import Definition
 
 NEARBY_OBJECTS_MAX = 2_000
-"""The most objects that are searched once for each task function."""
+"""The most objects to inspect, once per task function, when looking for those that outlive a run."""
 OBJECTS_MAX = 100_000
-"""The most objects that are searched before a difference parks a task."""
+"""The most objects to inspect in the wider search that is made before a differing input parks a task."""
 ITEMS_MAX = 50
-"""Items of a collection among which functions are sought."""
+"""How many items of a collection are inspected when looking for functions in it."""
 DEFINITIONS_MAX = 256
 
 
 class Lasting:
-    """The lasting objects of one task function.
+    """The objects that a task function can reach and that outlive its runs, such as a module's cache.
 
-    names: by id, the name of each. The objects are kept alive, so that no id is used again.
+    A replay neither compares nor restores them.
+
+    names: the name of each, by its id. The objects are kept alive, so that no id is used again.
     """
 
     def __init__(self, function: object) -> None:
@@ -37,7 +39,7 @@ class Lasting:
         self._search([("", function)], NEARBY_OBJECTS_MAX)
 
     def search_everywhere(self) -> None:
-        """Search again, and also in the application's other modules."""
+        """Search again for objects that outlive a run, this time in all of the application's modules."""
         modules = [(name, each) for name, each in list(sys.modules.items()) if self._is_own(each)]
         self._search([("", self._function)], OBJECTS_MAX, modules)
 
@@ -101,7 +103,7 @@ def _functions_in(collection: Any) -> Iterator[object]:
 
 
 def _is_runtime(cls: type) -> bool:
-    """Whether an object belongs to the runtime, and so may lead to the running tasks."""
+    """Whether a class belongs to Python or tq, whose objects may refer to the running tasks."""
     package = str(cls.__module__).partition(".")[0]
     return package in sys.stdlib_module_names and package != "types" or shapes.is_internal(package)
 

@@ -1,4 +1,7 @@
-"""Sorts values by what tq can see of them. An object of any other class is opaque, as a client is."""
+"""Classifies values as lists, dicts, sets, records and so on, so that tq can look inside them.
+
+An object of any other class, such as a client, is opaque.
+"""
 
 import dataclasses
 from collections import deque
@@ -13,7 +16,7 @@ from tq.model.payloads import SCALARS
 
 CLASSES_MAX = 4_096
 LIST, DICT, SET, RECORD, CELL = MUTABLE = "list", "dict", "set", "record", "cell"
-"""Shapes that a step can change. They are stored with its changes."""
+"""The kinds of container that a step can change. These names are stored with its changes."""
 SCALAR, MEMBER, TUPLE, FROZENSET = "scalar", "member", "tuple", "frozenset"
 FUNCTION, WRAPPED_VALUE, OPAQUE = "function", "wrapped value", "opaque"
 SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes})
@@ -61,7 +64,7 @@ def _declared_fields(cls: Any) -> tuple[str, ...] | None:
 
 @lru_cache(CLASSES_MAX)
 def _layout(cls: type) -> tuple[tuple[str, ...], frozenset[str]]:
-    """Return the attributes that may be outside an instance's dict, and the caches inside it."""
+    """Return a class's attributes that may be outside an instance's dict, and its cached properties."""
     members = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}
     slots = tuple(name for name in (*(_declared_fields(cls) or ()), *_MODEL_STATE) if name in members)
     return slots, frozenset(name for name, each in members.items() if isinstance(each, cached_property))
@@ -92,7 +95,7 @@ def fields_of(record: Any) -> dict[str, Any]:
 
 
 def is_client(attributes: Mapping[str, Any]) -> bool:
-    """Whether a record holds an opaque object, such as a connection, so that its state is its own."""
+    """Whether a record holds an opaque object, such as a connection. Its attributes are then not watched."""
     return any(
         shape_of(type(value)) is OPAQUE for name, value in attributes.items() if not name.startswith("_")
     )
