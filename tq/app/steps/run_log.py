@@ -6,7 +6,7 @@ from tq.messages.workflows import COMPENSATION, STEP
 from tq.telemetry.logs import is_dev
 
 WARNINGS_MAX = 20
-"""Warnings of one kind per run."""
+"""The most warnings of one kind that a run logs."""
 
 
 class RunLog:

@@ -1,4 +1,4 @@
-"""Compares with the saved history what a run does between its operations."""
+"""Checks the things that a run does outside steps, such as sends, against the saved history."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -14,7 +14,7 @@ from tq.app.steps.run.tracebacks import Tracebacks
 
 
 class SideChecks:
-    """Checks what a run does beside its steps, and raises Suspended if it must not go on.
+    """Checks what a run does outside steps and waits, and raises Suspended if it must not continue.
 
     enclosing: the steps that the caller is in.
     """
@@ -34,7 +34,10 @@ class SideChecks:
         self._enclosing = enclosing
 
     def before_plain_send(self, action: str, remedy: str) -> None:
-        """Check a send that nothing deduplicates. Blocks if the saved steps are not loaded yet."""
+        """Check that a replay does not repeat a send without a step or key.
+
+        May block to load the saved steps.
+        """
         checker, replay = self._checker, self._shared.replay
         suspension = None if self._enclosing else self._ending.suspension
         with self._ending_run(PLAIN_SEND) as op:
@@ -51,7 +54,7 @@ class SideChecks:
 
     @contextmanager
     def comparing_result(self) -> Iterator[None]:
-        """Let a dry run leave a block that gets a step's result and compares it, before the run ends."""
+        """Keep a replay check from ending until this block has got a step's result and compared it."""
         checker = self._checker
         checker.unfinished_checks += 1
         try:

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 
 class Subprocesses(Enum):
-    """The answers that give no reason to run the step again."""
+    """The results of checking a step's subprocesses, other than `Killed`."""
 
     UNDISTURBED = auto()
-    """The step's outcome may be saved."""
+    """No subprocess was killed with the attempt, so the step's outcome may be saved."""
     NOT_KNOWN_YET = auto()
     """A subprocess has died of a signal that may be about to stop the worker too, so ask again."""
 

@@ -22,11 +22,14 @@ BUFFER_VALUES_MAX = 10_000
 ROUND_BYTES_MAX = 8 * 1024 * 1024
 ROUND_STREAMS_MAX = 1_000
 ROUND_SECONDS = 0.015
-"""The pause between rounds, during which values collect. The first after a quiet time is sent at once."""
+"""The pause between two sends of emitted values, which are batched meanwhile.
+
+The first value after a quiet time is sent at once.
+"""
 RETRY_SECONDS = 0.1
 REQUEST_SECONDS = 5.0
 IDLE_SECONDS = 2.0
-"""How long the sending thread stays without work."""
+"""How long the thread that sends emitted values stays alive without work."""
 
 
 class EmitBuffer:
@@ -63,11 +66,11 @@ class EmitBuffer:
         return self._bytes >= BUFFER_BYTES_MAX or len(self._values) >= BUFFER_VALUES_MAX
 
     def numbers(self, offsets: Iterable[int]) -> list[int]:
-        """Return the item numbers in the stream of stored values."""
+        """Convert the offsets of this attempt's stored values to item numbers in the stream."""
         return [self._start + offset for offset in offsets]
 
     def add(self, value: bytes) -> int:
-        """Return the value's offset, which counts from the attempt's first item."""
+        """Queue a value for sending, and return its offset from the attempt's first item."""
         with self._lock:
             self._values.append(value)
             self._bytes += len(value)
@@ -119,7 +122,7 @@ class EmitBuffer:
             self._values, self._bytes = [], 0
 
     def stays_queued(self) -> bool:
-        """Whether the buffer needs another round. The sender calls this after each."""
+        """Keep the buffer in the sender's queue if it has values left to send, and return whether it does."""
         with self._lock:
             self._is_queued = bool(self._values) and not self.is_rejected
             return self._is_queued

@@ -24,31 +24,46 @@ from tq.app.streams.references import Reference
 
 GRACE_S_MAX = 3.0
 UNKNOWN_PAUSE_MS = 1_000
-"""The pause assumed for values that no saved step refers to: the last of a run, and those of old steps."""
+"""The time between two emitted values that is assumed if no saved step has recorded it.
+
+That applies to the last values of a run, and to those of old steps.
+"""
 PAUSE_FACTOR, PAUSE_SLACK_MS = 1.5, 50
-"""How much longer than before a pause may take."""
+"""How much slower than in an earlier run a branch may emit and still be waited for: a factor, plus ms."""
 STALL_S = 0.02
-"""More than this between two calls of `try_end_grace` is a stall, which has held up late branches too."""
+"""The most time that counts between two calls of `try_end_grace`.
+
+A longer gap means that the process stalled, which has delayed the slow branches too.
+"""
 SUSPECT_VALUES = 3
-"""A branch that emits this many missing values in order, but too late, gets a warning."""
+"""How many of an earlier run's values a branch must repeat in order, too late to be dropped, for a
+warning.
+"""
 NAMES_MAX = 20
 HANDLER, THREAD = 0, 1
-"""The names of branches. That of any other asyncio task is the checksum of its function's name."""
+"""The ids under which the pauses of the task's function and of threads are saved.
+
+Any other asyncio task has the checksum of its function's name.
+"""
 
 
 class Grace(Enum):
-    """The state of the grace period, which decides what branches may repeat a missing value."""
+    """The state of the period in which a replay waits for slow branches to repeat an earlier run's values."""
 
     NOT_BEGUN = auto()
-    """Before the grace period, any missing value counts, unless it was emitted at this position."""
+    """Before the wait for slow branches, any missing value is a repeat, unless it was emitted at this
+    position.
+    """
     RUNNING = auto()
-    """During the grace period, any missing value counts, which shows that it is late."""
+    """While the replay waits for slow branches, any missing value that is emitted is a repeat."""
     OVER = auto()
-    """After the grace period, only the next late value counts."""
+    """After the wait for slow branches, only the next missing value in order is a repeat."""
 
 
 class LateValues:
-    """Tells the late values of one run from its new ones. The caller holds the emitter's lock.
+    """Tells the values that a slow branch repeats from an earlier run apart from new ones.
+
+    The caller holds the emitter's lock.
 
     expects_all: the run has come as far as the one that it continues, so a value that is not late is new.
     pauses: the longest time in milliseconds that this run's branches took for a value, by name.
@@ -67,7 +82,9 @@ class LateValues:
         self._sequence: Sequence[bytes] = ()
         self._passed: list[Reference] = []
         self._ahead: Counter[bytes] = Counter()
-        """The values that are expected already, although the replay has not passed their reference."""
+        """The earlier values that already count as expected, although the replay has not reached their
+        step.
+        """
         # A value is missing while it is expected more often than it has been emitted.
         self._expected: Counter[bytes] = Counter()
         self._emitted: Counter[bytes] = Counter()
@@ -77,7 +94,9 @@ class LateValues:
         self._emitted_by: Counter[tuple[int, bytes]] = Counter()
         self._late: WeakSet[BranchRunner] = WeakSet()
         self._rest: deque[bytes] = deque()
-        """The missing values in order, once the grace period is over."""
+        """The earlier run's values that this run has not repeated, in order, once it has stopped waiting for
+        them.
+        """
         self._matched: WeakKeyDictionary[BranchRunner, int] = WeakKeyDictionary()
         self._emitted_s: WeakKeyDictionary[BranchRunner, float] = WeakKeyDictionary()
         self._began_s = _now_s() if began_s is None else began_s
@@ -86,7 +105,9 @@ class LateValues:
 
     @classmethod
     def deferred(cls, handler_id: int, *, is_replay: bool) -> Callable[[], LateValues]:
-        """Return a function that builds one for a run that begins now."""
+        """Return a factory for a `LateValues` that counts time from now, so that it can be built on first
+        use.
+        """
         return partial(cls, handler_id, _now_s(), is_replay=is_replay)
 
     @property
@@ -94,7 +115,10 @@ class LateValues:
         return self._values is None and self.grace is not Grace.OVER
 
     def set_values(self, referenced: dict[int, bytes], unreferenced: Sequence[bytes]) -> None:
-        """Take the values that earlier runs emitted outside steps, in order. referenced: by item number."""
+        """Set the values that earlier runs emitted outside steps, in order.
+
+        referenced: those that saved steps refer to, by item number.
+        """
         self._values = referenced
         self._sequence = [*referenced.values(), *unreferenced]
         self._unreferenced = Counter(unreferenced)
@@ -103,7 +127,9 @@ class LateValues:
             self.expect(reference)
 
     def expect(self, reference: Reference) -> None:
-        """Record that the replay has passed a saved step's reference to values from outside steps."""
+        """Expect the values that were emitted before a saved step, since the replay has just passed that
+        step.
+        """
         if self._values is None:
             self._passed.append(reference)
         elif self._values:
@@ -115,7 +141,9 @@ class LateValues:
                 self._referenced_by.update({(name, value): count for value, count in values.items()})
 
     def expect_all(self, values: Sequence[bytes], references: Iterable[Reference]) -> None:
-        """Record that the run has come as far as the one that it continues, which emitted these."""
+        """Expect all the `values` that the previous run emitted, since this run has come as far as that
+        one.
+        """
         if self._values:
             self._referenced_by, self._ahead = Counter(), Counter()
             for reference in references:
@@ -128,9 +156,11 @@ class LateValues:
     def is_repeat(
         self, value: bytes, branch: BranchRunner, position: int, *, may_be_referenced: bool
     ) -> bool:
-        """Record a value from outside steps, and return whether the pass has it already.
+        """Record a value that was emitted outside steps, and return whether it repeats one from an earlier
+        run.
 
-        position: how many such values the pass has. may_be_referenced: the replay has references left.
+        position: how many values from outside steps the run has so far.
+        may_be_referenced: the replay has yet to pass saved steps that refer to such values.
         """
         origin = self._name(branch), value
         self._measure(branch, origin[0])
@@ -160,7 +190,9 @@ class LateValues:
         return is_repeat
 
     def may_be_repeat(self, value: bytes, branch: BranchRunner) -> bool:
-        """Whether a branch has begun with the missing values after the grace period."""
+        """Whether a branch seems to repeat an earlier run's values, after the replay has stopped waiting for
+        them.
+        """
         if not self._rest or id(branch) == self._handler_id:
             return False
         matched, suspect = self._matched.get(branch, 0), min(SUSPECT_VALUES, len(self._rest))
@@ -176,7 +208,10 @@ class LateValues:
         awaits_handler: bool,
         knows_pauses: bool,
     ) -> None:
-        """Begin to wait for the other branches that are alive. pauses: those of earlier runs, by name."""
+        """Begin to wait for the other live branches to repeat the values that they emitted in an earlier run.
+
+        pauses: the longest time that each branch took for a value then, by branch name.
+        """
         names = {THREAD, HANDLER, *map(self._name, _other_tasks(branch))}
         if not awaits_handler or id(branch) == self._handler_id:
             names.remove(HANDLER)
@@ -189,7 +224,10 @@ class LateValues:
         self._asked_s = None
 
     def try_end_grace(self) -> bool:
-        """End the grace period, unless values are missing and there is time left. Return if it is over."""
+        """Stop waiting for slow branches, unless values are missing and time is left.
+
+        Return whether it has ended.
+        """
         now_s = _now_s()
         if self.grace is Grace.RUNNING:
             elapsed_s = min(now_s - (self._asked_s or now_s), STALL_S)

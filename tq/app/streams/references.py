@@ -10,11 +10,11 @@ from tq.messages import ReadStream
 from tq.messages.streams import CONTINUED
 
 ROUND_START = -1
-"""Stands for the wait of a checkpoint that the task has continued as new from. Every run has passed it."""
+"""The placeholder wait in a checkpoint that `continue_as_new` saved. Every run counts as past it."""
 
 
 class Reference(NamedTuple):
-    """Identifies values in a task's stream.
+    """Identifies emitted values in a task's stream. A step saves it, so that a replay can find them.
 
     numbers: their item numbers, which `unpack` sorts.
     pauses: the items of `LateValues.pauses`.
@@ -28,9 +28,8 @@ class Reference(NamedTuple):
         return min(self.numbers, default=0)
 
     def pack(self) -> bytes:
-        """Serialize the reference.
-
-        Use the first number and a bitmap, since concurrent steps interleave their values.
+        """Serialize the reference as the first item number and a bitmap, since concurrent steps
+        interleave.
         """
         first = self.first
         bitmap = bytearray((max(self.numbers, default=0) - first) // 8 + 1)
@@ -48,10 +47,10 @@ class Reference(NamedTuple):
 
 
 class Checkpoint(NamedTuple):
-    """What a run that ends in a wait saves, so that the next can continue its pass.
+    """What a run that ends in a wait saves, so that the next run can append to the stream without a restart.
 
     waits: checksums of the keys of the waits that it ends at.
-    numbers: the item numbers of the pass's values from outside steps.
+    numbers: the item numbers of the values that it emitted outside steps.
     """
 
     waits: Sequence[int]
@@ -91,7 +90,9 @@ class ItemReader:
 def read_pass(
     task_id: bytes, after: int, total: int | None = None
 ) -> Exchange[tuple[list[bytes], int, bool]]:
-    """Return a stream's values after an item and after any marker, its length, and whether there was one.
+    """Read a stream's values after the item `after`, dropping those before its last restart marker.
+
+    Returns the values, the number of the last item read, and whether there was a marker.
 
     total: stop at the page that reaches this length.
     """

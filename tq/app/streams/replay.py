@@ -25,10 +25,13 @@ from tq.messages.workflows import Step
 
 
 class Phase(Enum):
-    """A run goes from REPLAYING to LIVE through either of the other two. A first run starts as LIVE."""
+    """Whether a run's emitted values are still being replayed, or are written to the stream.
+
+    A run goes from REPLAYING to LIVE through either of the other two phases. A first run starts as LIVE.
+    """
 
     REPLAYING = False, False
-    """Values are kept in the pass, and not written."""
+    """The run is replaying, so emitted values are remembered but not written to the stream."""
     CAUGHT_UP = True, False
     """The code has come to work that no earlier run finished. The next value or write ends the replay."""
     AHEAD = False, True
@@ -41,7 +44,10 @@ class Phase(Enum):
 
 
 class StreamReplay:
-    """The replay of one run's stream. The caller holds the emitter's lock to change it."""
+    """Decides which of a run's emitted values are new, and which repeat those of earlier runs.
+
+    The caller holds the emitter's lock to change it.
+    """
 
     def __init__(self, context: RunningTask, steps: Replay, pass_: Pass, writer: Writer) -> None:
         is_replay = bool(context.delivery.saved_steps or context.delivery.restarts)
@@ -58,17 +64,19 @@ class StreamReplay:
         self._passed_outer_steps: list[Key] = []
         # Counts of the pass's values from outside steps
         self._referenced = 0
-        """The values of the references that the run has passed."""
+        """How many values from outside steps the saved steps that this run has passed refer to."""
         self._unreferenced = 0
-        """The values that belong to no reference that this run has passed or saved."""
+        """How many values this run has emitted outside steps that no passed or newly saved step refers to."""
         self._repeatable = 0
-        """The restored values that the code may still emit."""
+        """How many values were taken over from an earlier run's stream, and may still be emitted by this
+        run.
+        """
 
     # What earlier runs saved
 
     @cached_property
     def references(self) -> list[Reference]:
-        """The saved steps' references to values from outside steps, oldest first."""
+        """The references that saved steps hold to values emitted outside steps, oldest first."""
         assert self._steps.is_loaded, "every operation, and the first emit, loads the saved steps"
         packed = [step.emitted_before for step in self._steps.saved.values() if step.emitted_before]
         return sorted(map(Reference.unpack, packed), key=lambda reference: reference.first)
@@ -92,11 +100,11 @@ class StreamReplay:
             self.catch_up()
 
     def set_referenced_values(self, numbers: list[int], values: list[bytes]) -> None:
-        """Take the item numbers of all `references`, in order, and their values as serialized."""
+        """Supply the values that `references` point to, as serialized, with their item numbers in order."""
         self.late.set_values(dict(zip(numbers, values, strict=True)), self._earlier_values[len(numbers) :])
 
     def checksum(self, key: Key) -> int:
-        """Return what stands for a wait in a checkpoint."""
+        """Return the checksum by which a stream's checkpoint identifies a wait."""
         return crc32(repr(tuple(self._steps.stored(key))).encode())
 
     def is_last_wait(self, key: Key) -> bool:
@@ -112,7 +120,7 @@ class StreamReplay:
 
     @property
     def lacks_referenced_values(self) -> bool:
-        """Whether the saved steps refer to more values from outside steps than the pass has."""
+        """Whether the saved steps refer to more values from outside steps than this run has so far."""
         return self._referenced + self._unreferenced < self._total
 
     # Phases
@@ -135,7 +143,9 @@ class StreamReplay:
             self.end()
 
     def end(self) -> None:
-        """Go live, and tell the writer what the stream lacks. It is kept if it has the pass so far.
+        """End the replay, and tell the writer what the stream lacks.
+
+        If the stream differs from this run's values, it is restarted with a marker.
 
         The comparison drops no value: it only detects code that has emitted something else this time.
         """
@@ -155,7 +165,9 @@ class StreamReplay:
     # Values from outside steps
 
     def add_outside(self, plain: bytes, stored: bytes) -> bool:
-        """Add a value, as serialized and as stored. Return False instead if it was restored already."""
+        """Add a value from outside steps, or return False if it was already taken over from an earlier
+        run.
+        """
         phase, late = self.phase, self.late
         if late.grace is Grace.NOT_BEGUN and (
             phase.has_caught_up or (phase.is_live and not self._pass.restored)
@@ -185,7 +197,7 @@ class StreamReplay:
         return True
 
     def take_unreferenced(self, *, skip: int) -> Segment:
-        """Return the values that a new step or wait is to refer to. skip: how many came after it began.
+        """Return the values from outside steps that a new step or wait must refer to, except the last `skip`.
 
         A replay may not emit them again, as when a step's function passed them to the code through a queue.
         """
@@ -217,7 +229,7 @@ class StreamReplay:
             self.catch_up()
 
     def pass_saved(self, op: Operation, saved: Step) -> None:
-        """Pass the reference of an outermost step or wait, and any older ones, which it has overtaken."""
+        """Account for the values emitted before a saved top-level step or wait, and before any older ones."""
         referenced = self._referenced
         newest = Reference.unpack(saved.emitted_before).first if saved.emitted_before else -1
         has_restored = self._pass_references(lambda reference: reference.first <= newest)
@@ -228,7 +240,10 @@ class StreamReplay:
             self._restore_unreferenced()
 
     def _pass_references(self, is_due: Callable[[Reference], bool]) -> bool:
-        """Pass the oldest references while they are due. Return whether that has restored values."""
+        """Account for the oldest references while `is_due` holds.
+
+        Returns whether values had to be taken over from the stream, because this run has not emitted them.
+        """
         numbers: list[int] = []
         while self._unpassed and is_due(self._unpassed[-1]):
             reference = self._unpassed.pop()
@@ -241,7 +256,9 @@ class StreamReplay:
         return is_short
 
     def _restore_unreferenced(self) -> None:
-        """Restore the previous run's values after its last reference, once this run has passed that."""
+        """Take over the values that the previous run emitted after its last step, once this run is past
+        that.
+        """
         numbers = self._writer.continued[self._referenced :]
         if self._referenced == self._total and self._unreferenced < len(numbers):
             self._restore(numbers, len(numbers) - self._unreferenced)
@@ -261,7 +278,7 @@ class StreamReplay:
         return (bool(self._pass.restored) or self._writer.is_continuing) and self.late.grace is not Grace.OVER
 
     def begin_grace_if_due(self, op: Operation, *, is_last: bool) -> None:
-        """Begin to allow for late values once the replay has reached its last operation.
+        """Begin to wait for slow branches to repeat their values, once the replay is at its last operation.
 
         is_last: the run does something new after `op`.
         """

@@ -9,7 +9,9 @@ from tq.app.steps.keys import STREAM, Key
 
 @dataclass(eq=False, slots=True)
 class Segment:
-    """Consecutive values of a pass. Until it is written, one of four fields says where they are.
+    """Consecutive values that a run has emitted in the same steps.
+
+    Until they are written, one of four fields says where they are.
 
     steps: those that it was emitted in, outermost first.
     values, child_id: the values themselves, or the child whose stream has them.
@@ -32,7 +34,9 @@ class Segment:
 
 
 class Pass:
-    """The segments of a pass, in order. The caller holds the emitter's lock.
+    """The values that one uninterrupted run would have emitted so far, as a list of segments.
+
+    The caller holds the emitter's lock.
 
     is_used: the run has emitted a value, or has come to a saved step or a call that has any.
     restored: the segments that stand for values which an earlier run emitted outside steps and this has not.
@@ -56,7 +60,7 @@ class Pass:
         return segment
 
     def inherit(self, items: int) -> None:
-        """Begin the pass with the values from before the task continued as new."""
+        """Put first the stream's `items` from before the task continued as new."""
         self.segments.insert(0, Segment((STREAM,), inherited=items))
         self._sealed += 1
 
@@ -65,7 +69,10 @@ class Pass:
         self._sealed = len(self.segments)
 
     def tail(self, steps: Sequence[Key], *, is_written: bool) -> Segment:
-        """Return the segment for the next value in these steps. is_written: it is written at once."""
+        """Return the segment to which the next value in these steps is appended, and create it if needed.
+
+        is_written: the value is written to the stream at once.
+        """
         if len(self.segments) > self._sealed:
             last = self.segments[-1]
             is_alike = last.steps == steps and (last.offsets if is_written else last.values)
@@ -92,9 +99,13 @@ class Pass:
         return own
 
     def restore(self, numbers: list[int], missing: int) -> tuple[Segment, int]:
-        """Replace the unsealed values from outside steps by the last of these items, and `missing` more.
+        """Replace the latest values from outside steps with an earlier run's, which has `missing` more of
+        them.
 
-        Return the new segment, and how many values it stands for.
+        Only the segments after the last `seal` are replaced. Returns the new segment and its number of
+        values.
+
+        numbers: the item numbers of the earlier values, of which the last are used.
         """
         count = missing
         for segment in self.segments[self._sealed :]:
@@ -108,7 +119,9 @@ class Pass:
         return restored, count
 
     def move_restored_after(self, number: int) -> None:
-        """Move the restored values from this item number on to the end, behind a step that preceded them."""
+        """Move an earlier run's values, from item `number` on, to the end, behind a step that preceded
+        them.
+        """
         for segment in [each for each in self.restored if not each.is_removed]:
             if later := segment.numbers[bisect_left(segment.numbers, number) :]:
                 del segment.numbers[-len(later) :]

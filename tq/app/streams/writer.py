@@ -1,4 +1,4 @@
-"""Keeps the items after a stream's last marker equal to the run's pass.
+"""Keeps a stream's items after its last restart marker equal to the run's `Pass`.
 
 A run that follows a wait *continues* the pass that is in the stream. Any other run writes its pass after a
 marker. So does a run whose pass turns out to differ from the stream, as when a step's values are taken back.
@@ -16,7 +16,9 @@ from tq.app.streams.segments import Pass, Segment
 
 
 class Writer:
-    """Writes one run's pass. Its exchanges take `lock` themselves. For other changes, the caller holds it.
+    """Writes a run's emitted values to its stream, after a restart marker if the stream has other ones.
+
+    Its exchanges take `lock` themselves. For other changes, the caller holds it.
 
     queue: the segments to write next, in order.
     needs_marker: the stream differs from the pass, so all of that must be written again.
@@ -70,14 +72,17 @@ class Writer:
             self._outside.append(offset)
 
     def last_outside(self, count: int, *, skip: int) -> Segment:
-        """Return the last `count` values from outside steps in the stream, before the very last `skip`."""
+        """Return the last `count` values that were written outside steps, not counting the newest `skip`."""
         end = len(self._outside) - skip
         start = end - count  # negative if the previous run wrote some of them
         numbers = self.continued[max(0, len(self.continued) + start) :][:count]
         return Segment(numbers=numbers, offsets=self._outside[max(0, start) : max(0, end)])
 
     def write(self) -> Exchange[None]:
-        """Write the marker and the segments that are due. Several branches may do so together."""
+        """Write any restart marker and the queued values to the stream.
+
+        Several branches may call this at once.
+        """
         while self.has_work:
             yield from self._write_marker() if self.needs_marker else self._write_segment()
 
@@ -109,7 +114,9 @@ class Writer:
             return Reference(numbers, list(pauses.items())).pack() if numbers else b""
 
     def save_checkpoint(self, waits: Sequence[int], streaming: Sequence[Segment]) -> Exchange[None]:
-        """Let the next run continue after these waits, if any, and the broker copy from these children."""
+        """Save where the next run continues the stream, after `waits`, and which children's values to
+        copy.
+        """
         if not (self._buffer or streaming or self.copied or self.continued):
             return
         buffer = self._buffer or EmitBuffer(self._connection, self._context.delivery)
@@ -149,7 +156,7 @@ class Writer:
             yield from self._buffer.flush()
 
     def _write_marker(self) -> Exchange[None]:
-        """Append a marker, and queue the whole pass after it."""
+        """Append a restart marker to the stream, and queue all of the run's values to follow it."""
         with self._lock:
             markers = self._markers
             buffer = self._buffer or EmitBuffer(

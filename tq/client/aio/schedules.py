@@ -59,7 +59,7 @@ class AsyncSchedules:
         return await self._change(PauseSchedule(name, paused=True))
 
     async def resume(self, name: str) -> ScheduleInfo:
-        """Continue with the next due time. Raises ScheduleNotFound."""
+        """Resume a paused schedule at its next due time. Raises ScheduleNotFound."""
         return await self._change(PauseSchedule(name, paused=False))
 
     async def trigger(self, name: str) -> str:

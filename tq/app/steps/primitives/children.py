@@ -39,7 +39,7 @@ from tq.workflows.tree import Call, Composite, Node, awaiting
 
 _AWAITING = "wait_for_result"
 GRACE_POLLS, GRACE_POLL_SECONDS = 100, 0.1
-"""A task that has failed waits this long for its children that are running, before they are cancelled."""
+"""How often, and how far apart, a failed task polls for its running children before it cancels them."""
 
 
 class Children:
@@ -60,9 +60,9 @@ class Children:
         parks: the task has `on_exhausted="park"`.
         """
         self.failed: dict[Key, Raised] = {}
-        """The calls that have failed or timed out in this run."""
+        """The `ctx.call` operations that have failed or timed out in this run."""
         self.open: dict[Key, str] = {}
-        """The child of each call that has not ended, as far as this run knows."""
+        """The child's task id for each `ctx.call` that has not ended, as far as this run knows."""
         self._polls = GRACE_POLLS
         self._parks = parks
         self._context = context
@@ -109,7 +109,7 @@ class Children:
     ) -> Step:
         """Return the outcome of a call's latest child.
 
-        A call that was cancelled and undone is made again inside itself, so its child has a new id.
+        If an earlier child was cancelled and compensated, a nested call starts another, which has a new id.
         """
         replay, first, undo_id = self._replay, op.key, None
         for number in count(1):
@@ -128,7 +128,7 @@ class Children:
         return step
 
     async def await_result(self, op: Operation, task: Handle[Any], timeout: Deadline) -> Any:
-        """Wait for a task that is no child. The child of this call only copies that task's result."""
+        """Implement `ctx.wait_for_result`, as a call whose child only copies the other task's result."""
         key, replay = op.key, self._replay
         inputs, keys = Inputs({"task": task.id}), replay.values.encryption
         whole_digests = partial(digests.of_bindings, {}, (task.id,), {}, keys)
@@ -153,13 +153,15 @@ class Children:
         return replay.values.read(key, step, task._types, task._unpack)
 
     def is_cancelling_before(self, step: Operation) -> bool:
-        """Whether the code has just cancelled a call, whose child must not run on during this new step."""
+        """Whether the code has just cancelled a call, whose child must be stopped before this new step
+        runs.
+        """
         runners = map(self._in_progress.runners.get, list(self.open))
         is_cancelling = any(isinstance(each, asyncio.Task) and each.cancelling() for each in runners)
         return is_cancelling and self._replay.is_unsaved(step.key)
 
     async def resume(self, op: Operation, types: ValueTypes) -> Any:
-        """Return the result of a saved call, for code in which it is a step."""
+        """Return the result of a saved `ctx.call` that a deploy has turned into a `ctx.step`."""
         saved = await self._waits.reach(op)
         assert saved is not None, "the step was found under a call's key"
         self._replay.skip_inside(op.key)
@@ -223,7 +225,7 @@ class Children:
     async def _completed(
         self, op: Operation, step: Step, timeout: Deadline, types: ValueTypes, awaited_id: str = ""
     ) -> Step:
-        """Return the call with its whole value, or raise its failure."""
+        """Return an ended call's step with its value downloaded, or raise the call's failure or timeout."""
         key = op.key
         if step.state == TIMED_OUT:
             raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
@@ -243,7 +245,10 @@ class Children:
         is_streamed: bool,
         undo_id: bytes | None,
     ) -> Step:
-        """Submit the child, which also opens the wait for it. It starts after the task `undo_id`, if any."""
+        """Submit a call's child, which also opens the wait for it.
+
+        undo_id: a compensation that must complete before the child starts, if any.
+        """
         key = op.key
         options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
         if undo_id is not None:
@@ -280,7 +285,9 @@ class Children:
         return step
 
     async def let_finish(self, op: Operation) -> None:
-        """Give the children that no branch waits for any more time to finish, once the handler has failed."""
+        """After the task has failed for good, give its running children some time to finish before the
+        cancel.
+        """
         if not self._in_progress.is_final:
             return
         for key in self._replay.unreached() if self._tracker.branches > 1 else ():
@@ -299,7 +306,7 @@ class Children:
                 )
 
     async def _await_child(self, op: Operation, key: Key) -> bool:
-        """Wait while a task of a call is running. Return False if the time is up first."""
+        """Wait while any task of a call's child is running. Return False if the time is up first."""
         read = BestEffort(methodcaller("get_workflow", self.open[key], call_timeout=REQUEST_SECONDS))
         while (tree := await op.run(once(read))) and any(node.state == IN_PROGRESS for node in tree.nodes):
             self._polls -= 1
@@ -309,7 +316,9 @@ class Children:
         return True
 
     def report_uncaught(self, error: BaseException, handler: BranchRunner) -> Exchange[None]:
-        """Keep the failures of calls from becoming final through steps that have not handled them."""
+        """Tell the broker which failed calls the code has not handled, so that a manual retry repeats
+        them.
+        """
         tracker, failed = self._tracker, list(self.failed.items())
         # This comes first, because `has_ended_its_branch` reads the exceptions of branches.
         passed = {key for key, raised in failed if self._parks and raised.has_only_passed(error)}
@@ -338,9 +347,9 @@ class Children:
 
 
 def _warn_of_names(parent: str, child: Node) -> None:
-    """Warn of each task whose id is derived from a name.
+    """Warn if a child has a named task, which keeps its id and idempotency keys when it is called again.
 
-    Call it if the parent has started over, or can undo the child, after which only a restart retries it.
+    Call this if the parent has started over, or can undo the child, after which only a restart retries it.
     """
     if isinstance(child, Composite):
         for member in child.members:

@@ -1,7 +1,7 @@
 """Registers each compensation once, although other code or other branches may have saved it differently.
 
-A saved compensation is recognized by its name and its call. One that has neither is new, and is registered
-even if the task has gone past it.
+A saved compensation is recognized by its name and its call. One that matches neither is new, and is
+registered even if the task has gone past it.
 """
 
 import threading
@@ -50,8 +50,8 @@ class _Wanted:
 class Compensations:
     """Registers the compensations of one run. Its threads and asyncio tasks may share it.
 
-    deferred: the ones that wait until the run has caught up, because a saved one may turn out to be the
-    same, or the task may be parked.
+    deferred: the ones that wait until the replay has reached all saved steps, because a saved one may turn
+    out to be the same, or the task may be parked.
     previous: each branch's last operation, other than a compensation.
     """
 
@@ -66,10 +66,12 @@ class Compensations:
         self._flows = flows
         self._lock = threading.Lock()
         self._mismatched: dict[Key, _Wanted] = {}
-        """The compensations that were saved under the same name with another call, by the saved key."""
+        """The requested compensations whose name is saved with a different task or arguments, by saved
+        key.
+        """
         self._added: set[Key] = set()
         self._dropped: dict[Key, str] = {}
-        """The calls that no longer have their saved `compensate=`, each with the task type of that."""
+        """The calls whose saved `compensate=` this code no longer passes, each with its task type."""
 
     def identity(self, flow: Workflow[Any]) -> tuple[str, bytes]:
         return types_of(flow)[0], digests.of_compensation(flow, self._replay.values.encryption)
@@ -91,7 +93,7 @@ class Compensations:
         return {key: before for before, key in pairwise(self._replay.saved)}
 
     def _call_of(self, key: Key) -> Key | None:
-        """Return the call for which the broker has registered this compensation, if it did."""
+        """Return the key of the call whose `compensate=` this saved compensation is, or None."""
         call = Key(CALL, key.name.removesuffix("/compensation"), key.occurrence)
         return call if call.name != key.name and call in self._replay.saved else None
 
@@ -119,7 +121,10 @@ class Compensations:
             await self._register_soon(op, missing)
 
     def _claim(self, op: Operation, wanted: _Wanted) -> _Wanted | None:
-        """Take the saved compensation that stands for this one. Return the one to save, if any."""
+        """Match a requested compensation to a saved one.
+
+        Return the compensation to save, if one is needed.
+        """
         replay, stored = self._replay, self._replay.stored(wanted.key)
         names = [each.name for each in replay.names.alternative_keys(wanted.key)]
         if self._is_same(stored, wanted) and self._take(stored):
@@ -160,7 +165,9 @@ class Compensations:
             self._checker.check_compensation(key, saved, self._use_of(key, wanted.flow))
 
     def check_mismatched(self) -> None:
-        """Judge the compensations that differ from the saved ones. Call once all branches have asked."""
+        """Check the compensations that differ from the saved ones, once every branch has registered its
+        own.
+        """
         for key, wanted in list(self._mismatched.items()):
             self._check(key, wanted)
 
@@ -228,7 +235,10 @@ class Compensations:
             await self._register(op, wanted)
 
     async def flush(self, op: Operation) -> None:
-        """Register the deferred ones. Call when the run goes on or ends, unless its task is parked."""
+        """Register the compensations that were deferred during the replay.
+
+        Call this when the run starts new work or ends, unless its task is parked.
+        """
         while self.deferred:
             with self._lock:
                 wanted = self.deferred.pop(0) if self.deferred else None
@@ -237,7 +247,9 @@ class Compensations:
             await self._register(op, wanted, is_late=True)
 
     def _find_same(self, wanted: _Wanted) -> Key | None:
-        """Return a saved compensation that no code has asked for, and that is this one under another name."""
+        """Find a saved compensation that does the same as `wanted` under another name, and is not yet
+        matched.
+        """
         replay = self._replay
         if not replay.saved or wanted.replaces == COMPENSATION:
             return None
@@ -254,13 +266,13 @@ class Compensations:
         return None
 
     def _has_moved(self, wanted: _Wanted) -> bool:
-        """Whether a compensation is registered already: under another name, or after the call that has it."""
+        """Match a compensation to one that is saved under another name, and return whether there was one."""
         return (key := self._find_same(wanted)) is not None and self._take(key)
 
     async def _register(self, op: Operation, wanted: _Wanted, *, is_late: bool = False) -> None:
         """Save one compensation with the broker.
 
-        is_late: it does not belong to the task's last step.
+        is_late: it was deferred, so saving it does not count as progress.
         """
         replay, call = self._replay, wanted.call
         if call is not None and not wanted.replaces:

@@ -27,7 +27,10 @@ from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.workflows.tree import Call, Node, map_calls, with_ids
 
 INHERITED_BYTES_MAX = 32 * 1024 * 1024
-"""Metadata that one call copies to its tasks, in total. A compensation copies a quarter of its size limit."""
+"""The most bytes of metadata that one `ctx.call` copies to its child tasks, in total.
+
+A compensation may copy a quarter of its own size limit.
+"""
 
 
 class Flows:
@@ -40,15 +43,16 @@ class Flows:
         return self._with_ids(CHILD, op.key, await self._node(op, workflow, INHERITED_BYTES_MAX))
 
     async def of_send(self, op: Operation, workflow: Workflow[Any]) -> Node:
-        """Build the workflow of `ctx.send`. Its tasks are no children, so they inherit no metadata."""
+        """Build the tree that `ctx.send` submits. Its tasks are not children, so they inherit no metadata."""
         return self._hooked(op.key, await self._built(op, workflow, has_input=False))
 
     async def of_compensation(
         self, op: Operation, key: Key, workflow: Workflow[Any], *, has_input: bool = False
     ) -> Node:
-        """Return the tree of the compensation that is saved under `key`, which may be a call's.
+        """Build the tree of a compensation. `key` is its own, or that of the call that it undoes.
 
-        The work may be done by now, so an option that a workflow cannot have is no reason to refuse it.
+        A unique key or debounce is dropped with a warning instead of refused, since the work may be done by
+        now.
         """
 
         def without_merging(call: Call) -> Call:
@@ -69,7 +73,7 @@ class Flows:
         return self._with_ids(role, key, map_calls(root, without_merging))
 
     def _with_ids(self, role: str, key: Key, root: Node) -> Node:
-        """Derive the missing ids from the step, so that its tasks keep their idempotency keys in a repeat."""
+        """Give each task without an id one that is derived from the step, so a repeat has the same ids."""
         task, step = self._context.delivery, self._replay.names.original(key)
         parent = (task.task_type, to_text(task.task_id), self._context.restarts)
         return with_ids(root, partial(derive_id, derive_child_key(role, *parent, step.occurrence, step.name)))
@@ -93,7 +97,7 @@ class Flows:
         return StepFingerprint(arguments=whole, inputs=use.digests)
 
     def _whole_digest(self, key: Key, workflow: Workflow[Any]) -> bytes:
-        """Return the digest of a workflow's calls. It is the saved one if only its tasks were renamed."""
+        """Return the digest of a workflow's calls, or the saved digest if only task names have changed."""
         keys = self._replay.values.encryption
         saved = self._replay.fingerprint(self._replay.stored(key)).arguments
         present = digests.of_workflow(workflow, keys)
@@ -131,7 +135,9 @@ class Flows:
             raise refusal(key, error) from None
 
     def _inheriting(self, key: Key, root: Node, entries: Mapping[str, str], bytes_max: int) -> Node:
-        """Give each task the entries that it does not set itself, as far as the limits allow."""
+        """Copy the parent's metadata `entries` to each task that lacks them, as far as the size limits
+        allow.
+        """
         size = sum(len(name.encode()) + len(text.encode()) for name, text in entries.items())
         copies_left, left_out = bytes_max // max(size, 1), 0
 
@@ -160,6 +166,6 @@ def check_flow(key: Key, workflow: object, what: str) -> None:
 
 
 def types_of(workflow: Workflow[Any]) -> tuple[str, ...]:
-    """Return the name and the aliases of a single task, or a name that every chain and group has."""
+    """Return a single task's name and aliases, or the placeholder "a chain or group" for other workflows."""
     calls = list(islice(calls_of(workflow), 2))
     return (calls[0][0].name, *calls[0][0].aliases) if len(calls) == 1 else ("a chain or group",)

@@ -31,7 +31,7 @@ from tq.model import ids
 
 
 class Runner(Protocol):
-    """The part of `Steps` that messages use."""
+    """The methods of `Steps` that `Mailbox` needs."""
 
     replay: Replay
     checker: ReplayChecker
@@ -55,11 +55,11 @@ class Runner(Protocol):
 
 
 def reply() -> None:
-    """The function of a step that replies. Its name is saved, so a replay can tell it from a rejection."""
+    """Stand in as the function of a step that replies. A replay tells it from a rejection by its name."""
 
 
 def reject() -> None:
-    """The function of a step that rejects."""
+    """Stand in as the function of a step that rejects a message."""
 
 
 class Mailbox:
@@ -110,7 +110,7 @@ class Mailbox:
             await self._steps.aperform(STEP, name, self._answer, received, value, is_rejection)
 
     def _step_name(self, received: Received, is_rejection: bool) -> str:
-        """Return an empty string if nobody waits for an answer."""
+        """Return the name of the step that saves a message's answer, or "" if no caller waits for one."""
         self._check_not_in_step("message.reject" if is_rejection else "message.reply")
         return answer_name(received.step) if received.step.is_asked else ""
 
@@ -169,7 +169,10 @@ class _Answerer(NamedTuple):
 
 
 def _are_same(hints: Mapping[str, object], others: Mapping[str, object]) -> bool:
-    """Equal types can differ: `int | str` equals `str | int`, but converts values in another order."""
+    """Whether two mappings have the same names and the identical type objects.
+
+    Equality is not enough: `int | str` equals `str | int`, but converts values in another order.
+    """
     return [*hints] == [*others] and all(map(is_, hints.values(), others.values()))
 
 

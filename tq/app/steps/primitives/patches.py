@@ -31,7 +31,7 @@ class Patches:
         self._replay = replay
         self._checker = checker
         self._false_at: dict[str, list[str]] = {}
-        """Where the code first got a false answer for each name."""
+        """The source lines at which `ctx.patched` first returned False, by patch name."""
 
     @staticmethod
     def answer_name(name: object) -> str:
@@ -52,7 +52,7 @@ class Patches:
         return is_new
 
     def _is_confirmed(self, key: Key) -> bool:
-        """Whether an earlier run has saved a step after a true answer."""
+        """Whether a true answer of `ctx.patched` is final, because an earlier run saved a step after it."""
         return patch_checksum(self._replay.stored(key)) in self._replay.history.confirmed_patches
 
     async def _answer(self, op: Operation) -> bool:
@@ -75,7 +75,7 @@ class Patches:
         return is_new
 
     async def _has_task_passed(self, op: Operation) -> bool:
-        """Whether an earlier run went past this point. The branch keeps its place meanwhile."""
+        """Whether an earlier run went past this `ctx.patched`. May wait for other branches to replay."""
         replay, checker = self._replay, self._checker
         if not checker.has_unreplayed_steps:
             return False

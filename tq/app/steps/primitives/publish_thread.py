@@ -13,7 +13,10 @@ from tq.errors import TqError
 from tq.messages import Reply, Request
 
 ROUND_SECONDS = 0.15
-"""The pause before each round. A value needs at most four rounds, and must be stored within a second."""
+"""The pause between the background thread's rounds of storing published values.
+
+A value needs at most four rounds, and must be stored within a second.
+"""
 PIPELINED_REQUESTS_MAX = 100
 
 
@@ -22,7 +25,7 @@ class PublishingRun(Protocol):
     def has_work(self) -> bool: ...
 
     def next_request(self) -> Request | None:
-        """Return what to send in this round, if anything."""
+        """Return the request that the background thread should send for this run now, if any."""
 
     def on_reply(self, sent: Request, reply: Reply | TqError) -> None: ...
 
@@ -34,7 +37,7 @@ _threads: dict[AppConnection, threading.Thread] = {}
 
 
 def watch(connection: AppConnection, run: PublishingRun) -> None:
-    """Serve a run in each round until it has no work."""
+    """Have the background thread store a run's published values, until the run has none left."""
     with _lock:
         if connection not in _threads or not _threads[connection].is_alive():
             _threads[connection] = threading.Thread(

@@ -25,7 +25,7 @@ from tq.messages.workflows import WAITING
 from tq.model.limits import PUBLISHED_BYTES_MAX, PUBLISHED_NAMES_MAX
 
 REACTION_ROUNDS = 2
-"""After a replay, the code gets this many background rounds to publish what follows from the last outcome."""
+"""How many background rounds to wait after a replay before storing values, so the code can update them."""
 WARNED_MAX = 10_000
 _FULL = (
     f"with those of its earlier runs, the task would exceed {PUBLISHED_NAMES_MAX} names or"
@@ -40,7 +40,7 @@ class Publisher:
         self, shared: Shared, connection: AppConnection, checker: ReplayChecker, types: ValueTypes
     ) -> None:
         self.is_used = False
-        """The run has published. Until then, only `note_new_work` needs to be called."""
+        """Whether the run has called `ctx.publish`. Until then, only `note_new_work` needs to be called."""
         self.operations: set[Operation] = set()
         """The operations in progress. The runner adds and removes them."""
         self._context = shared.context
@@ -76,7 +76,10 @@ class Publisher:
     # Catching up
 
     def on_step_skipped(self, op: Operation) -> None:
-        """Call when the code gets a step's saved outcome, or cancels a step that this run has not called."""
+        """Drop the pending values that a skipped step had overwritten in the run that called it.
+
+        Call this when the code gets a step's saved outcome, or cancels a step that this run has not called.
+        """
         history = self._replay.history
         if history.published:
             self._values.set_index(history.published)
@@ -97,7 +100,7 @@ class Publisher:
         return [key for key in runners if key in at_work]
 
     def note_new_work(self, op: Operation) -> None:
-        """Note that an operation without a saved outcome has passed the replay checks."""
+        """Treat the replay as over once new work has passed its checks and no branch is still replaying."""
         checker = self._checker
         if self._has_caught_up or not checker.has_unreplayed_steps or checker.is_inserting:
             return
@@ -108,7 +111,7 @@ class Publisher:
             self._has_caught_up = True
 
     def _may_show_all(self) -> bool:
-        """Whether the run has caught up, and its task is not to be parked."""
+        """Whether callers may see all of the run's values: its replay is over, and it is not to be parked."""
         checker = self._checker
         if not self._has_caught_up and self._replay.is_loaded and not checker.has_unreplayed_steps:
             is_owed = any(map(self._awaits_saved_outcome, list(self.operations)))
@@ -125,7 +128,7 @@ class Publisher:
     # Storing on the handler's own path
 
     async def before_new_work(self, op: Operation) -> None:
-        """Store the changes before a step, wait, call or answer. Branches go on in the order they came."""
+        """Store the changed values before a new step, wait, call or answer. Branches keep their order."""
         if self._storing or (self._has_changes and self._may_show_all()):
             self._storing.add(op)
             try:
@@ -135,13 +138,15 @@ class Publisher:
                 self._storing.discard(op)
 
     async def before_save(self, op: Operation, failed: Iterable[Key]) -> None:
-        """Store what a step has published, and what the steps have whose failures may be saved with it."""
+        """Store the values that a step has published before the step is saved, and those of the `failed`
+        steps.
+        """
         if self._has_changes:
             await self._let_code_react(op)
             await op.run(self.store([op.key, *failed]), is_save=True)
 
     async def _let_code_react(self, op: Operation) -> None:
-        """Give the code time to publish.
+        """Yield to the other branches once after a replay, so that they can publish their latest values.
 
         The replay's last outcome may still be on its way to the branch that publishes it.
         """
@@ -150,9 +155,9 @@ class Publisher:
             self._has_reacted = True
 
     def store(self, saving: Sequence[Key] = (), *, is_complete: bool = False) -> Exchange[None]:
-        """Store all changes if the run has caught up, and otherwise those of the steps about to be saved.
+        """Send the changed values to the broker. During a replay, send only those of the steps in `saving`.
 
-        is_complete: the run has returned or waits, so it stores all changes anyway.
+        is_complete: the run has returned or waits, so all values are sent anyway.
         """
         is_all = is_complete or self._may_show_all()
         if not (self._has_changes and (is_all or saving)):
@@ -169,9 +174,9 @@ class Publisher:
             self.on_reply(writing, reply)
 
     def _load_index(self) -> Exchange[None]:
-        """Load the index of the stored values.
+        """Load the digests of the task's stored values, so that unchanged values are not sent again.
 
-        Without saved steps, the index only saves writes, so the run can do without it.
+        A task without saved steps can do without them if the request fails.
         """
         entries = self._replay.history.published
         if entries is None:
@@ -236,5 +241,5 @@ class Publisher:
 
 @lru_cache(WARNED_MAX)
 def _warnings_about(subject: bytes | str) -> Iterator[int]:
-    """Return the counter of a task's or a task type's refusals in this process."""
+    """Return the counter that limits this process's warnings about refused values of a task or task type."""
     return count()

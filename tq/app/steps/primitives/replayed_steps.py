@@ -68,7 +68,9 @@ class ReplayedSteps:
         return await op.download(saved) if may_be_offloaded(saved) else saved
 
     async def cancellation(self, op: Operation, saved: Step, types: ValueTypes, inputs: Inputs) -> None:
-        """Return if the code does not cancel the step this time."""
+        """Replay a step that was cancelled: wait for the code to cancel it again, or return if it does
+        not.
+        """
         self._replay.skip_inside(op.key)
         self._replay.reach(op.key)
         try:

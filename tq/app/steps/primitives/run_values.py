@@ -24,7 +24,7 @@ class _Private(NamedTuple):
     steps: Sequence[Key]
     """The steps in which the value was published, outermost first and under their saved names."""
     needs_save: bool
-    """The run had been stopped, so callers see it only if one of those steps is saved."""
+    """Whether the value was published after the run was stopped, and so counts only if its step is saved."""
 
 
 class RunValues:
@@ -33,7 +33,10 @@ class RunValues:
     def __init__(self, context: RunningTask, encryption: Encryption | None) -> None:
         delivery = context.delivery
         self.has_index = not (delivery.saved_steps or delivery.restarts or delivery.attempt > 1)
-        """Whether the values of earlier runs are known. `release` and `pass_step` need that."""
+        """Whether the digests of the values from earlier runs are loaded.
+
+        `release` and `pass_step` need them.
+        """
         self._context = context
         self._encryption = encryption
         self._lock = threading.Lock()
@@ -41,7 +44,7 @@ class RunValues:
         self._private: dict[str, _Private] = {}
         self._unsent: dict[str, NewValue] = {}
         self._index: dict[str, PublishedEntry] = {}
-        """What the broker will have once the unsent values have arrived."""
+        """The entry for each published name that the broker will have once the unsent values have arrived."""
         self._requests = 0
 
     @property
@@ -56,7 +59,7 @@ class RunValues:
                 self.has_index = True
 
     def assign(self, name: str, plain: bytes, steps: Sequence[Key], *, needs_save: bool = False) -> None:
-        """Give a name its value, in private.
+        """Set a published value, which callers cannot see until `release`.
 
         Raises PayloadTooLarge, and keeps the name's earlier value, if the run's values exceed a limit.
         """
@@ -72,7 +75,7 @@ class RunValues:
             self._private[name] = _Private(plain, stored, steps, needs_save)
 
     def pass_step(self, is_skipped: Callable[[Key], bool]) -> None:
-        """Drop each private value that a step which the replay now skips has replaced."""
+        """Drop each unreleased value that a skipped step had overwritten in the run that called it."""
         with self._lock:
             for name in self._private.keys() & self._index.keys():
                 entry = self._index[name]
@@ -82,7 +85,7 @@ class RunValues:
                     self._sizes[name] = 0
 
     def release(self, saving: Collection[Key], *, is_all: bool) -> None:
-        """Let callers see the values of the steps about to be saved and, with `is_all`, the others."""
+        """Queue for sending the values of the steps in `saving` or, with `is_all`, the others too."""
         with self._lock:
             for name, value in list(self._private.items()):
                 if (is_all and not value.needs_save) or any(each in saving for each in value.steps):

@@ -36,13 +36,13 @@ from tq.workflows.tree import Call, Node, with_ids
 Work: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 
 CLOSED_RECEIVER_TIMEOUT = "30s"
-"""How long one attempt waits for a unique task that has closed to end."""
+"""How long one attempt waits for a closed unique task to end, so that a new one can take the signal."""
 _RECEIVER_STEP = "receiver"
 _NO_USE = Use(("",), given.Inputs({}), ())
 
 
 class Runner(Protocol):
-    """The part of `Steps` that sends use."""
+    """The methods of `Steps` that `Sends` needs."""
 
     replay: Replay
 
@@ -61,7 +61,7 @@ class Runner(Protocol):
 
 
 class Sends:
-    """Sends the tasks and signals of one run."""
+    """Implements `ctx.send` and `ctx.send_signal` for one run."""
 
     def __init__(self, steps: Runner, context: RunningTask, connection: AppConnection, flows: Flows) -> None:
         self._steps = steps
@@ -129,7 +129,7 @@ class Sends:
             delivery.run(self._connection, partial(_call_blocking, start), partial(_call_blocking, send_to))
 
     def _starter(self, op: Operation, receiver: Signature[Any], root: Node | None, key: str) -> Work:
-        """Return a function that finds the next holder of a unique key or, given a tree, starts it.
+        """Return a function that finds the task which holds a unique key or, given `root`, starts one.
 
         Only the task that has accepted a signal knows its key, and that task may end before this step is
         repeated. So a repeat must first come to the same tasks. It finds those that it started by their ids,
@@ -207,7 +207,7 @@ async def _submit(op: Operation, flow: Workflow[Any], root: Node, running: Deliv
 
 
 def _request(op: Operation, method: str, *args: object, **options: object) -> Awaitable[Any]:
-    """Call the client. Unlike a plain send, this outlasts an outage and waits for a full queue."""
+    """Call a method of the client, and repeat the call through an outage or a full queue."""
     request = methodcaller(method, *args, call_timeout=REQUEST_SECONDS, **options)
     return op.run(once(request), must_finish=True)
 

@@ -64,7 +64,10 @@ class Transactions:
             )
 
     def on_save_refused(self, key: Key, error: TqError) -> None:
-        """Park the task if the step has committed. The task would take the error for a rollback."""
+        """Park the task if a transaction has committed but its step cannot be saved.
+
+        The task's code would mistake the error for a rollback.
+        """
         if key in self._keys:
             raise EndRun(ReplayFailed(f"{key} has committed, but cannot be saved: {error.text}"))
 
@@ -113,6 +116,6 @@ class TransactionStep:
         raise EndRun(ReplayFailed(reason))
 
     def fail_in_doubt(self, error: Exception) -> NoReturn:
-        """Fail the attempt in a way that the task's code cannot handle."""
+        """Fail the attempt because the commit's outcome is unknown. The task's code cannot catch that."""
         cause = f"{type(error).__name__}: {error}".partition("\n")[0]
         raise EndRun(InDoubt(f"the database cannot say whether {self.key} has committed: {cause}"))

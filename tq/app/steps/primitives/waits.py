@@ -52,9 +52,12 @@ from tq.model.limits import SELECT_SIGNALS_MAX
 from tq.model.task import NAME_CHARS_MAX
 
 DECODE_DELAYS_MS = (1_000, 2_000, 4_000, 8_000, *(15_000,) * 19)
-"""The delay before each new try of a signal that does not fit this worker's classes, in case of a deploy."""
+"""The delays between tries to decode a signal that does not fit this worker's classes.
+
+A deploy may be under way, whose workers can decode it.
+"""
 DECODE_RETRIES_MIN = 4
-"""The retries that are made even if other signals are waiting or the deadline has passed."""
+"""How many retries an undecodable signal gets even if other signals wait or the deadline has passed."""
 _NIL = b"\xc0"
 
 
@@ -99,7 +102,9 @@ class Waits:
         self.compensations = compensations
         self.publisher = publisher
         self.last_received: Accepted | None = None
-        """What the last `ctx.receive` accepted. A loop's next turn need not check the same again."""
+        """The signals that the last `ctx.receive` waited for, cached so that a loop validates them only
+        once.
+        """
         self._fingerprinter = fingerprinter
         self._context = context
         self._connection = connection
@@ -112,7 +117,7 @@ class Waits:
         return WarmWaits(self._context, self._replay, self._in_progress)
 
     async def reach(self, op: Operation) -> Step | None:
-        """Return what an earlier run saved of a wait or call."""
+        """Mark a wait or call as reached, and return what an earlier run saved of it, if anything."""
         step = self._replay.reach(op.key)
         if step is not None:
             op.cancellation = op.key
@@ -141,7 +146,10 @@ class Waits:
         return self._replay.new_ref(op.key, emitted_before, is_progress=op.is_progress)
 
     async def check_progress(self, op: Operation) -> None:
-        """Keep a message from renewing the retries of a step that another branch is trying again."""
+        """Decide whether a message counts as progress, which would reset the task's count of failures.
+
+        It does not while another branch is retrying a failed step.
+        """
         if not op.is_message or self._context.has_progressed:
             return
         await op.await_reactions()  # that branch may not have begun yet
@@ -151,13 +159,16 @@ class Waits:
         op.is_progress = not is_retrying or (op.is_in_function and op.is_alone)
 
     async def stay_warm(self, op: Operation, step: Step) -> Step:
-        """Return the outcome of a wait that this run has just opened, if it comes while the run is warm."""
+        """Keep the run warm through a wait that it has just opened.
+
+        Return the outcome, or `step` if none came.
+        """
         if self._context.warmth is None or step.state != WAITING or self.checker.has_unreplayed_steps:
             return step
         return await self.warm.wait_alone(op, step)
 
     async def watch(self, op: Operation, step: Step) -> Step:
-        """Return the outcome of an open wait if it comes while other branches keep the run going."""
+        """Poll an open wait while other branches keep the run going. Return its outcome, or the open step."""
         if step.state == WAITING:
             await self.checker.before_wait(op)
         while step.state == WAITING and await op.watch(step):
@@ -179,7 +190,8 @@ class Waits:
         return bool(is_live) and not self._in_progress.has_handler_ended and await self.warm.wait_for_any(op)
 
     async def let_branches_begin(self, op: Operation) -> None:
-        """Let other branches begin, before `receive`.
+        """Yield to the event loop before `receive`, so that branches which the function has created can
+        start.
 
         A replayed step does not yield, so the function may only seem to be alone.
 
@@ -189,7 +201,10 @@ class Waits:
             await op.await_reactions()
 
     async def receive(self, op: Operation, step: Step, *, is_new: bool) -> None:
-        """Wait for the turn of an outcome. is_new: it was not among the saved steps."""
+        """Wait until it is this wait's turn to give the code its outcome. End the run if it has none yet.
+
+        is_new: the outcome was not among the saved steps.
+        """
         if step.state == WAITING:
             op.is_open = True
             raise waiting_for(op.key)
@@ -222,7 +237,10 @@ class Waits:
         return default if received is None else received.value
 
     async def next_signal(self, op: Operation, accepted: Accepted, deadline: Deadline) -> Received | None:
-        """Return the next that can be decoded, or None at the deadline. Each other uses up an occurrence."""
+        """Return the next signal that can be decoded, or None at the deadline.
+
+        Each signal that is skipped uses up one occurrence of the wait's name.
+        """
         replay, names = self._replay, accepted.hints
         if not accepted.is_receive:  # or they are checked already
             for hint in names.values():
@@ -366,7 +384,9 @@ class Waits:
         return step
 
     def _is_overtaken(self, wait: Step, signals: tuple[str, ...]) -> bool:
-        """Whether a deploy has added a signal to a wait, and it came before the one that the wait holds."""
+        """Whether a deploy has added a name to a wait, and a signal of that name preceded the one
+        received.
+        """
         history = self._replay.history
         if not (history.has_code_changed and wait.kind == SIGNAL and wait.state == DONE) or wait.position:
             return False
@@ -391,7 +411,7 @@ class Waits:
         return step._replace(state=FAILED, error=reason)
 
     def _was_used(self, op: Operation, signal: Step) -> bool:
-        """Whether an earlier run, with other code, went on from this signal."""
+        """Whether an earlier run, with other code, has already acted on this signal."""
         replay = self._replay
         if signal.is_asked:
             if Key(STEP, answer_name(signal), 1) in replay.saved:
@@ -404,7 +424,7 @@ class Waits:
         return any(replay.saved[each].created_ms >= signal.ended_ms for each in later)
 
     async def _wait_for_newer_worker(self, op: Operation, step: Step, error: BadRequest) -> None:
-        """Sleep between tries. Unlike failed attempts, sleeps cannot use up the task's retries."""
+        """Sleep while a signal cannot be decoded, in case a newer worker can. Sleeps use up no retries."""
         key, cancellation = op.key, op.cancellation
         problem = summary(f"the signal {step.signal or step.name!r} cannot be read: {error.text}")
         try:
@@ -423,7 +443,7 @@ class Waits:
     # Handing signals on
 
     async def forward(self, op: Operation, successor: Handle[Any] | str) -> None:
-        """Refuse further signals, and send on those that this run has not received.
+        """Implement `ctx.forward_signals`: refuse further signals, and pass the unread ones to `successor`.
 
         Every run does all of it again: a signal's id is derived from its step, so the successor gets it once.
         """

@@ -16,12 +16,18 @@ from tq.app.steps.run.replay import Replay
 from tq.messages.workflows import SLEEP, WAITING, HoldWait, Step
 
 SLOW_REPLAY_MS = 50
-"""The shortest replay that is worth a warning."""
+"""The replay time from which tq warns that a task spends most of its time replaying."""
 WARNED_TYPES_MAX = 1_000
 SHORT_SLEEP_MS = 20
-"""The longest sleep that counts as short. The broker notices a lost worker only after such a sleep."""
+"""The longest `ctx.sleep` that may pass in the worker, without a wait in the broker.
+
+The broker notices a lost worker only after such a sleep.
+"""
 UNHELD_MS = 100
-"""For this long after a warm wait, short sleeps need no hold. The next one lets the run give way again."""
+"""How long after a warm wait short sleeps may pass in the worker, without a `HoldWait` request.
+
+The next such request gives the run a chance to yield its slot.
+"""
 
 _NEVER_WARM = 'it has kind="process" or keep_warm=0'
 _UNSUITABLE = (
@@ -36,7 +42,7 @@ _NOT_HELD = (
 
 
 class WarmWaits:
-    """The warm waits of one run."""
+    """Keeps one run open in its worker through its waits, so that it continues without a replay."""
 
     def __init__(self, context: RunningTask, replay: Replay, in_progress: StepsInProgress) -> None:
         self._context = context
@@ -51,7 +57,7 @@ class WarmWaits:
         return is_short and op.is_alone and len(self._in_progress.runners) == 1 and await op.may_stay_warm()
 
     async def wait_alone(self, op: Operation, opened: Step) -> Step:
-        """Return the outcome of a wait that the task's function has just opened, or else `opened`."""
+        """Keep a run without branches warm through a wait. Return the outcome, or `opened` if none came."""
 
         def has_other_branch() -> bool:
             return len(self._in_progress.runners) > 1 or not op.is_alone
@@ -97,7 +103,9 @@ class WarmWaits:
         return has_outcome
 
     def warn_if_replays_dominate(self) -> None:
-        """Say why a run that a wait has ended was not warm, once for each task type."""
+        """Warn, once per task type, if replays take most of a task's time, and say why it was not kept
+        warm.
+        """
         context, replay = self._context, self._replay
         if replay.took_ms < SLOW_REPLAY_MS or not replay.added or len(replay.saved) < LONG_HISTORY_STEPS:
             return
@@ -125,7 +133,7 @@ class WarmWaits:
         return has_begun
 
     async def _hold(self, op: Operation, warmth: Warmth, hold: HoldWait) -> Step | None:
-        """Return the broker's reply, or None if it is lost."""
+        """Send a `HoldWait`, and return the wait's state from the reply, or None if the request failed."""
         step: Step | None = await op.run(once(BestEffort(partial(warmth.send, hold), needs_lease=True)))
         if step is None or step.state == WAITING:
             self._why_cold = _NOT_HELD
@@ -134,5 +142,5 @@ class WarmWaits:
 
 @lru_cache(WARNED_TYPES_MAX)
 def _unwarned(task_type: str) -> set[str]:
-    """Return this process's note for a task type, which the first warning empties."""
+    """Return a set that is non-empty until this process has warned of the task type's slow replays."""
     return {task_type}

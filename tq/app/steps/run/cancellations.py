@@ -19,7 +19,7 @@ from tq.model.limits import STEP_EXCEPTION_BYTES_MAX
 class Cancellations:
     """Collects the steps and waits that one run has cancelled.
 
-    Like failures, they are saved once the task goes on.
+    Like failures, they are saved once the code begins another step or wait.
     """
 
     def __init__(self, context: RunningTask, replay: Replay) -> None:
@@ -52,7 +52,7 @@ class Cancellations:
         )
 
     def save(self, *, only_urgent: bool = False) -> Exchange[None]:
-        """Save the cancellations. only_urgent: only those that matter to a signal or a child."""
+        """Save the cancellations in the broker. With `only_urgent`, save only those of signals and calls."""
         for key in [key for key in list(self.unsaved) if key.kind in (SIGNAL, CALL) or not only_urgent]:
             if (message := self.unsaved.get(key)) is None:  # another branch has saved it meanwhile
                 continue

@@ -61,7 +61,10 @@ class _Failure:
 
 
 class Failures:
-    """The step failures of one run. The caller runs one of its exchanges at a time."""
+    """Saves, replays and withdraws the step failures of one run.
+
+    The caller must run only one of its exchanges at a time.
+    """
 
     def __init__(self, replay: Replay, tracker: FailureTracker) -> None:
         self.unsaved: dict[Key, _Failure] = {}
@@ -72,7 +75,10 @@ class Failures:
         """The earliest and the latest failure of each exception object, by its id."""
         self._unsaved_results: dict[Key, TqError] = {}
         self._repeated_results: dict[Key, TqError] = {}
-        """The errors for unsaved results whose steps a retry would call again."""
+        """The errors for step results that could not be saved, by step.
+
+        A retry would call those steps again.
+        """
         self._replay = replay
         self._tracker = tracker
 
@@ -122,7 +128,10 @@ class Failures:
         vars(error)[_UNSAVED_RESULT] = True  # it is saved with the error
 
     def find_unsaved_result(self, error: BaseException) -> BaseException | None:
-        """Return the error for an unsaved result, if `error` would make a retry repeat its step."""
+        """Return the error about a result that could not be saved, if that is what has led to `error`.
+
+        A retry would only repeat that step's work.
+        """
         causes = [each for handled in contexts(error) for each in origins(handled)]
         marked = [each for each in causes if vars(each).keys() & {_UNSAVED_RESULT, UNSERIALIZABLE_ATTRIBUTE}]
         return next(filter(is_final, [*self._repeated_results.values(), *marked]), None)
@@ -135,7 +144,9 @@ class Failures:
                     raise error
 
     def check_caught(self) -> None:
-        """Warn of the exceptions that the task has gone on from, although they were not a step's failure."""
+        """Warn if the code has caught an error about an unsaved result, or one of tq's outcomes, and
+        continued.
+        """
         for key, error in list(self._unsaved_results.items()):
             self._replay.warn(
                 "step_result_not_saved",
@@ -174,13 +185,13 @@ class Failures:
         return error
 
     def save(self, scope: str = "") -> Exchange[None]:
-        """Save the failures in `scope` that the task has gone on from."""
+        """Save the failures of the steps in `scope`, which the code has caught and continued from."""
         return self._save_all(
             [each for each in list(self.unsaved.values()) if each.key.name.startswith(scope)]
         )
 
     def save_before_values(self, emitted_count: int) -> Exchange[None]:
-        """Save the failures that values have followed, so that a replay comes to those values too."""
+        """Save the failures after which values were emitted, so that a replay reaches those values too."""
         return self._save_all(
             [each for each in list(self.unsaved.values()) if each.emitted_count < emitted_count]
         )
@@ -222,7 +233,9 @@ class Failures:
             )
 
     def withdraw(self, error: BaseException, handler: BranchRunner) -> Exchange[None]:
-        """Let the retry call the steps whose exceptions left the task as `error`, or were dropped."""
+        """Withdraw the saved failures that left the task as `error` or were dropped, so a retry calls the
+        steps.
+        """
         self.unsaved.clear()
         raised = self._saved_in(error)
         for outcome in members(error):
@@ -238,7 +251,7 @@ class Failures:
                 yield from self._withdraw(failure)
 
     def find_undone(self, error: BaseException, handler: BranchRunner) -> tuple[Key, Key, Key] | None:
-        """Tell whether a retry after `error` would go on from work that a handler may have undone.
+        """Find earlier work that a failure's handler may have undone, and that a retry would rely on.
 
         Returns the failed step, the handler's first step, and the last work before that. Code that raises a
         RetryLater or Snooze of its own has chosen to go on.
@@ -261,7 +274,10 @@ class Failures:
         return None
 
     def _work_before(self, handling: Key, failed: Key) -> Key | None:
-        """Return the last step or call before a handler's. A replay skips those inside the failed step."""
+        """Return the last completed step or call before the step `handling`, which handles a failure.
+
+        The steps inside the `failed` step count too, although a replay skips them.
+        """
         replay = self._replay
         completed, end = set(map(replay.stored, list(replay.completed))), replay.stored(handling)
         before = [key for key in takewhile(lambda key: key != end, list(replay.reached)) if key in completed]
@@ -332,7 +348,9 @@ class Failures:
         return last != failure.key and not failure.key.name.startswith(last.scope)
 
     def _warn_if_kept(self, error: BaseException) -> None:
-        """Explain a retry that will get nowhere: a new exception in the `except` block of a saved one."""
+        """Warn if a new exception was raised while handling a saved failure, since a retry replays that
+        failure.
+        """
         if error.__context__ is not None and id(error) not in self._last_raised:
             for failure in self._saved_in(error.__context__):
                 self._replay.warn(

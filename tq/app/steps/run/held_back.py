@@ -1,4 +1,4 @@
-"""Holds an operation back while the error of another branch is on its way; see `BranchErrors`."""
+"""Delays a new operation while another branch's error is propagating; see `BranchErrors`."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from tq.messages.workflows import CALL, STEP
 
 
 async def begin_beside_error(op: Operation, in_progress: StepsInProgress, replay: Replay) -> None:
-    """Hold an operation back until the error of a branch that has just failed has been caught."""
+    """Delay a new operation until the error of a branch that has just failed has been caught."""
     open_operations = len(in_progress.runners)
     await _let_error_propagate(op, in_progress, replay)
     if op.key.kind == STEP and len(in_progress.runners) > open_operations:

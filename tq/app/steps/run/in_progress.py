@@ -20,11 +20,17 @@ from tq.messages.workflows import CALL, STEP
 
 POLL_SECONDS = 0.01
 SPINS_MAX = 3 * QUIET_ITERATIONS
-"""Iterations of the event loop before it polls, which are enough for a wait to give up."""
+"""How many event loop iterations to spin for unfinished steps before polling with a delay.
+
+They are enough for a wait to give up.
+"""
 BUSY_SECONDS_MAX = 5.0
 """How long a handler that has returned waits for a branch to end or to begin its next step."""
 UNWIND_SECONDS = 0.2
-"""The wait ends this long before the attempt's timeout, so that the handler's own outcome is settled."""
+"""How long before the attempt's timeout the wait for unfinished steps ends.
+
+That leaves time to settle the handler's own outcome.
+"""
 
 
 class StepsInProgress:
@@ -53,7 +59,9 @@ class StepsInProgress:
         self.runners[key] = runner
 
     def check_not_ended(self, key: Key, enclosing: Sequence[Key]) -> None:
-        """Once the handler has ended, allow only what is inside a step in progress."""
+        """Refuse a new operation after the handler has ended, unless it is nested in a step that still
+        runs.
+        """
         if not self.has_handler_ended or any(each in self.runners for each in enclosing):
             return
         text = f"{key} is not started, because the task has ended"
@@ -72,7 +80,9 @@ class StepsInProgress:
             self.left_work = self.left_work or f"has yet to finish {key}"
 
     def mark_saving(self, key: Key) -> None:
-        """Tell the worker that stopping the handler would lose work, until `leave`."""
+        """Tell the worker that a step is in progress until `leave`, so stopping the handler would lose
+        work.
+        """
         with self._lock:
             self._saving.add(key)
             self._context.mark_in_step(True)
@@ -94,7 +104,7 @@ class StepsInProgress:
         return True
 
     def wait(self) -> None:
-        """Wait for other threads. They cannot be stopped."""
+        """Block until the steps of other threads have ended, since threads cannot be cancelled."""
         if self._active_runners():
             self._step_ended = threading.Event()
             for seconds in self._pauses(is_async=False):
@@ -103,7 +113,10 @@ class StepsInProgress:
             self._warn_of_unfinished()
 
     async def await_branches(self) -> None:
-        """Wait for other asyncio tasks and threads. If the attempt is stopped, the former are cancelled."""
+        """Wait for the steps of other branches to end.
+
+        If the attempt is stopped, cancel its asyncio tasks.
+        """
         task = asyncio.current_task()
         try:
             if not (task is not None and task.cancelling() and self._context.cancelled):
@@ -129,7 +142,9 @@ class StepsInProgress:
             await asyncio.sleep(POLL_SECONDS)
 
     def _pauses(self, *, is_async: bool) -> Iterator[float]:
-        """Yield pauses until no step has been in progress for a while, so that a compensation can follow one.
+        """Yield the pauses to sleep until no step has been in progress for a while.
+
+        That lets a branch register a compensation after its last step.
 
         It measures real time, because the clock of `tq_app` stands still.
         """
@@ -147,7 +162,10 @@ class StepsInProgress:
             yield POLL_SECONDS if runners and spins > SPINS_MAX else quiet_pause
 
     def _active_runners(self) -> list[BranchRunner]:
-        """Return the runners that can still finish. A sync handler may leave tasks on a stopped loop."""
+        """Return the threads and asyncio tasks whose steps can still finish.
+
+        A sync handler may leave asyncio tasks on a stopped loop.
+        """
         return [
             each
             for each in list(self.runners.values())

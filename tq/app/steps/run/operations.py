@@ -37,16 +37,19 @@ from tq.messages.answers import NewAnswer
 from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, AwaitStep, Step
 
 TIMER_SLACK_SECONDS = 1.0
-"""How much later than in the first run a timer may cancel a step."""
+"""How much later than in the first run a replay still expects a timer to cancel a step."""
 WATCH_SECONDS, WATCH_SECONDS_MIN = 1.0, 0.005
-"""While steps keep a run going, its waits ask for their outcomes this often, and at their deadlines."""
+"""The longest and shortest time between two polls of an open wait, while steps keep the run going.
+
+A wait is also polled at its deadline.
+"""
 HOLD_POLL_SECONDS, STAND_BY_POLL_SECONDS_MAX = 0.005, 0.1
 WATCHERS_MAX = 5
-"""The most waits that also ask for their outcomes whenever a step returns. More ask less often."""
+"""The most open waits that are polled whenever a step returns. More waits are polled less often."""
 
 
 class Shared:
-    """What the operations of one run share."""
+    """The state and services that all steps, waits and calls of one run use."""
 
     def __init__(
         self, context: RunningTask, replay: Replay, exchanges: Exchanges, stuck_watch: StuckFunctionWatch
@@ -62,7 +65,10 @@ class Shared:
         self.after_new_step: set[BranchRunner] = set()
         """The branches whose last step no earlier run had saved."""
         self.may_stay_warm: Callable[[], bool] | None = None
-        """Set if the run can stay warm. It tells whether the end of the run would have nothing to save."""
+        """A function that says whether the run has nothing left to save, and so may stay warm.
+
+        It is None if the run can never stay warm.
+        """
         self._sequencers: dict[asyncio.AbstractEventLoop, Sequencer] = {}
 
     def sequencer(self, runner: BranchRunner | None = None) -> Sequencer:
@@ -98,7 +104,7 @@ class Operation:
     has_uncommitted_writes: that function has left some, so its result must not be saved.
     is_wrapper: it is a new step around saved ones, so in a replay it keeps the position of the last of them.
     answer: for a step that answers a message, gives what is saved with it.
-    is_beside_error: when it began, the error of another branch was on its way; see `BranchErrors`.
+    is_beside_error: when it began, another branch's error was propagating; see `BranchErrors`.
     is_open: it is a wait or call that ends the run, because it has no outcome yet.
     is_progress: saving it may reset the task's count of failures.
     changes: what that function has changed in its inputs.
@@ -147,7 +153,7 @@ class Operation:
         return step._replace(value=await self.run(reading, must_finish=True))
 
     async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = SAVED_STEPS) -> None:
-        """Run an exchange that may be repeated, while no other branch runs one."""
+        """Run an exchange that is safe to repeat, under a lock that lets only one branch do so at a time."""
         with self._shared.catching_up:
             self._shared.exchanges.run(key, exchange())
 
@@ -168,12 +174,18 @@ class Operation:
         time.sleep(seconds)  # noqa: ASYNC251  there is no event loop
 
     async def hold(self, is_over: Callable[[], bool], *, must_finish: bool) -> None:
-        """Wait for a condition or the attempt's cancellation. Only earlier saved outcomes come meanwhile."""
+        """Wait until `is_over()` or the attempt is cancelled, keeping this operation's place in the order.
+
+        Other branches get only earlier saved outcomes meanwhile.
+        """
         while not (is_over() or self._shared.context.cancelled):
             await self.pause(HOLD_POLL_SECONDS)
 
     async def stand_by(self, is_over: Callable[[], bool]) -> None:
-        """Wait for a condition. Other branches go on meanwhile, and none of their waits ends the run."""
+        """Wait until `is_over()`, letting other branches continue.
+
+        None of their waits ends the run meanwhile.
+        """
         for seconds in _growing_pauses():
             self._shared.context.check_cancelled()
             if is_over():
@@ -181,15 +193,15 @@ class Operation:
             await self.pause(seconds)
 
     def is_stalled(self) -> bool:
-        """Whether no other branch can get any further while this one stands by, as far as is known."""
+        """Whether all other branches are known to be blocked while this one is in `stand_by`."""
         return False
 
     def monotonic_ms(self) -> int:
-        """The clock that `pause` follows. That of `tq_app` stands still."""
+        """Return real monotonic time, which `pause` follows. The clock of `tq_app` stands still."""
         return round(time.monotonic() * 1000)
 
     def note_new_work(self) -> None:
-        """Note that no earlier run has gone on from its outcome."""
+        """Record that this branch has got an outcome that no earlier run continued from."""
         self._shared.after_new_step.add(self.runner)
 
     @property
@@ -203,12 +215,14 @@ class Operation:
 
     @property
     def is_message(self) -> bool:
-        """Whether the operation receives or answers a message outside steps."""
+        """Whether the operation, outside any step, receives a signal or answers a message."""
         return (self.answer is not None or self.key.kind == SIGNAL) and not self.enclosing
 
     @property
     def is_watched(self) -> bool:
-        """Whether the operation's error ends a branch that `asyncio.wait` watches, and is not passed on."""
+        """Whether the operation is in a branch that only `asyncio.wait` awaits, so its error does not
+        propagate.
+        """
         return False
 
     # Turns; see `Sequencer`
@@ -219,24 +233,29 @@ class Operation:
 
     @property
     def is_overtaken(self) -> bool:
-        """Whether the replay has gone past its saved outcome, so its branch is late."""
+        """Whether the replay has already given out a later outcome than this operation's saved one."""
         return 0 < self.saved_position < self._shared.replay.furthest_position
 
     def place(self, position: int = 0) -> int:
-        """Queue a step's outcome at its saved position or, by default, at a new one. Return that."""
+        """Queue a step's outcome at its saved position in the order of outcomes, or else at a new one.
+
+        Returns the position, which is 0 in blocking code.
+        """
         return 0
 
     async def await_place(self) -> None:
-        """Wait for the turn of that outcome. A cancellation is deferred."""
+        """Wait until it is the turn of the outcome that `place` has queued. A cancellation is deferred."""
 
     async def receive(self, step: Step) -> None:
-        """Wait for the turn of a wait's outcome, and save its position."""
+        """Wait until it is this wait's turn to give the code its outcome, and save its position in that
+        order.
+        """
 
     async def await_position(self, position: int) -> None:
-        """Take the turn after the saved outcome at this position, so that no later one is handed over."""
+        """Wait until the code has got the saved outcome at `position`, and hold back the later ones."""
 
     async def await_start(self) -> None:
-        """Wait until the outcomes that the run has are handed over, since one may cancel this step."""
+        """Wait until other branches have got their pending outcomes, since one may cancel this new step."""
 
     async def await_cancel(self, step: Step, *, is_timed: bool = False) -> None:
         """Replay a cancellation. Return if the code does not cancel the operation this time.
@@ -248,7 +267,7 @@ class Operation:
         """Wait until no other branch can get any further."""
 
     async def watch(self, step: Step) -> bool:
-        """Like `await_quiet`, but return True earlier if a wait should ask for its outcome again."""
+        """Wait until a wait should ask the broker again (True), or all branches are blocked (False)."""
         return False
 
     async def may_stay_warm(self) -> bool:
@@ -258,27 +277,33 @@ class Operation:
 
     @property
     def is_last_watcher(self) -> bool:
-        """Whether `watch` has returned because every branch waits. The run can then stay warm."""
+        """Whether `watch` has picked this wait to keep the run warm, because every branch is waiting."""
         return False
 
     def end_warm_wait(self, *, has_outcome: bool) -> bool:
-        """Let every wait ask for its outcome, or else let the run end. Return `has_outcome`."""
+        """End a warm wait: with an outcome, let every wait ask the broker, and else let the run end.
+
+        Returns `has_outcome`.
+        """
         return has_outcome
 
     def forbid_warm_waits(self) -> None:
-        """Let the run end when all its branches wait."""
+        """Make the run end, instead of staying warm, when all its branches wait."""
 
     def listen(self, signals: Sequence[str]) -> None:
-        """Register the wait for these signals, before it asks the broker for one."""
+        """Register that this wait accepts these signal names, before it asks the broker for a signal."""
 
     def note_signal(self, step: Step) -> None:
-        """Note that this wait has got a signal. Another may hold an earlier one, which must come first."""
+        """Record that this wait has got a signal, so that older waits for that name get theirs first."""
 
     async def await_watchers(self) -> None:
-        """Let the waits that have ended while this step ran go first."""
+        """Let the waits that ended while this step ran give the code their outcomes before the step does."""
 
     async def await_reactions(self) -> None:
-        """Let other branches begin, or notice a cancellation or an error. No outcome comes meanwhile."""
+        """Yield to the event loop, so that other branches can start or react to a cancellation or error.
+
+        No outcome is given out meanwhile.
+        """
 
     def raise_cancel(self) -> None:
         """Raise a cancellation that was deferred, if any."""
@@ -317,7 +342,7 @@ def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def carried(error: BaseException) -> BaseException:
-    """Return what a blocking operation raises in order to raise `error`."""
+    """Wrap a StopIteration so that it can leave a coroutine. Return any other error unchanged."""
     return _StopIterationError(error) if isinstance(error, StopIteration) else error
 
 
@@ -330,7 +355,10 @@ class AsyncOperation(Operation):
 
     runner: asyncio.Task[Any]
     last_wait: Key | None = None
-    """In a branch, `Replay.last_wait` when it began. A new step may start only after further outcomes."""
+    """For an operation in a branch, the last wait that the task's function had passed when it began.
+
+    It is noted early because a new step may start only after further outcomes.
+    """
     _turn: Turn | None = None
     _number = 0
     _was_quiet = False

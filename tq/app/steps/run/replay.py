@@ -21,7 +21,7 @@ from tq.messages.workflows import CALL, COMPENSATION, NO_PROGRESS, Step, StepRef
 from tq.model.limits import FAILED_STEPS_MAX, STEPS_BYTES_MAX, STEPS_MAX
 
 CONFIRMED_PATCHES_MAX = 64
-"""Answers of `ctx.patched` that one step makes final. The next steps take any others."""
+"""The most `ctx.patched` answers that saving one step makes final. Later steps take the rest."""
 
 
 class Replay:
@@ -49,7 +49,7 @@ class Replay:
         self.history = SavedHistory(context.delivery)
         self.saved = self.history.steps
         self.is_loaded = not context.delivery.saved_steps
-        """Whether this run or an earlier one has saved a step of any kind."""
+        """Whether the saved steps have been loaded, or there are none to load."""
         self.reached: dict[Key, None] = {}
         self.names = Names(self.saved, self.reached)
         self.stored = self.names.stored
@@ -66,7 +66,10 @@ class Replay:
         """The operations whose results the code has got in this run."""
         self.last_wait: Key | None = None
         self._branch_operations: dict[int, list[Key]] = {}
-        """The saved operations of branches that this run may not have passed, by their `after_wait`."""
+        """The saved operations of branches that this run may not have passed yet.
+
+        They are grouped by the wait after which they began: `StepFingerprint.after_wait`.
+        """
         self._context = context
         self._task_id = context.delivery.task_id
         self._replayed = 0
@@ -79,7 +82,10 @@ class Replay:
     # Naming
 
     def number(self, kind: int, name: str, outer: Key | None = None) -> Key:
-        """Count a use of a name. Raises BadRequest if it is invalid, before the step has any effect."""
+        """Return the key for the next use of a step's name.
+
+        Raises BadRequest if the name is invalid, before the step has any effect.
+        """
         key = self.names.number(kind, name, outer)
         while self._skipped_scopes and self._is_taken(key, outer):
             key = self.names.number(kind, name, outer)
@@ -98,7 +104,10 @@ class Replay:
         return self.fingerprints.get(stored, NO_FINGERPRINT)
 
     def has_same_code(self, fingerprint: StepFingerprint) -> bool:
-        """Whether the code of this run has saved a step. The broker only knows the code that got furthest."""
+        """Whether the step with this fingerprint was saved by the same code as this run's.
+
+        The broker alone cannot tell, since it knows only the code that got furthest.
+        """
         return not self.history.has_code_changed and fingerprint.deploys == self.history.deploys
 
     def ref(self, key: Key) -> StepRef:
@@ -146,7 +155,7 @@ class Replay:
         )
 
     def count_bytes(self, size: int) -> None:
-        """Count the size of a step's result once it has been saved."""
+        """Add a saved result's size to the task's total, and warn when that reaches half the limit."""
         self._value_bytes += size
         if self._value_bytes - size < STEPS_BYTES_MAX // 2 <= self._value_bytes:
             self.warn(
@@ -165,7 +174,10 @@ class Replay:
             self._context.mark_progress()
 
     def failed_steps(self) -> tuple[str, ...]:
-        """Return the `SettleItem.failed_steps` of this attempt, should it fail now. Thread-safe."""
+        """Return the names of the steps that were started and not saved, for a failure's report.
+
+        Thread-safe.
+        """
         return tuple(self._unsaved)[:FAILED_STEPS_MAX]
 
     # Branches between the function's waits
@@ -230,7 +242,7 @@ class Replay:
         self._unsaved[stored.name] = None
 
     def skip_inside(self, key: Key) -> None:
-        """Note that this run has no reason to reach the steps inside a step."""
+        """Mark the saved steps that are nested in a step as passed, because the run skips its function."""
         if not self.history.has_inner_steps:
             return
         counts_inside, aliases_inside = self.history.counts_inside, self.history.aliases_inside
@@ -261,7 +273,7 @@ class Replay:
         return key in self.reached or self._is_skipped(key) or key.scope in self.names.moved_from
 
     def inside(self, keys: Sequence[Key]) -> list[Key]:
-        """Return the saved steps that are inside these."""
+        """Return the keys of the saved steps that are nested in any of these steps."""
         scopes = {each.scope for key in keys for each in self.names.alternative_keys(key)}
         return [key for key in self.saved if not scopes.isdisjoint(self._scopes_of(key))] if scopes else []
 
@@ -283,7 +295,10 @@ class Replay:
 
     @property
     def is_certainly_as_deep(self) -> bool:
-        """The broker adds the step of a `compensate=`, so the depth of the other runs may not include it."""
+        """Like `is_as_deep`, but also allow for the steps that the broker has added for `compensate=`.
+
+        The depth that earlier runs reported may not include those.
+        """
         return self._replayed >= min(
             self.history.highest_depth + self.history.added_by_broker, len(self.saved)
         )
@@ -303,7 +318,7 @@ class Replay:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether the run may still get a saved outcome or a waiting signal."""
+        """Whether saved steps remain to be replayed, or signals are waiting to be read."""
         return self.unread_signals > 0 or self._replayed < len(self.saved)
 
     # The order of outcomes; see `Sequencer`

@@ -19,47 +19,55 @@ class StreamEvents(Protocol):
 
     @property
     def is_live(self) -> bool:
-        """Whether values are written as they are emitted, rather than compared with an earlier run's."""
+        """Whether emitted values are written to the stream at once, and not compared with an earlier
+        run's.
+        """
 
     @property
     def is_used(self) -> bool:
         """Whether the run has emitted or restored a value."""
 
     def on_emit(self, value: object, enclosing: Sequence[Key]) -> Callable[[], Exchange[None]] | None:
-        """Add a value from inside these steps. If that needs I/O, return a function to do it instead."""
+        """Add a value that was emitted in the `enclosing` steps, or return an exchange if that needs I/O."""
 
     async def on_step_starting(self, op: Operation, *, is_resumed: bool) -> None:
-        """A step's function is about to be called. is_resumed: again, for the saved steps inside it."""
+        """Note that a step's function is about to be called.
+
+        is_resumed: it is called again, to reach the saved steps inside it.
+        """
 
     def on_step_returned(self, op: Operation) -> Exchange[tuple[bytes, bytes]]:
-        """Store the values so far. Return the references to save as `emitted` and `emitted_before`."""
+        """Store the values so far, because a step has returned.
+
+        Returns the references that the step saves as `emitted` and `emitted_before`.
+        """
 
     def on_step_skipped(self, op: Operation, saved: Step) -> None:
-        """A step that has emitted values will not be called, because it has a saved outcome."""
+        """Account for the values that a step emitted in an earlier run, since this run skips its function."""
 
     async def on_replayed(self, op: Operation, saved: Step) -> None:
-        """The run is about to go on from a saved step, or has come to a saved wait.
+        """Note that the run is about to continue from a saved step, or has come to a saved wait.
 
         This event is left out unless `SavedHistory.concerns_stream`.
         """
 
     def on_failed(self, op: Operation) -> None:
-        """A step or call has failed, or the code has cancelled an operation. Its values are taken back."""
+        """Take back the values of a step or call that has failed, or that the code has cancelled."""
 
     async def on_wait_opening(self, op: Operation) -> bytes:
         """Store the values before a new wait. Return the reference to save as `emitted_before`."""
 
     async def on_wait_ended(self, op: Operation, *, is_new: bool) -> None:
-        """A wait has its outcome. is_new: no earlier run can have gone on from it."""
+        """Note that a wait has its outcome. `is_new` means that no earlier run continued from it."""
 
     def on_blocked(self, op: Operation) -> None:
-        """An operation ends the run. The steps around it will be called again."""
+        """Note that an operation ends the run, so the steps around it will be called again."""
 
     def on_child_streaming(self, op: Operation, child_id: bytes) -> Exchange[None]:
-        """The run has come to a call with `stream=True`, whose child's values belong in this stream."""
+        """Begin to copy a child's values into this stream, for a call with `stream=True`."""
 
     def on_child_completed(self, op: Operation) -> Exchange[None]:
-        """The child of such a call has completed, so its last values can be copied."""
+        """Copy the last values of a child that was called with `stream=True` and has completed."""
 
     def on_run_ending(self, *, has_returned: bool, is_waiting: bool) -> Exchange[None]:
         """Store the remaining values and, if the run ends in a wait, where the next run is to continue."""

@@ -1,4 +1,4 @@
-"""Warns of a function that goes on waiting for a branch which a wait or an error has ended."""
+"""Warns if a task's function hangs on a branch that a wait or an error has already ended."""
 
 import asyncio
 import threading
@@ -26,7 +26,10 @@ class StuckFunctionWatch:
         self._cancels: list[Callable[[], object]] = []
 
     def on_run_ended(self, key: Key, branch: BranchRunner) -> None:
-        """Call in the branch whose operation has ended the run."""
+        """Start the timer that warns if the function outlives the run.
+
+        Call in the branch that ended the run.
+        """
         cause = f"{key} ended its run in a branch"
         if isinstance(branch, asyncio.Task):
             self._later(branch, lambda: self._report(cause))
@@ -47,7 +50,7 @@ class StuckFunctionWatch:
             self._cancels.pop()()
 
     def _is_ignored(self, failed: asyncio.Task[Any]) -> bool:
-        """Whether a failed branch is being ignored.
+        """Whether a branch has failed, nothing has read its exception, and no step is in progress.
 
         A function that is in a step may be about to await the branch.
         """

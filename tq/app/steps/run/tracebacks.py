@@ -26,7 +26,7 @@ class Tracebacks:
         self._stops: list[weakref.ref[BaseException]] = []
 
     def note_stop(self, stop: BaseException) -> BaseException:
-        """Note and return a suspension, cancellation or `Stopped`. A long run does not keep it."""
+        """Remember a suspension, cancellation or `Stopped` by a weak reference, and return it."""
         self._stops.append(weakref.ref(stop))
         return stop
 
@@ -45,7 +45,7 @@ class Tracebacks:
 
 
 def _take_stop(branch: BranchRunner) -> BaseException | None:
-    """Return the stop that has ended an asyncio task, unless asyncio has yet to log it."""
+    """Return the suspension or cancellation that ended an asyncio task, unless asyncio has yet to log it."""
     stop = peek_exception(branch)
     if isinstance(stop, Exception | None):
         return None

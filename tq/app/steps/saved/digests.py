@@ -18,7 +18,7 @@ from tq.model.payloads import SCALARS, TAGS
 
 DIGEST_BYTES, KEY_CHECK_BYTES = 6, 2
 VALUES_MAX = 100
-"""The most values of one call that count in its digest. Of a longer list or dict, only a sample does."""
+"""The most values of one call that go into its digest. A longer list or dict is only sampled."""
 SAMPLES_MAX = SAMPLE_ITEMS = 10
 """How many long values count in a digest, and how many items at each end of a long list."""
 TEXT_CHARS_MAX = 1_000
@@ -33,7 +33,7 @@ _SIZED = frozenset({list, tuple, dict, range})
 
 
 def of_arguments(args: Sequence[object], kwargs: Mapping[str, object], keys: Encryption | None) -> bytes:
-    """Return nothing for a call without arguments."""
+    """Return the digest of a call's arguments, or empty bytes if it has none."""
     if not (args or kwargs):
         return b""
     long: list[Any] = []
@@ -75,7 +75,10 @@ def of_workflow(workflow: Workflow[Any], keys: Encryption | None, *, alias: int 
 
 
 def of_compensation(workflow: Workflow[Any], keys: Encryption | None) -> bytes:
-    """Cover every byte, since a difference only tells compensations apart."""
+    """Return a digest of every byte of a compensation's arguments.
+
+    It can be that strict because a difference only tells compensations apart.
+    """
     return of_parts([blake2b(payload).digest() for _, payload in calls_of(workflow)], keys)
 
 
@@ -89,7 +92,7 @@ def differ(saved: bytes, present: bytes) -> bool:
 
 
 def without_samples(digest: bytes) -> bytes:
-    """Return the part that every saved digest has."""
+    """Return a digest without its optional end, which covers samples of long values."""
     return digest[:-DIGEST_BYTES] if len(digest) > DIGEST_BYTES + KEY_CHECK_BYTES else digest
 
 
@@ -115,7 +118,10 @@ def _of_samples(long: list[Any], keys: Encryption | None) -> bytes:
 
 
 def _plain(values: list[Any], long: list[Any]) -> list[object]:
-    """Flatten values, breadth first. The list is used as the queue. Adds to `long` those it leaves out."""
+    """Flatten values, breadth first, into the scalars that go into a digest.
+
+    `values` is used as the queue. Collections that are too long are added to `long` instead.
+    """
     parts: list[object] = []
     for value in values:
         cls = type(value)

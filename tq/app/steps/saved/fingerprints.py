@@ -11,28 +11,33 @@ from tq.app.values.serialization import pack_small
 from tq.model.limits import STEP_SIGNATURE_BYTES_MAX
 
 IN_BRANCH = 1
-"""The step began in another asyncio task or thread than the task's own function."""
+"""A fingerprint flag: the step began in another asyncio task or thread than the task's own function."""
 IN_HANDLER = 2
-"""The step began while the code was handling an exception."""
+"""A fingerprint flag: the step began while the code was handling an exception."""
 OPTIONAL = 4
-"""A later run need not reach the step."""
+"""A fingerprint flag: a replay need not reach the step."""
 DECLARED = 8
-"""`ctx.renamed` named the step, so it may have another kind, function or arguments in other code."""
+"""A fingerprint flag: `ctx.renamed` named the step, so its kind, function or arguments may differ."""
 PATCH_ANSWER = 16
-"""The step holds an answer of `ctx.patched`."""
+"""A fingerprint flag: the step holds an answer of `ctx.patched`."""
 DESCRIBED = 32
-"""The step's result was searched for facts, so a fact that is missing did not hold."""
+"""A fingerprint flag: the result's `value_facts` were collected, so a missing fact did not hold."""
 RECEIVES = 64
-"""The step is a wait of `ctx.receive`, so the code that opened it can answer."""
+"""A fingerprint flag: the step is a wait of `ctx.receive`, so the code that opened it can answer."""
 AFTER_DEPLOY = 128
-"""Changed code saved the step while the task had a backlog, so earlier signals were sent to other code."""
+"""A fingerprint flag: changed code saved the step while saved steps or unread signals remained.
+
+So the signals that arrived earlier were sent to other code.
+"""
 HAS_CHANGES = 256
-"""The saved value also holds what the step has changed in its inputs; see `inputs.edits`."""
+"""A fingerprint flag: the saved value also holds the step's changes to its inputs; see `inputs.edits`."""
 
 
 @dataclass(slots=True)
 class StepFingerprint:
-    """Holds the facts that a step saves beside its outcome. It is stored as `Step.signature`.
+    """The facts that a step saves about the code that reached it, for later replays to compare.
+
+    It is stored as `Step.signature`.
 
     Fields are only appended, and a release ignores those that it does not know.
 
@@ -73,7 +78,10 @@ class StepFingerprint:
     undo_inputs: tuple[tuple[Any, ...], ...] = ()
 
     def pack(self) -> bytes:
-        """Return nothing if no field is set. The last fields are left out if all do not fit."""
+        """Serialize the fingerprint, as empty bytes if no field is set.
+
+        If too large, it loses its last fields.
+        """
         values = _values_of(self)
         for count in range(len(values), 0, -1):
             if values[count - 1]:
@@ -91,4 +99,4 @@ class StepFingerprint:
 _FIELDS = [each.name for each in fields(StepFingerprint)]
 _values_of = attrgetter(*_FIELDS)
 NO_FINGERPRINT = StepFingerprint()
-"""Stands for a missing fingerprint. Never change it."""
+"""The empty fingerprint that all steps without one share. Never mutate it."""

@@ -46,7 +46,7 @@ class SavedHistory:
         self._delivery = delivery
 
     def read(self) -> Exchange[list[Step]]:
-        """Return the rows as the broker has them now."""
+        """Load the task's saved steps and unread signals from the broker, page by page."""
         task_id, token = self._delivery.task_id, self._delivery.token
         rows: list[Step] = []
         while True:
@@ -95,7 +95,7 @@ class SavedHistory:
             self.counts_inside.update(self.scopes_of(key))
 
     def scopes_of(self, key: Key) -> list[str]:
-        """Return the scopes of the steps around a saved one."""
+        """Return the name prefixes of the steps that enclose a saved step."""
         return scopes_of(key.name, self.fingerprints.get(key, NO_FINGERPRINT).slashes)
 
     def names_in(self, scope: str) -> list[str]:
@@ -128,7 +128,7 @@ class SavedHistory:
 
     @cached_property
     def cancelled_after(self) -> dict[int, list[Key]]:
-        """The steps that the code cancelled, by the position of the last outcome before that."""
+        """The steps that the code cancelled, keyed by the position of the last outcome before each cancel."""
         found: dict[int, list[Key]] = {}
         last_position = 0
         for key, step in sorted(self.steps.items(), key=lambda item: item[1].position):

@@ -19,7 +19,10 @@ SHORTENED_CHARS = 120
 """The length to which a long name is cut, which leaves room for those of the steps inside it."""
 _HASH_BYTES = 8
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-"""What the broker refuses in a name. It accepts other unprintable characters, and saved steps have them."""
+"""Matches the control characters that the broker refuses in a step's name.
+
+It accepts other unprintable characters, and saved steps have them.
+"""
 
 
 class Names:
@@ -41,7 +44,7 @@ class Names:
         self._alternative_keys: dict[Key, list[Key]] = {}
         self._declared: set[Key] = set()
         self._aliases: dict[Key, Key] = {}
-        """The saved key of each alternative key that a saved step lists."""
+        """Maps each other name that a saved step lists, from `ctx.renamed`, to the step's saved key."""
         self._alias_scopes: set[str] = set()
         self._found: dict[Key, Key] = {}
         self._taken: set[Key] = set()
@@ -60,7 +63,7 @@ class Names:
             self._earlier_names.setdefault(scope + new, {})[scope + old] = None
 
     def earlier(self, name: str) -> list[str]:
-        """Return the declared names, and theirs in turn, newest first."""
+        """Return a step's earlier names from `ctx.renamed`, following chains of renames, newest first."""
         names = list(self._earlier_names.get(name, ()))
         for each in names:
             names += [old for old in self._earlier_names.get(each, ()) if old not in names and old != name]
@@ -74,7 +77,7 @@ class Names:
         return {old: name for name in names for old in self.earlier(name)} | own
 
     def add_aliases(self, key: Key, fingerprint: StepFingerprint) -> None:
-        """Call for each saved step that has any."""
+        """Index the other names that a saved step's fingerprint lists, so that it can be found by them."""
         is_convertible = fingerprint.flags & DECLARED and self._is_convertible(key)
         for name, occurrence in fingerprint.aliases:
             self._alias_scopes.update(scopes_of(name))
@@ -82,7 +85,10 @@ class Names:
                 self._aliases.setdefault(Key(kind, name, occurrence), key)
 
     def number(self, kind: int, name: str, outer: Key | None = None) -> Key:
-        """Count a use of a name. Raises BadRequest if it is invalid, before the step has any effect."""
+        """Return the key for the next use of a step's name.
+
+        Raises BadRequest if the name is invalid, before the step has any effect.
+        """
         if not isinstance(name, str):
             raise mark_final(BadRequest(f"the first argument is the step's name, not {name!r:.80}"))
         is_printable = name.isprintable()
@@ -110,11 +116,11 @@ class Names:
         return key
 
     def assume(self, key: Key, saved: Key) -> None:
-        """Let a check go on as if the code had declared that it renames a saved step."""
+        """Treat `key` as a rename of the step `saved`, so that a replay check can continue past it."""
         self._alternative_keys[key] = [key, saved]
 
     def take(self, keys: Iterable[Key]) -> None:
-        """Note uses of names in other code for which a step that the run has passed stands."""
+        """Mark keys as used, because they are other names of a step that this run has passed."""
         self._taken.update(keys)
 
     def _add_alternative_keys(self, key: Key, name: str, outer: Key | None) -> None:
@@ -155,7 +161,7 @@ class Names:
         return key in self._declared
 
     def is_redeclared(self, key: Key) -> bool:
-        """Whether `ctx.renamed` gives a step the name that it has, which declares another change."""
+        """Whether `ctx.renamed` gave the step's name twice, to declare a new function, kind or arguments."""
         own = key.name.rpartition("/")[2]
         return key in self._declared and (key.name in self.earlier(key.name) or own in self.earlier(own))
 
@@ -186,11 +192,14 @@ class Names:
         return next((each for each in others if each not in self._reached), None)
 
     def _is_convertible(self, saved: Key) -> bool:
-        """Whether a saved operation is a call, or a step with an outcome."""
+        """Whether a deploy may turn a saved operation from a call into a step or back.
+
+        A step needs an outcome.
+        """
         return saved.kind == CALL or (saved.kind == STEP and self._saved[saved].state != WAITING)
 
     def moved_into(self, outer: Key) -> list[Key]:
-        """Return the steps that this run has found inside one, although they were saved outside it."""
+        """Return the steps that were saved outside `outer`, and that this run has found nested in it."""
         if not self._found or outer.kind != STEP:
             return []
         own = tuple(each.scope for each in self.alternative_keys(outer))
@@ -198,7 +207,7 @@ class Names:
         return [found for found in inside if not found.name.startswith(own)]
 
     def has_moved_into(self, outer: Key) -> bool:
-        """Whether a declaration puts a saved step inside this one."""
+        """Whether a `ctx.renamed` has moved a saved step into the step `outer`."""
         if outer.scope in self._alias_scopes:
             return True
         return any(
@@ -211,7 +220,10 @@ class Names:
 
 
 def scopes_of(name: str, slashes: int = 0) -> list[str]:
-    """Return the scopes of the steps around one. slashes: see `StepFingerprint`; if 0, every slash counts."""
+    """Return the name prefixes of the steps that enclose the step with this full name.
+
+    slashes: see `StepFingerprint`. If it is 0, every slash ends a prefix.
+    """
     scopes = [name[: at + 1] for at, letter in enumerate(name) if letter == "/"] if "/" in name else []
     return scopes[: max(0, len(scopes) - slashes + 1)] if slashes else scopes
 
@@ -222,7 +234,7 @@ def _escaped(name: str) -> str:
 
 
 def _shortened(scope: str, name: str) -> str:
-    """Return a full name that ends in a hash. It is still too long if the scope leaves no room for that."""
+    """Shorten a long step name by ending it in a hash. It is still too long if `scope` leaves no room."""
     ending = "~" + blake2b(name.encode(), digest_size=_HASH_BYTES).hexdigest()
     kept = max(0, min(SHORTENED_CHARS, NAME_CHARS_MAX - len(scope)) - len(ending))
     return scope + name[:kept].replace("/", " ") + ending

@@ -15,11 +15,14 @@ if TYPE_CHECKING:
 
 DECLARATIONS_MAX = 256
 PARAMETERS_MAX = 32
-"""Positional parameters whose order is compared."""
+"""How many of a task's positional parameters are checked for a changed order after a deploy."""
 
 
 class TaskCall(NamedTuple):
-    """The call that a worker makes. problem: why it could not decode the arguments, if so."""
+    """A task's definition and arguments, as a worker calls it.
+
+    problem: why the arguments could not be decoded, or an empty string.
+    """
 
     definition: Definition
     args: Sequence[object] = ()

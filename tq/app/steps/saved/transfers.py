@@ -12,13 +12,19 @@ from tq.app.values.object_store import ObjectLost, OffloadFailed, start_thread
 
 
 def transfer[T](key: Key, work: Callable[[], T]) -> Exchange[T]:
-    """Do work that blocks on the store. If the store fails it, the run ends: that is not a step's failure."""
+    """Run `work`, which blocks on the object store, as an exchange.
+
+    If the store fails, the run ends, because that is not a step's failure.
+    """
     value: T = yield _Transfer(key, work)
     return value
 
 
 class _Transfer[T]:
-    """Takes the place of a call on a client. If it is repeated after a cancellation, it goes on waiting."""
+    """An upload or download that an exchange yields in place of a request to the broker.
+
+    If it is repeated after a cancellation, it goes on waiting for the same transfer.
+    """
 
     def __init__(self, key: Key, work: Callable[[], T]) -> None:
         self._key = key

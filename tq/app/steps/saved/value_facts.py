@@ -16,9 +16,9 @@ from tq.app.values.classes import builtin_converter
 from tq.app.values.encryption import Encryption, decrypt_text, encrypt_text
 
 OBJECTS_MAX = 100
-"""The most containers and records that are searched in one value."""
+"""The most containers and records in a step's result that are inspected for enums and field types."""
 ITEMS_MAX = 20
-"""The most items that are searched in one container."""
+"""The most items of one container that are inspected for enums and field types."""
 FACTS_MAX = 8
 CLASSES_MAX = 1_024
 
@@ -34,7 +34,7 @@ _ACCEPTED: dict[object, tuple[type, ...]] = {
 
 
 def facts_of(value: object, keys: Encryption | None) -> list[str]:
-    """Return the facts about a value, in the form in which they are saved."""
+    """Describe a value's enum members and mistyped fields, as the lines of text that are saved with it."""
     facts = islice(_find(value), FACTS_MAX)
     return [fact if keys is None else f"[encrypted:{encrypt_text(fact, keys)}]" for fact in facts]
 
@@ -58,7 +58,7 @@ def describe_change(value: object, stored: Sequence[str], keys: Encryption | Non
 
 
 def _find(value: object) -> dict[str, object]:
-    """Return each fact with the object that it is about."""
+    """Map each fact about a value, such as an enum member's number, to the object that it describes."""
     found: dict[str, object] = {}
     pending: list[Any] = [value]
     for each in islice(pending, OBJECTS_MAX):

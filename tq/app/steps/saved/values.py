@@ -60,7 +60,7 @@ class SavedValues:
         return transfer(key, partial(to_stored, value, self, "the value", self._context))
 
     def download(self, key: Key, value: bytes) -> Exchange[bytes]:
-        """Return a value that has references as it was serialized."""
+        """Fetch a value's offloaded parts from the object store, and return it as it was serialized."""
 
         def restore() -> bytes:
             try:
@@ -83,7 +83,7 @@ class SavedValues:
         types: ValueTypes,
         unpack: Callable[[bytes, ValueTypes], Any] = unpack_result,
     ) -> Any:
-        """Like `decode`, but parks the task, because another worker's code may be able to read the value."""
+        """Decode a saved value. If that fails, park the task, since another worker's code may be able to."""
         try:
             return self.decode(key, step.value or b"", types, unpack)
         except BadRequest as error:
