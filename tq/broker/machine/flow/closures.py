@@ -1,4 +1,7 @@
-"""Pauses and breakers. Both close a key until a time; a tripped key then admits one probe at a time."""
+"""Pauses and breakers, which stop a key's tasks until a time.
+
+A tripped key then admits one probe at a time.
+"""
 
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import RecallTasks
@@ -14,13 +17,19 @@ from tq.model.task import PAUSE_ALL, BreakerSpec
 BREAKER_IDLE_MS = 3_600_000
 """How long after its last failure and cooldown a breaker without tasks is forgotten."""
 OUTAGE_MS_MAX = 86_400_000
-"""How long a tripped key spares its tasks' retries. A task's bug looks like an outage, and must end too."""
+"""How long a breaker can stay tripped before its tasks' failures use retries again.
+
+A task's bug looks like an outage, and must end too.
+"""
 PROBES_IN_TURN, COOLDOWNS_SKIPPED_MAX = 3, 10
-"""After this many failed probes a task skips more and more cooldowns, up to the second number."""
+"""The failed probes after which a task starts to skip cooldowns, and the most that it skips."""
 
 
 def pause(state: MachineState, task: LiveTask, name: str, delay_ms: int) -> None:
-    """Close the keys that a known name picks. Call before the lease is released. The longest pause wins."""
+    """Pause the task's limits of this name for `delay_ms`, or its task type if there is no such limit.
+
+    Call this before the lease is released. The longest pause wins.
+    """
     if not delay_ms:
         return
     keys = _named(task, name) if name != PAUSE_ALL else [key for key in _limits(task) if key.id[0] == RATE]
@@ -29,7 +38,7 @@ def pause(state: MachineState, task: LiveTask, name: str, delay_ms: int) -> None
 
 
 def pause_type(state: MachineState, task_type: str, reason: str) -> None:
-    """Close a task type's cap for an operator, until `resume_type`."""
+    """Pause all tasks of a type for an operator, until `resume_type`."""
     cap = state.flow.get_or_create_cap(TYPE, task_type)
     _close(state, cap, Closure(reason=reason), UNTIL_RESUMED_MS - state.clock_ms, leases=cap.running)
 
@@ -58,9 +67,10 @@ def _limits(task: LiveTask) -> list[Key]:
 
 
 def _named(task: LiveTask, name: str) -> list[Key]:
-    """Return the task's keys that a pause of this name closes.
+    """Return the task's limit keys that a pause of this name applies to.
 
-    Limits of different roles may share a name. The rate is picked, and the others if their key is its.
+    A rate, a concurrency limit and a breaker may share a name. The first of those is picked, and the others
+    if they have the same key.
     """
     keys = [key for key in _limits(task) if key.id[1] == name]
     keys.sort(key=lambda key: (RATE, CONCURRENCY, BREAKER).index(key.id[0]))
@@ -68,9 +78,9 @@ def _named(task: LiveTask, name: str) -> list[Key]:
 
 
 def _close(state: MachineState, key: Key, closure: Closure, delay_ms: int, *, leases: int) -> None:
-    """Close a key for at least `delay_ms`.
+    """Stop a key's tasks from starting for at least `delay_ms`.
 
-    leases: those of other tasks, which may not have started.
+    leases: how many other tasks of the key are leased. Those that have not started are recalled.
     """
     if leases and not closure.until_ms:
         state.effects.append(RecallTasks(key.id))
@@ -89,9 +99,9 @@ def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def count_step(state: MachineState, task: LiveTask, token: int, *, is_failure: bool) -> None:
-    """Count a step's new outcome. A probe's results let its breaker recover on trial.
+    """Count a step's new outcome for the task's breaker, which a probe's results can close provisionally.
 
-    A step may not use the service at all. So each failed trial raises the number of results that it takes.
+    A step may not use the service at all. So each time that such a trial fails, the next needs more results.
     """
     flow = None if task.extras is None else task.extras.flow
     if flow is None or flow.breaker is None or state.version < PROBE_STEPS_VERSION:
@@ -117,7 +127,10 @@ def count_step(state: MachineState, task: LiveTask, token: int, *, is_failure: b
 
 
 def count_failure(state: MachineState, task: LiveTask, lease: Lease) -> bool:
-    """Count an error or timeout. Return whether it uses no retry, because the key was tripped or on trial."""
+    """Count an error or timeout for the task's breaker, and return whether the failure uses no retry.
+
+    It uses none if the breaker was tripped, or had recovered only provisionally.
+    """
     key, breaker = _breaker_of(task)
     before = key.closure or NO_CLOSURE
     forget_ms = state.clock_ms + breaker.cooldown_ms + BREAKER_IDLE_MS
@@ -142,7 +155,7 @@ def _spares_retries(state: MachineState, closure: Closure) -> bool:
 
 
 def probe_backoff_ms(task: LiveTask) -> int:
-    """How long a task that failed under a tripped breaker stands aside.
+    """Return how long a task that failed as a probe must wait, so that other tasks can be the probe.
 
     Otherwise a task that always fails, and outranks the others, would be every probe.
     """
@@ -158,7 +171,7 @@ def _breaker_of(task: LiveTask) -> tuple[Key, BreakerSpec]:
 
 
 def reopen(state: MachineState, name: str, text: str | None) -> Reopened:
-    """Reopen the closed keys of this name and text; with None, of any text."""
+    """End the pause or reset the breaker of the limit `name`, for the key `text` or, with None, all keys."""
     start, end = (name, text or "", ""), (name + "\0", "", "") if text is None else (name, text + "\0", "")
     found = state.flow.closed_ids.page(start, TICK_TASKS_MAX + 1, end=end)
     for _, key_text, role in found[:TICK_TASKS_MAX]:

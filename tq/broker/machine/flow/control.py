@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from tq.broker.machine.state import MachineState
 
 REDECLARED_MAX = 32
-"""Resized limits that are remembered until the leader logs them."""
+"""How many changes of a limit's declared size are remembered until the leader logs them."""
 _TEMPLATE = re.compile(r"\{[A-Za-z_][\w.]*\}")
 _task_count = attrgetter("tasks")
 
@@ -101,7 +101,7 @@ class FlowControl:
     # ------------------------------------------------------------ tasks
 
     def add(self, task: LiveTask, *, is_new: bool) -> None:
-        """Count a task that became live. A new task sets the sizes of its keys; a retried one does not."""
+        """Count a new or revived task in its flow-control keys. Only a new task sets their declared sizes."""
         extras, flow = flow_of(task)
         queue_type = task.policy.queue_type
         keys = []
@@ -136,7 +136,10 @@ class FlowControl:
             self.debounced[queue_type.number, flow.debounce_key] = task.task_id
 
     def enqueue(self, task: LiveTask) -> None:
-        """Queue a pending task. Keys with more tasks go nearer the root, so that each has few nodes."""
+        """Add a pending task to the tree of keyed tasks.
+
+        Keys with more tasks go nearer the root, so that each has few nodes.
+        """
         extras, flow = flow_of(task)
         queue_type, keys = task.policy.queue_type, extras.keys
         name = queue_type.number, bool(flow.fair_key)
@@ -166,7 +169,7 @@ class FlowControl:
             del self.roots[queue_type.number, emptied.category == FAIR]
 
     def start(self, task: LiveTask) -> None:
-        """Charge the keys and caps of a task that is about to be leased, and dequeue it if it is keyed."""
+        """Count a task that is about to be leased against its limits, and take it out of the keyed queue."""
         state, extras = self._state, task.extras
         costs = iter(() if extras is None else extras.costs)
         for key in self.keys_of(task):
@@ -202,7 +205,10 @@ class FlowControl:
             tree.refresh(node)
 
     def release(self, task: LiveTask, token: int) -> None:
-        """Free the places of a lease. If it was a probe, another may follow, unless its outcome decides."""
+        """Stop counting an ended lease against its limits.
+
+        If it was a breaker's probe, another may follow, unless its outcome decides the breaker's state.
+        """
         for key in self.keys_of(task):
             key.running -= 1
             if key.is_open:
@@ -221,7 +227,7 @@ class FlowControl:
             self._update(key)
 
     def retain_order(self, task: LiveTask) -> bool:
-        """Keep a finished task's ordered key closed until `release_order`. Return False if it owns none."""
+        """Let a finished task keep its ordered key until `release_order`. Return False if it holds none."""
         extras, flow = flow_of(task)
         if not flow.is_ordered or (key := extras.keys[0]).owner != task.task_id:
             return False
@@ -265,12 +271,12 @@ class FlowControl:
         extras.flow = flow.without_debounce()
 
     def keys_of(self, task: LiveTask) -> tuple[Key, ...]:
-        """Return the task's own keys, then the caps that apply to it."""
+        """Return the task's own flow-control keys, followed by those of its queue and task type."""
         keys = () if task.extras is None else task.extras.keys
         return (*keys, *self.caps_of(task.policy.queue_type)) if self.caps else keys
 
     def must_start_at_once(self, task: LiveTask) -> bool:
-        """Whether a rate or a breaker takes the task's lease for its start, so it cannot be prefetched."""
+        """Whether a task cannot be prefetched, because a rate or a breaker counts its lease as its start."""
         flow = None if task.extras is None else task.extras.flow
         if flow is not None and (flow.rate_count or flow.breaker):
             return True
@@ -283,7 +289,10 @@ class FlowControl:
     # ------------------------------------------------------------ revoked leases
 
     def hold(self, task: LiveTask) -> tuple[KeyId, ...]:
-        """Keep the places of a lease that ends while its handler may run. Returns what to `free` later."""
+        """Keep counting an ended lease against its concurrency limits, since its handler may still run.
+
+        Returns the keys to pass to `free` later.
+        """
         keys = [key for key in self.keys_of(task) if key.size.concurrency or key.is_cap]
         for key in keys:
             key.running += 1
@@ -339,15 +348,14 @@ class FlowControl:
             (self._resize_tenant if scope == QUEUE else self._resize)(key)
 
     def _resize_tenant(self, key: Key) -> None:
-        """Give a fairness key the size of its override, or take that away."""
+        """Apply a changed or cleared override to a fairness key."""
         if key.size != effective_size(key, self.overrides):
             key.turn = key.turn or 1
             self._resize(key)
 
     def _share_burst(self, task_type: str) -> None:
-        """Give a type's cap the burst of its rate.
-
-        The cap of a type must not take away the burst of the type's own rate.
+        """Give the limit on a whole task type the burst of the type's own rate, so that the burst is not
+        lost.
         """
         cap, own = self.caps.get((TYPE, task_type)), self.keys.get((RATE, task_type, ""))
         if cap is not None and own is not None and self._state.version >= MERGED_OVERRIDE_VERSION:
@@ -355,9 +363,9 @@ class FlowControl:
             self._resize(cap)
 
     def get_or_create_cap(self, scope: str, name: str) -> Key:
-        """Return the cap of a queue or task type.
+        """Return the key that limits a whole queue or task type, and create it if needed.
 
-        A cap lasts while it has an override or a pause, one of which the caller must give a new one.
+        It lasts while it has an override or a pause, so the caller must give a new one either.
         """
         cap = self.caps.get((scope, name))
         if cap is None:
@@ -374,7 +382,7 @@ class FlowControl:
         return self._state.find_queue_types(queue, task_type)
 
     def update_target(self, target: Target) -> None:
-        """Apply a changed pause or cap to the tasks of its queue or type."""
+        """Stop or resume dispatching a queue or task type, after its pause or limit has changed."""
         cap = self.caps.get(target)
         if (cap is not None and not cap.is_open) or (target[0] == QUEUE and target[1] in self._state.pauses):
             self.closed[target] = None
@@ -397,7 +405,7 @@ class FlowControl:
             self._write_resize(name)
 
     def run_resizes(self) -> None:
-        """Visit up to TICK_TASKS_MAX keys, in order of name and id."""
+        """Apply changed overrides to the next TICK_TASKS_MAX keys, in order of name and id."""
         budget = TICK_TASKS_MAX
         for name in sorted(self.resizes):
             budget -= self._advance_resize(name, budget) or 1
@@ -406,7 +414,7 @@ class FlowControl:
                 break
 
     def _advance_resize(self, name: str, budget: int) -> int:
-        """Return the number of keys visited."""
+        """Apply a limit's changed override to up to `budget` more keys, and return how many were visited."""
         resize = self.resizes[name]
         key_ids: list[KeyId] = []
         for role in RESIZABLE_ROLES:
@@ -436,7 +444,7 @@ class FlowControl:
         return key.id[1] in self.resizes and key.size != effective_size(key, self.overrides)
 
     def _catch_up(self, key: Key) -> None:
-        """Give a key the size that it would have had since the override changed."""
+        """Apply a changed override to a key that it has not reached yet, as of the time of the change."""
         if self._is_outdated(key):
             size = effective_size(key, self.overrides)
             self._set_size(key, size, self.resizes[key.id[1]].since_ms)
@@ -474,7 +482,7 @@ class FlowControl:
             self.closed_counts[label] += change
 
     def reserve(self, key: Key, reservation: Reservation | None) -> None:
-        """Make a rate save up for a task, or stop it."""
+        """Reserve a rate's next tokens for a costly task or, with None, end the reservation."""
         self.reservations += (reservation is not None) - (key.reservation is not None)
         key.reservation = reservation
         key.is_throttled = key.opens_us > self._state.clock_ms * 1000
@@ -512,7 +520,7 @@ class FlowControl:
         return bool(key.running or key.owner) or key.arrival_us > self._state.clock_ms * 1000
 
     def reindex(self, key: Key) -> None:
-        """Derive the key's timer, and the visibility of its tasks, from its stored state."""
+        """Recompute a key's timer, and whether its pending tasks are eligible to start."""
         if (key.arrival_us or key.due_ms or key.closure) and (due_ms := key.timer_ms()) != key.due_ms:
             if key.due_ms:
                 self.timers.discard((key.due_ms, key.id))

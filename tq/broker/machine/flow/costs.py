@@ -1,4 +1,6 @@
-"""Rates with costs. A key is open while it can pay for one start; a larger cost is checked when it is chosen.
+"""Rates whose tasks have costs.
+
+A key is open while it can pay for one start, and a larger cost is checked when the task is chosen.
 
 A chosen task that the bucket cannot pay for reserves the key, which closes until it can. That keeps cheaper
 tasks from draining the bucket again and again.
@@ -16,7 +18,7 @@ from tq.model.task import UNIT_COST
 
 
 def find_shortfall(state: MachineState, task: LiveTask) -> tuple[Key, Reservation] | None:
-    """Return the rate that is last to afford the task, if any cannot now. Its other keys stay open."""
+    """Find the rate that needs longest to pay this task's cost, with its reservation. None if all can pay."""
     assert task.extras is not None, "a keyed task has extras"
     slowest, due_ms = None, state.clock_ms
     for key, cost in zip(task.extras.keys, task.extras.costs, strict=False):
@@ -48,7 +50,7 @@ def _is_eligible(state: MachineState, task: LiveTask) -> bool:
 
 
 def refund_rates(state: MachineState, unstarted: Iterable[tuple[LiveTask, Lease]]) -> None:
-    """Give back what these leases took from their rates, since their tasks never ran."""
+    """Return to their rates the tokens that these leases took, since their tasks never ran."""
     flow = state.flow
     charges: dict[Key, tuple[int, int]] = {}
     for task, lease in unstarted:

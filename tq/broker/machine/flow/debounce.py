@@ -12,11 +12,14 @@ from tq.broker.tables import Table
 from tq.model.task import BLOCKED, NAME_CHARS_MAX, PENDING, SCHEDULED, ConcurrencySpec, FlowSpec, TaskSpec
 
 ORDER_SUFFIX = "#debounce"
-"""Ends the name of the limit that `with_order` adds."""
+"""The suffix of the name of the ordered limit that `with_order` adds to a debounced task."""
 
 
 def with_order(flow: FlowSpec, task_type: str) -> FlowSpec:
-    """Give a debounced task an ordered limit for its key. A task can have only one, so its own prevails."""
+    """Add an ordered concurrency limit for a task's debounce key, so that its tasks run in order.
+
+    A task can have only one ordered limit, so one that it declares itself is kept instead.
+    """
     if flow.is_ordered:
         return flow
     name = task_type[: NAME_CHARS_MAX - len(ORDER_SUFFIX)] + ORDER_SUFFIX
@@ -32,13 +35,16 @@ def as_sent(flow: FlowSpec) -> FlowSpec:
 
 
 def debounced_due_ms(flow: FlowSpec, first_ms: int, now_ms: int) -> int:
-    """One period after this send, but no later than the maximum wait after the first."""
+    """Return when a debounced task is due: one period from now, but within `max_wait` of the first send."""
     due_ms = now_ms + flow.debounce_ms
     return min(due_ms, first_ms + flow.debounce_max_wait_ms) if flow.debounce_max_wait_ms else due_ms
 
 
 def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | None:
-    """Give the key's waiting task this payload and postpone it. Returns None if there is no such task."""
+    """Merge a send into the waiting task of its debounce key, which gets the payload and is postponed.
+
+    Returns None if there is no such task.
+    """
     queue_type = state.queue_types.get((spec.queue, spec.task_type))
     task_id = None if queue_type is None else state.flow.debounced.get((queue_type.number, flow.debounce_key))
     if task_id is None:

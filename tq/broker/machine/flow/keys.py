@@ -13,11 +13,14 @@ if TYPE_CHECKING:
     from tq.broker.machine.flow.tree import Node
 
 CONCURRENCY, RATE, BREAKER, FAIRNESS = "concurrency", "rate", "breaker", "fairness"
-"""The roles of keys that tasks declare."""
+"""The kinds of flow-control key that a task can declare, which are called roles."""
 RESIZABLE_ROLES = CONCURRENCY, RATE
-"""The roles of the keys that an override resizes, in sorted order."""
+"""The kinds of key whose size an override can change, in sorted order."""
 QUEUE, TYPE, LIMIT = "queue", "type", "limit"
-"""The scopes of overrides. The first two are also the roles of caps: keys that count a whole scope."""
+"""What an override can apply to: a queue, a task type or a named limit.
+
+The first two are also the roles of caps, which are the keys that count a whole queue or task type.
+"""
 
 KeyId: TypeAlias = tuple[str, str, str]
 """Identifies a key as (role, name, key). The name is that of the limit, or the queue for a fairness key."""
@@ -25,19 +28,25 @@ OverrideId: TypeAlias = tuple[str, ...]
 """Identifies an override as (scope, name), or as (scope, name, key) for that of one key."""
 
 KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX = "quota/", "override/", "resize/"
-"""Prefixes of META keys. They sort after the row that holds the version."""
+"""The prefixes of flow control's rows in the META table. They sort after the row of the version."""
 ENDED_OWNER = b"ended:"
-"""Stands for a key's holder that has ended, so that a new task with the same id cannot take over."""
+"""The prefix of an ordered key's owner once that task has ended.
+
+It keeps a new task with the same id from taking over the key.
+"""
 CATCH_UP_US = 10_000
-"""How late a start may be without lowering a fast rate. Ticks are a few milliseconds apart."""
+"""How late a start may be and still be backdated, so that a fast rate is not lowered.
+
+Ticks are a few milliseconds apart.
+"""
 FAST_INTERVAL_US = 100_000
-"""The interval below which a rate catches up on late starts."""
+"""The interval between starts below which a rate counts as fast, and makes up for late starts."""
 DEBT_US_MAX = 2**62
-"""The furthest that a rate gets ahead, which keeps times within 64 bits whatever the cost."""
+"""The latest time to which costs can push a rate's next start, so that times fit in 64 bits."""
 
 
 class Size(NamedTuple):
-    """What a key allows. A concurrency or rate count of 0 means no such limit."""
+    """The concurrency, rate and burst that a key allows. A concurrency or rate count of 0 means no limit."""
 
     concurrency: int = 0
     rate_count: int = 0
@@ -51,18 +60,21 @@ class Size(NamedTuple):
 
     @property
     def overridden_burst(self) -> int:
-        """For an override, its burst or 0. One that has a period and no rate has only a placeholder there."""
+        """The burst that an override sets, or 0 if it sets none.
+
+        An override that has a period and no rate has only a placeholder in `rate_burst`.
+        """
         return self.rate_burst if self.rate_count or not self.rate_period_ms else 0
 
 
 UNLIMITED = Size()
 SIZES_MAX = 1_024
 _shared_size = lru_cache(SIZES_MAX, typed=True)(Size)
-"""Keys of one limit share their size, which saves memory and a cache miss per start."""
+"""A caching constructor of `Size`. Keys of one limit share it, which saves memory and cache misses."""
 
 
 class Resize(NamedTuple):
-    """The row of a change of overrides that has not yet reached every key of the limit `name`.
+    """The stored progress of applying a changed override to every key of the limit `name`.
 
     since_ms: the time of the latest change, as of which keys are resized.
     cursor: the keys before this id have their new size.
@@ -77,7 +89,7 @@ class Resize(NamedTuple):
 
 
 class Closure(NamedTuple):
-    """What pauses and a breaker have left on a key; see `closures`.
+    """The state of a key's pause and breaker; see `closures`.
 
     until_ms: no task starts before this time. Its timer resets it to 0.
     failures: a breaker's errors and timeouts since its last success.
@@ -111,11 +123,11 @@ class Closure(NamedTuple):
 
     @property
     def label(self) -> str:
-        """BROKEN, PAUSED, or empty if the closure only counts failures."""
+        """The key's status: BROKEN if tripped, PAUSED, or empty if its breaker is only counting failures."""
         return BROKEN if self.is_broken else PAUSED if self.until_ms else ""
 
     def record(self) -> tuple[object, ...]:
-        """Return the closure's fields, without those of versions 4 and 9 unless one is set."""
+        """Return the fields to store, leaving out those of versions 4 and 9 while they are unset."""
         if self.reason:
             return self
         return self[:-1] if any(self[_RELEASED_CLOSURE_FIELDS:]) else self[:_RELEASED_CLOSURE_FIELDS]
@@ -126,7 +138,9 @@ NO_CLOSURE = Closure()
 
 
 class Reservation(NamedTuple):
-    """The pending task that a rate saves up for. It goes before the key's other tasks whenever it can start.
+    """A costly pending task for which a rate saves up tokens.
+
+    It goes before the key's other tasks whenever it can start.
 
     cost: the key is throttled until it can pay this much. Its timer resets it to 0.
     """
@@ -136,7 +150,7 @@ class Reservation(NamedTuple):
 
 
 class Key:
-    """One key of a limit, one fairness key, or one cap.
+    """The state of one key of a limit, one fairness key, or the cap on a whole queue or task type.
 
     declared, size: as last submitted, and after the overrides that have reached it. The cap of a task type
     takes `declared` from the type's own rate, for its burst.
@@ -200,20 +214,23 @@ class Key:
 
     @property
     def opens_us(self) -> int:
-        """When the rate next admits a start."""
+        """The time at which the key's rate next allows a start, in microseconds."""
         opens_us = self.arrival_us - (self.size.rate_burst - 1) * self.size.interval_us
         if self.reservation is not None and self.reservation.cost and self.size.rate_count:
             return max(opens_us, self.affords_ms(self.reservation.cost) * 1000)
         return opens_us
 
     def affords_ms(self, cost: int) -> int:
-        """When the bucket holds this cost, or is full. Rounding down makes up for rounding up each charge."""
+        """Return when the rate will have saved up this cost, or its whole burst if that is less.
+
+        Rounding down makes up for rounding up each charge.
+        """
         _, count, period_ms, burst, _ = self.size
         spare = max(0, burst * UNIT_COST - cost)
         return (self.arrival_us - spare * period_ms // count) // 1000
 
     def timer_ms(self) -> int:
-        """When to reopen the key or, if it is unused, to forget it; 0 for neither."""
+        """Return when to reopen the key or, if it is unused, to forget it. 0 means that it needs no timer."""
         closure = self.closure or NO_CLOSURE
         if self.is_throttled:
             return max(-(-self.opens_us // 1000), closure.until_ms)
@@ -222,7 +239,7 @@ class Key:
         return max(-(-self.arrival_us // 1000), closure.forget_ms)
 
     def count_start(self, ready_ms: int, now_ms: int, cost: int) -> None:
-        """Charge the rate for a task that has been pending since `ready_ms`."""
+        """Take a start's cost from the rate, for a task that has been pending since `ready_ms`."""
         _, count, period_ms, burst, _ = self.size
         charge_us = -(-cost * period_ms // count)
         start_us = now_us = now_ms * 1000
@@ -232,7 +249,9 @@ class Key:
         self.is_throttled = self.arrival_us - (burst - 1) * -(-period_ms * 1000 // count) > now_us
 
     def resize(self, size: Size, since_ms: int, now_ms: int, *, keeps_tokens: bool) -> None:
-        """Change the size. Starts that the old rate still counted at `since_ms` are repaid at the new one.
+        """Change the key's limits.
+
+        Starts that the old rate still counted at `since_ms` are repaid at the new one.
 
         keeps_tokens: a lower burst forgives as many starts as it takes away, so that it delays no start
         beyond what the new size alone would.
@@ -246,7 +265,7 @@ class Key:
         self._review_throttle(now_ms)
 
     def refund(self, cost: int, charged_ms: int, now_ms: int) -> None:
-        """Undo charges made since `charged_ms`, less what the bucket has regained in that time.
+        """Return to the rate a cost that it paid at `charged_ms`, less the tokens that it has regained since.
 
         Without the charges that much might have overflowed, so returning it could exceed the burst.
         """
@@ -261,9 +280,9 @@ class Key:
             self.reservation = self.reservation._replace(cost=0)
 
     def record(self, *, with_size: bool = False) -> tuple[object, ...] | None:
-        """Return the key's row.
+        """Return the key's row for the store, or None if it needs none.
 
-        A fairness key has none until it is served, and a breaker none until a failure.
+        A fairness key needs none until it is served, and a breaker none until a failure.
         """
         if self.closure is None and (self.id[0] == BREAKER or (self.id[0] == FAIRNESS and not self.turn)):
             return None
@@ -343,7 +362,7 @@ def declared_costs(flow: FlowSpec, count: int) -> tuple[int, ...]:
 
 
 def effective_size(key: Key, overrides: Mapping[OverrideId, Size]) -> Size:
-    """Take each value from the narrowest override that has it, or else from the declaration.
+    """Return a key's limits, taking each from the narrowest override that sets it, or else as declared.
 
     The override of a task type also applies to the type's own limit, if that has no key.
     """

@@ -12,12 +12,12 @@ from tq.messages import QueueOrder
 
 
 def has_work(group: ConsumerGroup) -> bool:
-    """Whether the group could lease a task if it had a free slot."""
+    """Whether a group of worker sessions has an eligible task, which it could lease given a free slot."""
     return bool(group.candidates.sources and group.candidates.best_of_each())
 
 
 class Selector:
-    """Chooses the tasks of one group during one entry. Call `close` at the end."""
+    """Chooses the tasks to lease to a group of sessions during one log entry. Call `close` at the end."""
 
     def __init__(
         self, state: MachineState, group: ConsumerGroup, placement: Placement | None, mode: int
@@ -27,7 +27,7 @@ class Selector:
         self._mode = mode
         self._group = group
         self.full = 0
-        """A bit mask of the positions of the sessions for which `choose` has found no task."""
+        """A bit mask, by position in the group, of the sessions for which `choose` has found no task."""
         self._rotations: dict[Session, _Rotation] = {}
         self._queues: list[str] = []
         self._has_fair = False
@@ -35,10 +35,10 @@ class Selector:
         self._top_queues: set[str] = set()
         """The queues that had a task of `_top_priority` when they were listed."""
         self._position = 0
-        """The position of the chosen queue among its session's."""
+        """The index of the chosen queue in its session's list of queues."""
 
     def choose(self, session: Session) -> Source | None:
-        """Pick the session's next task among the sources that it may take from. None also updates `full`."""
+        """Return the source of the session's next task. If there is none, mark the session in `full`."""
         candidates = self._group.candidates
         source = self._choose_among(candidates, session)
         if source is None:
@@ -71,7 +71,7 @@ class Selector:
         return min(sources, key=lambda source: _rank(source, session.shared_turn))
 
     def record(self, session: Session, chosen: Source) -> None:
-        """Advance the session's turn and weighted round robin, once the chosen task has left its queue."""
+        """Advance the session's fairness turn and queue rotation, once the chosen task has left its queue."""
         state = self._state
         if self._has_fair and chosen.category != FAIR:
             session.shared_turn = state.next_sequence()
@@ -90,7 +90,7 @@ class Selector:
         self._rotations.clear()
 
     def _choose_queue(self, candidates: Candidates | SomeSources, session: Session) -> list[Source]:
-        """Return the sources of the session's next queue. Some queue must have an eligible task."""
+        """Return the task sources of the next queue by weight. Some queue must have an eligible task."""
         must_list = not self._queues or self._state.version < LAZY_ROTATION_VERSION
         while True:
             if must_list:
@@ -108,7 +108,7 @@ class Selector:
     def _next_in_order(
         self, candidates: Candidates | SomeSources, session: Session, priority: int
     ) -> list[Source]:
-        """Return the sources of the session's next queue among those with a task of the highest priority."""
+        """Return the task sources of the session's next queue that has a task of the highest priority."""
         queues = session.queues
         best_of_queue = candidates.best_of_queue
         first = session.next_queue if session.queue_order == QueueOrder.IN_TURN else 0
@@ -136,7 +136,9 @@ def _rank(source: Source, shared_turn: int) -> int:
 
 
 class _Rotation:
-    """Smooth weighted round robin: a step adds each queue's weight to its balance, and serves the highest.
+    """Picks queues by smooth weighted round robin.
+
+    A step adds each queue's weight to its balance, and serves the highest.
 
     Queues of equal weight keep their order from step to step, so each weight has a heap of
     (weight * steps - balance, queue), and a step costs one comparison per distinct weight.
@@ -164,7 +166,10 @@ class _Rotation:
         return queue
 
     def advance(self, *, has_more: bool) -> bool:
-        """Serve the next queue. Returns whether it had rivals; otherwise no balance changes."""
+        """Count a task for the next queue.
+
+        Return whether other queues competed; if not, no balance changes.
+        """
         is_contested = self._count > 1
         heap = self._heaps[self._next_weight]
         debt, queue = heap[0]
@@ -179,7 +184,7 @@ class _Rotation:
         return is_contested
 
     def drop(self) -> None:
-        """Remove the next queue, which has no eligible task."""
+        """Remove from the rotation the queue whose turn it is, because it has no eligible task."""
         weight = self._next_weight
         debt, queue = heappop(self._heaps[weight])
         self._count -= 1
@@ -188,7 +193,7 @@ class _Rotation:
             self._balances[queue] = weight * self._steps - debt
 
     def store(self) -> None:
-        """Write the balances back to the session."""
+        """Write the queues' round-robin balances back to the session."""
         if self._steps:
             for weight, heap in self._heaps.items():
                 self._balances.update((queue, weight * self._steps - debt) for debt, queue in heap)

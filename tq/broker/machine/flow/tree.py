@@ -22,7 +22,7 @@ _ORDER_MASK = (1 << ORDER_BITS) - 1
 
 
 def not_before(rank: int, turn: int) -> int:
-    """Move a rank back to `turn` within its priority. This preserves the order of ranks."""
+    """Return a task's rank delayed to at least `turn`, within its priority. Ranks keep their order."""
     delay = turn - (rank >> ORDER_BITS & _ORDER_MASK)
     return rank + (delay << ORDER_BITS) if delay > 0 else rank
 
@@ -64,7 +64,10 @@ class Node:
 
 
 class Root(Node):
-    """The tasks of one queue type that have a fairness key, or those that have none."""
+    """The root of the tree of one task type's keyed tasks in one queue.
+
+    The tasks that have a fairness key have one root, and the others another.
+    """
 
     __slots__ = ("category", "queue_type", "ready")
 
@@ -109,7 +112,7 @@ class Leaf:
 
 
 def attach(root: Root, keys: Iterable[Key], task: LiveTask) -> Leaf:
-    """Add a hidden leaf below these keys."""
+    """Add a task to the tree below a node for each of its keys. It is not eligible until `set_visible`."""
     node: Node = root
     for key in keys:
         child = key.nodes.get(node)
@@ -141,7 +144,10 @@ def detach(leaf: Leaf) -> Root | None:
 
 
 def refresh(node: Node) -> None:
-    """Recompute ranks from a node upwards, and tell the queue type's groups of a better task or of none."""
+    """Recompute the best task of each node from this one up to the root.
+
+    The sessions that serve the queue are told if there is a better task, or none.
+    """
     while isinstance(node, Branch):
         key, best = node.key, node.best
         rank = best.rank if best is not None and key.is_open else None

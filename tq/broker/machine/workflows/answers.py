@@ -1,4 +1,4 @@
-"""Stores the answers to asked signals. A signal's first answer is final.
+"""Stores a task's answers to the signals from `ask`. A signal's first answer is final.
 
 An answer is stored under its signal's id and not with a step, because retries and `continue_as_new` drop
 steps. It counts towards the size of the task's values until `past_signals` takes it over.

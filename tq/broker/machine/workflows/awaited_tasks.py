@@ -1,4 +1,4 @@
-"""Lets the child of a call depend on a task outside its run: its outermost caller, and all below that.
+"""Implements `ctx.wait_for_result`, in which a call's child depends on a task outside the caller's workflow.
 
 A task waits for the result of another through a child that is a chain without members. So the timeouts,
 cancels and retries of calls apply, and retention keeps the other task meanwhile.
@@ -19,7 +19,7 @@ from tq.model.task import COMPLETED, DEAD_LETTER
 from tq.workflows.results import Reference, reference_in
 
 COPIED_BYTES_MAX = 256 * 1024
-"""The largest awaited result that is copied. For a larger one, the chain refers to itself."""
+"""The largest result that `ctx.wait_for_result` copies. For a larger one, a reference is stored."""
 
 
 def check_awaited(state: MachineState, caller: Durable, task_id: bytes) -> TqError | None:
@@ -34,7 +34,10 @@ def check_awaited(state: MachineState, caller: Durable, task_id: bytes) -> TqErr
 
 
 def may_await_run(state: MachineState, task_id: bytes, origin_seq: int) -> bool:
-    """Whether a task is an unfinished part of the run with this origin, or depends directly on one."""
+    """Whether depending on a task could deadlock the workflow whose top-level task is `origin_seq`.
+
+    That is so if the task is an unfinished part of that workflow, or depends directly on one.
+    """
     task = state.live_tasks.get(task_id)
     dependencies = () if task is None or task.extras is None else task.extras.dependencies
     unfinished = filter(None, (task, *map(state.live_tasks.get, dependencies)))
@@ -62,7 +65,10 @@ def add_dependency(state: MachineState, root: LiveTask, task_id: bytes) -> None:
 
 
 def take_result(state: MachineState, chain: LiveTask) -> int:
-    """End a chain without members, whose dependency has ended. Return the bytes that it has read."""
+    """End the empty chain that stands for a `ctx.wait_for_result`, with the awaited task's outcome.
+
+    Returns the size of the result that it has read.
+    """
     (task_id,) = membership(chain)[0].dependencies
     record = state.find_ended(task_id)
     if record is None or record.seq > chain.seq:
@@ -82,7 +88,7 @@ def take_result(state: MachineState, chain: LiveTask) -> int:
 
 
 def _may_share(state: MachineState, task_id: bytes, record: EndedRecord, chain: LiveTask) -> bool:
-    """Whether a result may be shared by reference.
+    """Whether an awaited task's result may be passed on by reference instead of copied.
 
     A reference keeps the task, which cannot be done for a member: its caller may discard it.
     """

@@ -21,7 +21,9 @@ from tq.model.task import COMPLETED
 
 
 def call_outcome(state: MachineState, owner: Durable, number: int, ref: StepRef) -> Step:
-    """Report the child's state, reviving a failed child if its caller has been retried manually since.
+    """Return a call's outcome from its child's state.
+
+    A failed child is revived if its caller has been retried manually since.
 
     A failure is reported once the child has wound down, so that its compensations cannot undo a fallback.
     """
@@ -71,13 +73,16 @@ def _is_retried(state: MachineState, owner: Durable, step: StepRecord, child: En
 
 
 def with_intent(state: MachineState, call: Step) -> Step:
-    """Tell the task whether the failure of this call would end it or can park it."""
+    """Return a failed call with `is_intended` set, which decides if it ends the caller or can park it."""
     child = state.find_ended(call.child_id or b"")
     return call._replace(is_intended=child is not None and is_intended_failure(state, child))
 
 
 def mark_uncaught(state: MachineState, owner: Durable, number: int) -> None:
-    """Keep a failure from becoming final through the steps that other branches have reached since."""
+    """Record that the code has not handled a call's failure, so that a manual retry repeats the call.
+
+    Otherwise the steps that other branches have reached since would make the failure final.
+    """
     step = state.workflows.step(owner.seq, number)
     if step.state in (FAILED, TIMED_OUT):
         state.workflows.write_step(owner, number, step._replace(failed_at=owner.reached))
@@ -93,7 +98,7 @@ def _remember_failure(owner: Durable, number: int) -> None:
 def time_out_calls(state: MachineState, owner: Durable) -> None:
     """Time out the calls of a suspended task that is due.
 
-    Its children may hold every slot, so it cannot ask.
+    Its children may occupy every worker slot, so the task cannot run to find that out itself.
     """
     for number in owner.waits:
         step = state.workflows.step(owner.seq, number)

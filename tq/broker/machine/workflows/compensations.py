@@ -98,7 +98,7 @@ def abandon_attempt(state: MachineState, command: AbandonAttempt) -> Done:
 
 
 def compensate(state: MachineState, owner: Durable) -> int:
-    """The pass that visits the steps from last to first. It pauses while a compensation runs."""
+    """Send an ended task's compensations, newest first and one at a time. Return the work done."""
     work = 0
     for _ in slice_of(owner.steps - owner.cursor):
         if owner.compensating:
@@ -127,7 +127,10 @@ def _is_undone(state: MachineState, owner: Durable, compensation: StepRecord) ->
 
 
 def saved_part(state: MachineState, owner: Durable, number: int) -> tuple[AddWorkflowPart, bool]:
-    """Return the compensation in a step's row, and whether its input is raw. Its expiry counts from now."""
+    """Return the compensation that a step has saved, as a command to add it, and whether its input is raw.
+
+    Its expiry counts from now.
+    """
     table = state.workflows
     row = rows.unpack(table.require(rows.value_key(owner.seq, number)))
     saved = table.step(owner.seq, number)
@@ -138,7 +141,7 @@ def saved_part(state: MachineState, owner: Durable, number: int) -> tuple[AddWor
 
 
 def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
-    """Return the number of tasks."""
+    """Submit one saved compensation, and return how many tasks it has."""
     table = state.workflows
     source = number if step.call is None else step.call
     part, is_input_raw = saved_part(state, owner, source)

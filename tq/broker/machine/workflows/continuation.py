@@ -14,7 +14,9 @@ from tq.model.task import NO_COUNTERS
 
 
 def continue_as_new(state: MachineState, task: LiveTask, lease: Lease) -> bool:
-    """Switch a task whose lease is released to its next round. It is held until its rows are discarded.
+    """Give a task the payload that it saved for `continue_as_new`, and begin to discard its steps.
+
+    Its lease must have been released, and it cannot run until the steps are gone.
 
     Returns False if the attempt saved no next payload.
     """
@@ -48,9 +50,9 @@ def continue_as_new(state: MachineState, task: LiveTask, lease: Lease) -> bool:
 
 
 def _close_waits(state: MachineState, owner: Durable) -> None:
-    """Close the waits that a run has left open.
+    """Close the waits that a run has left open, by returning their signals and stopping their children.
 
-    A wait that the run left open may have received a signal, or have a child, that no code will see.
+    No code will see those outcomes.
     """
     for number in owner.waits:
         step = state.workflows.step(owner.seq, number)
@@ -61,7 +63,7 @@ def _close_waits(state: MachineState, owner: Durable) -> None:
 
 
 def begin_rewind(state: MachineState, owner: Durable, rewind: Rewind) -> None:
-    """Begin to discard some of a task's steps. The caller holds the task."""
+    """Begin to discard a task's steps from one on. The caller must keep the task from running meanwhile."""
     owner.rewind, owner.continuation = rewind, None
     owner.waits, owner.failed_steps = (), ()
     if owner.closing_wait is not None and owner.discards(owner.closing_wait):

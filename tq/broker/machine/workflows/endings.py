@@ -1,4 +1,4 @@
-"""Updates a workflow when one of its tasks finishes. Anything that takes a pass is left to the agenda."""
+"""Updates a workflow when one of its tasks finishes. Work on many members is scheduled for later entries."""
 
 from tq.broker.machine.old_data import (
     FINISHING_CHILDREN_VERSION,
@@ -33,7 +33,7 @@ from tq.model.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE
 
 
 def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
-    """Call once the task is archived."""
+    """Update a finished task's own members, and tell its parent. Call this once the task is archived."""
     if extras.is_owner:
         owner = state.workflows.owner(task.seq)
         owner.left_work, owner.left_count = (), 0
@@ -60,9 +60,9 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
 
 
 def _phase_at_rest(state: MachineState, owner: Owner) -> int:
-    """Return the phase of an owner that has nothing left to do.
+    """Return the phase for a completed task or workflow that has nothing to cancel.
 
-    A group that has completed despite failures has handled them.
+    A group that has completed despite failures must still mark them as handled.
     """
     has_failures = isinstance(owner, Composite) and owner.tolerates_failures and owner.done < owner.total
     return MARKING if has_failures and state.version >= HANDLED_FAILURES_VERSION else IDLE
@@ -132,7 +132,7 @@ def note_failure(state: MachineState, parent: Composite, task_id: bytes, record:
 
 
 def note_failed_call(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
-    """Note the failed call, if any, that has caused a fatal error of a task with steps."""
+    """Record the root cause of a durable task's fatal error, if that came from a failed call."""
     owner = state.workflows.durable(task.seq)
     step = state.workflows.step(task.seq, owner.failed_calls[-1]) if owner.failed_calls else None
     if step is not None and step.state == FAILED:
@@ -150,6 +150,6 @@ def _error_in(reason: str) -> str:
 
 
 def describe_unread_signals(state: MachineState, task: LiveTask) -> str:
-    """Return the reason of a completed task with steps, which is usually empty."""
+    """Return the state reason of a completed durable task: how many signals it left unread, if any."""
     unread = state.workflows.durable(task.seq).unread_signals
     return f"completed with {unread:,} unread signal{'s' * (unread > 1)}" if unread else ""

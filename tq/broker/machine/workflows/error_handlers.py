@@ -20,14 +20,17 @@ _decode_task = row_decoder(TaskSpec)
 
 
 def send_handlers(state: MachineState, owner: Composite) -> str:
-    """Send the error handlers of an owner that is about to be dead-lettered. Return text for its reason."""
+    """Send the error handlers of a chain or group that is about to be dead-lettered.
+
+    Returns text to add to its reason, which names any handler that was refused.
+    """
     skipped = _after_failed_group(state, owner) if state.version >= HANDLER_AFTER_GROUP_VERSION else []
     refusals = [_send(state, each, owner.failed_id) for each in (*reversed(skipped), owner)]
     return "".join(f"; its error handler was refused: {error.text}" for error in refusals if error)
 
 
 def _after_failed_group(state: MachineState, owner: Composite) -> list[Composite]:
-    """Return the member that a failed group keeps from starting, and then the first members inside that one.
+    """Return the chains and groups that a failed group keeps from starting, whose error handlers run too.
 
     A task with a handler is a chain of one, and each further handler adds a chain around it.
     """
@@ -59,7 +62,7 @@ def _failed_role(state: MachineState, child: Child) -> int | None:
 
 
 def _send(state: MachineState, owner: Composite, failed_id: bytes) -> TqError | None:
-    """Count a failure of the owner, and submit its handler if it has one."""
+    """Count a failure of a chain or group, and submit its error handler if it has one."""
     earlier_failures = owner.failures
     owner.failures += 1
     row = state.workflows.read(rows.handler_key(owner.seq))

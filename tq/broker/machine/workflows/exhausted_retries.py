@@ -1,4 +1,4 @@
-"""Retries a task that `exhaustion` has parked, as `resume` does a dead letter."""
+"""Retries a task that `on_exhausted="park"` has parked, as `resume` retries a dead letter."""
 
 from tq.broker.machine import exhaustion
 from tq.broker.machine.archive import start_over
@@ -15,7 +15,7 @@ from tq.model.ids import to_text
 from tq.model.task import NO_COUNTERS
 
 RESTART_CHILDREN_MAX = 100
-"""The children among which a restart looks for one whose compensation it would drop."""
+"""The most children that a restart searches for one whose compensation it would drop."""
 
 
 def retry_exhausted(state: MachineState, task: LiveTask, command: RetryTask) -> TaskRef | InvalidStatus:
@@ -38,7 +38,9 @@ def retry_exhausted(state: MachineState, task: LiveTask, command: RetryTask) -> 
 
 
 def unpark(state: MachineState, task: LiveTask, max_retries: int, *, is_restart: bool = False) -> None:
-    """Give the task new retries, and let the children that it waits for resume. It stays held.
+    """Give an exhausted task new retries, and resume the children that it waits for.
+
+    The caller must then release the task.
 
     Unlike a dead letter, it keeps its timeouts and the intended failures of its children. It would have ended
     if it had not caught them, so its code has already acted on them.

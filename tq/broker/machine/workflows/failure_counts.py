@@ -10,7 +10,10 @@ from tq.messages.workflows import TASK
 
 
 def count_failure(table: WorkflowTable, member: Member | None, change: int) -> None:
-    """Count a member's failure: with 1 when it has ended without a result, and with -1 when it is revived."""
+    """Update the failure counts of the chains and groups above a member.
+
+    change: 1 when it has ended without a result, and -1 when it is revived.
+    """
     if member is None or member.role != TASK or not member.parent_seq:
         return
     parent = table.owner(member.parent_seq)

@@ -14,11 +14,11 @@ from tq.messages.workflows import CHAIN, TASK
 FINISH_MS = 5_000
 """How long a running child may take to finish: as long as a worker gives the steps of a cancelled task."""
 SEARCHED_MAX = 25
-"""The tasks of a chain or group among which a running one is sought. A larger one counts as running."""
+"""The most tasks of a chain or group to search for a running one. A larger one counts as running."""
 
 
 def spare(state: MachineState, owner: Owner, child: Child) -> tuple[bool, int]:
-    """Decide whether an owner that has ended leaves a child running. Also return the work done."""
+    """Decide whether an ended task lets a running child finish. Return that and the work done."""
     if not isinstance(owner, Durable) or child.task_id not in state.live_tasks:
         return False, 0
     if child.step in owner.stopping_calls:
@@ -55,7 +55,10 @@ def begin_finishing(state: MachineState, owner: Durable) -> None:
 
 
 def await_children(state: MachineState, owner: Durable) -> int:
-    """Wait for the spared children, which continue the pass as they end. After the alarm, cancel them."""
+    """Wait for the children that an ended task lets finish, and cancel them when their time is up.
+
+    Each child that ends schedules this again. Returns the work done.
+    """
     table, visits = state.workflows, next_slice(owner)
     for visit in visits:
         child = table.child(owner.seq, owner.cursor)

@@ -1,4 +1,6 @@
-"""Marks the failures that a workflow has gone on from. They stay on its page, and need no review.
+"""Marks as handled the failures that a workflow has continued past.
+
+They stay on its page, and need no review.
 
 A member that did not complete is *handled* if its parent has completed, is handled itself, or has reached
 another step since it was told. A compensation never is. The mark reaches the members of a member in a pass.
@@ -22,7 +24,7 @@ from tq.model.task import COMPLETED
 
 
 def may_be_handled(rows: WorkflowRows, member: Member | None) -> bool:
-    """Whether a caller or a tolerant group would receive the failure of this member."""
+    """Whether a calling task, or a group with `return_exceptions`, would receive this member's failure."""
     if member is None or not member.parent_seq or rows.read(owner_key(member.parent_seq)) is None:
         return False
     parent = rows.owner(member.parent_seq)
@@ -35,14 +37,17 @@ def may_be_handled(rows: WorkflowRows, member: Member | None) -> bool:
 
 
 def on_progress(state: MachineState, owner: Durable) -> None:
-    """Call when a task has reached a step, before it forgets its `failed_calls`."""
+    """Mark a task's failed calls as handled, because it has reached another step.
+
+    Call this before `failed_calls` is cleared.
+    """
     for number in owner.failed_calls:
         call = state.workflows.step(owner.seq, number)
         set_handled(state, call.child_id, is_handled=call.is_final_failure(owner))
 
 
 def mark_member(state: MachineState, owner: Owner, record: EndedRecord, child: Child) -> None:
-    """Bring the mark of one member up to date. record: that of the owner, which has ended."""
+    """Update whether one member's failure counts as handled. `record` is that of its ended parent."""
     is_handled = record.state == COMPLETED or record.is_handled
     if isinstance(owner, Durable):
         step = state.workflows.step(owner.seq, child.step)
@@ -51,7 +56,7 @@ def mark_member(state: MachineState, owner: Owner, record: EndedRecord, child: C
 
 
 def set_handled(state: MachineState, task_id: bytes, *, is_handled: bool) -> None:
-    """Change the mark of a member, unless it is live or has completed."""
+    """Mark a member's failure as handled or not. Does nothing if it is unfinished or has completed."""
     is_known = state.version >= HANDLED_FAILURES_VERSION and task_id not in state.live_tasks
     record = state.find_ended(task_id) if is_known else None
     if record is None or record.state == COMPLETED or record.is_handled == is_handled:

@@ -105,7 +105,7 @@ def rename_wait(
 def take_older(
     state: MachineState, owner: Durable, number: int, step: StepRecord, signals: tuple[str, ...]
 ) -> TqError | None:
-    """Exchange the signal that a wait holds for an older one of these names, if there is one."""
+    """Swap the signal that a wait has received for an older unread one of these names, if there is one."""
     oldest = _find_oldest(state, owner, {name: load(state, owner, name) for name in signals})
     if oldest is None or _age(oldest) > _age((step, number)):
         return None
@@ -163,9 +163,9 @@ def return_signal(state: MachineState, owner: Durable, number: int, step: StepRe
 
 
 def delete_if_empty(state: MachineState, owner: Durable, step: StepRecord) -> None:
-    """Delete a wait's inbox if it is empty.
+    """Delete a discarded wait's signal inboxes if they are empty.
 
-    Call when a wait is discarded by a rewind. It also removes the others that will be.
+    The other waits that are about to be discarded are removed from them too.
     """
     for name in names_of(step):
         inbox = load(state, owner, name)
@@ -187,7 +187,10 @@ def reopen_wait(state: MachineState, owner: Durable, number: int, wait: StepReco
 
 
 def undo_closing(owner: Durable, number: int) -> None:
-    """Call when a wait is repeated, or when the code has cancelled it and so goes on without its timeout."""
+    """Let a task accept signals again if this wait's timeout has closed it.
+
+    Call this when the wait is repeated, or when the code has cancelled it and so never sees its timeout.
+    """
     if owner.closing_wait == number:
         owner.closing_wait = None
 
@@ -238,7 +241,7 @@ def _fill(
 
 
 def cancel_wait(state: MachineState, owner: Durable, number: int, step: StepRecord) -> StepRecord | TqError:
-    """Pass on the signal that a wait has received, if any. Return the step to store."""
+    """Cancel a wait for a signal, and pass on any signal that it has received. Return the step to store."""
     table = state.workflows
     if step.state == WAITING:
         _stop_listening(state, owner, number, step)
@@ -268,7 +271,7 @@ def apply_deadline(state: MachineState, owner: Durable, number: int, step: StepR
 
 
 def _take_late_signal(state: MachineState, owner: Durable, number: int, wait: StepRecord) -> bool:
-    """Take a signal that came after a wait's deadline.
+    """Give an overdue wait with `close=True` an unread signal, and return whether there was one.
 
     The task has accepted the signals that came after the deadline, so it must not close before them.
     """
@@ -289,7 +292,7 @@ def load(state: MachineState, owner: Durable, name: str) -> Inbox:
 
 
 def _take_over(state: MachineState, owner: Durable, name: str) -> Inbox:
-    """Build an inbox from the steps of version 3, and free the occurrences of its unread signals.
+    """Build a signal inbox from steps that cluster version 3 stored, and free its unread signals' numbers.
 
     The requests of concurrent waits arrive in any order, so there can be gaps between their occurrences.
     """

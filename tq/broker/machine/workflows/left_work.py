@@ -37,9 +37,9 @@ from tq.model.limits import WAITS_MAX
 from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER
 
 NAMED_MAX = 5
-"""Calls that a reason names; the rest are counted."""
+"""The most uncompensated calls that a state reason names. The rest are only counted."""
 DETAIL_CHARS_MAX = 200
-"""What a reason quotes of the work that a member has named."""
+"""The most characters that a state reason quotes from a member's note on uncompensated work."""
 _WORK_TEXT = "; finished work of "
 _CALLS_TEXT = f"{_WORK_TEXT}the call"
 _NAMED_TEXT = " may not be compensated"
@@ -82,7 +82,7 @@ def _register(state: MachineState, caller: Durable, number: int, call: StepRecor
 
 
 def on_compensations_lapsed(state: MachineState, member: Member) -> None:
-    """Call when a member with compensations completes. Its caller's failure will not send them."""
+    """Record that a member has completed, so its compensations will not run if its caller fails later."""
     table = state.workflows
     parent = table.owner(member.parent_seq)
     if isinstance(parent, Composite):
@@ -139,7 +139,7 @@ def on_stopped_call_resumed(owner: Durable, number: int) -> None:
 
 
 def on_call_left_behind(owner: Durable, number: int, call: StepRecord) -> None:
-    """Call when a new round removes a step."""
+    """Remember an interrupted call that `continue_as_new` removes, so the task's reason can still name it."""
     if number in owner.uncompensated_calls and _was_interrupted(call):
         owner.earlier_interrupted_calls = (*owner.earlier_interrupted_calls, call.name)[:NAMED_MAX]
         owner.earlier_interruptions += 1
@@ -150,19 +150,19 @@ def _was_interrupted(uncompensated: StepRecord) -> bool:
 
 
 def on_run_ended(owner: Durable, token: int) -> None:
-    """Call when a run has ended by itself, having received each call that completed before its lease."""
+    """Clear `unreceived_calls` after a run that ended normally, if all completed before its lease began."""
     if token >= owner.completed_index:
         owner.unreceived_calls = ()
 
 
 def on_run_resumed(owner: Durable, number: int) -> None:
-    """Call when a warm run is given the outcome of this wait. It has received every earlier call."""
+    """Update `unreceived_calls` when a warm run gets this wait's outcome, and so has all earlier ones."""
     owner.unreceived_calls = (number,) if number in owner.unreceived_calls else ()
     owner.completed_index = 0  # as if its lease began now
 
 
 def note_member(state: MachineState, owner: Owner, record: EndedRecord, child: Child) -> None:
-    """Note a member's uncompensated work, once it has wound down. record: that of the ended owner."""
+    """Note a stopped member's uncompensated work for its parent's reason. `record` is the ended parent's."""
     table = state.workflows
     call = table.step(owner.seq, child.step) if isinstance(owner, Durable) else None
     if record.state == COMPLETED and call is not None and call.state == DONE:
@@ -199,7 +199,7 @@ def note_member(state: MachineState, owner: Owner, record: EndedRecord, child: C
 
 
 def _is_left_open(caller: EndedRecord, call: StepRecord, child: EndedRecord, own: Owner | None) -> bool:
-    """Whether nothing accounts for the work of a child that did not complete.
+    """Whether a child that did not complete may have left work that nothing reports or compensates.
 
     The child's own error does once the caller has received it, but not for the other tasks of a workflow.
     """
@@ -211,9 +211,9 @@ def _is_left_open(caller: EndedRecord, call: StepRecord, child: EndedRecord, own
 
 
 def _count_attempted(record: EndedRecord, own: Owner | None) -> int:
-    """Count a task's attempts.
+    """Count the tasks in a member that were attempted, and so may have had an effect.
 
-    Two runs are no attempts: one that ends in a wait, and a prefetched one whose worker was lost.
+    Two kinds of run do not count: one that ends in a wait, and a prefetched one whose worker was lost.
     """
     if isinstance(own, Composite):
         return own.attempted
@@ -232,14 +232,17 @@ def names_left_work(reason: str) -> bool:
 
 
 def _named_work(reason: str) -> str:
-    """Return the last work that a reason names, such as `the call 'charge'`, or else an empty string."""
+    """Extract the last uncompensated work that a reason names, such as `the call 'charge'`, or return ""."""
     head = reason.rpartition(_NAMED_TEXT)[0]
     work = re.split(f"{_WORK_TEXT}|; its worker was lost after ", head)[-1].removesuffix(", which")
     return work if len(work) <= DETAIL_CHARS_MAX else f"{work[: DETAIL_CHARS_MAX - 1]}…"
 
 
 def name_left_work(state: MachineState, owner: Owner) -> None:
-    """Add to the reason of a task that has ended. Call once its attempt and its children have stopped."""
+    """Add to an ended task's reason the work that may not have been compensated.
+
+    Call this once its attempt and its children have stopped.
+    """
     is_discarded = owner.is_deleted or (isinstance(owner, Durable) and owner.is_restarting)
     if state.version < LEFT_WORK_VERSION or is_discarded:
         return
@@ -294,7 +297,7 @@ def _describe_work(noun: str, names: Sequence[str], count: int) -> str:
 
 
 def _describe_step(state: MachineState, owner: Durable, record: EndedRecord) -> str:
-    """Describe the step in which a task was interrupted.
+    """Name the step after which a task's worker was lost, as text for its reason, or return "".
 
     A new step resets the count of crashes, so a task that has one was interrupted after its last step.
     """

@@ -1,4 +1,4 @@
-"""Starts, cancels and drops the members of an owner, and walks over them a slice at a time."""
+"""Starts, cancels and deletes the members of a workflow or calling task, a bounded batch at a time."""
 
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import CancelTask
@@ -14,13 +14,13 @@ from tq.model.ids import to_text
 from tq.model.task import CANCELLED, TaskSpec
 
 SLICE_MEMBERS_MAX = 250
-"""Members that one owner visits before the next has its turn."""
+"""How many members of one workflow are processed before the next workflow has its turn."""
 BYTES_PER_WORK = 16 * 1024
-"""Copying this much of a value counts as visiting a member."""
+"""The bytes of copying that count as one unit of work, like processing one member."""
 
 
 def start(state: MachineState, task: LiveTask, input_seq: int = 0, *, is_input_raw: bool = False) -> None:
-    """Give a held member its turn, and the seq of the task whose result is its input."""
+    """Let a workflow's member start, with the result of the task `input_seq` as its input."""
     extras, member = membership(task)
     extras.member = member._replace(is_started=True, input_seq=input_seq, is_input_raw=is_input_raw)
     state.touched[task.seq] = task
@@ -61,12 +61,12 @@ def _reason_of_parent(owner: Owner) -> str:
 
 
 def was_cancelled_singly(owner: Composite, member: EndedRecord) -> bool:
-    """Call for a chain or group that has failed, and so has cancelled only members that had not started."""
+    """Whether a member of a failed chain or group was cancelled by itself, and not by that failure."""
     return member.state == CANCELLED and not member.reason.startswith(_reason_of_parent(owner))
 
 
 def drop_member(state: MachineState, owner: Owner, child: Child, record: EndedRecord) -> bool:
-    """Delete a member that has ended. Return whether its own pass has rows left to delete.
+    """Delete a member that has ended. Return whether it has rows of its own that remain to be deleted.
 
     A called chain or group that another task still needs becomes top-level instead, and retention deletes it.
     """
@@ -119,7 +119,7 @@ def next_slice(owner: Owner) -> range:
 
 
 def continue_later(state: MachineState, owner: Owner) -> bool:
-    """Put the owner back on the agenda if its pass has members left."""
+    """Schedule more work for a task or workflow if it has members left to process. Return whether it has."""
     if owner.cursor < owner.members:
         state.continue_pass(owner)
     return owner.cursor < owner.members

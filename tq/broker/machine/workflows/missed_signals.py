@@ -1,4 +1,7 @@
-"""Keeps a task from completing without a signal that would have started another task, had it come later."""
+"""Parks a task that would complete without reading a signal which was sent with `start=True`.
+
+Had the signal come a moment later, it would have started another task.
+"""
 
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import inboxes
@@ -6,9 +9,9 @@ from tq.broker.machine.workflows.rows import Durable
 from tq.messages.workflows import SIGNAL
 
 NAMES_MAX = 16
-"""How many names of missed signals a task remembers."""
+"""The most names of unread `start=True` signals that a task remembers."""
 STEPS_READ_MAX = 200
-"""How many steps back the last wait that accepted a missed signal is sought."""
+"""How many steps to search backwards for the last wait that accepted an unread signal's name."""
 
 
 def note_starting_signal(owner: Durable, name: str) -> None:
@@ -17,7 +20,7 @@ def note_starting_signal(owner: Durable, name: str) -> None:
 
 
 def describe_missed_signal(state: MachineState, owner: Durable) -> str:
-    """Return why a task that has returned is parked, which is usually nothing.
+    """Return the reason to park a task that has returned with an unread `start=True` signal, or "".
 
     If its last wait for a name received a signal of that name, another one is a repeat, and may stay unread.
     """

@@ -20,7 +20,10 @@ KEY_CHARS_KEPT = 200
 
 
 def retain_ordered_key(state: MachineState, task: LiveTask) -> None:
-    """Keep the ordered key of a task with steps that has ended, before flow control forgets the task."""
+    """Let an ended durable task keep its ordered key until its children and compensations have ended.
+
+    Call this before flow control forgets the task.
+    """
     if (
         task.state != COMPLETED
         and state.version >= HELD_ORDERED_KEYS_VERSION
@@ -43,7 +46,7 @@ def under_held_keys(
 
 
 def _holders(state: MachineState, owner: Owner) -> Iterator[tuple[tuple[str, str], bytes]]:
-    """Yield the key and id of each task that holds one, from this task outwards."""
+    """Yield the ordered key and the id of this task and of each ancestor that holds one, innermost first."""
     for _ in range(ANCESTORS_MAX):
         if isinstance(owner, Durable):
             task = state.live_tasks.get(owner.task_id)

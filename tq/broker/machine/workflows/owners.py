@@ -1,4 +1,4 @@
-"""Finds the owner row of a task that sends a request."""
+"""Finds the `Durable` row, which holds the state of its steps, of a task that sends a request."""
 
 from tq.broker.machine.old_data import INBOX_VERSION, SIGNAL_QUEUES_VERSION
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
@@ -19,7 +19,7 @@ def find_leased(state: MachineState, task_id: bytes, token: int) -> LiveTask | L
 
 
 def find_saver(state: MachineState, ref: StepRef) -> Durable | LeaseLost:
-    """Find the task that saves a step.
+    """Return the `Durable` row of the task that saves a step, or LeaseLost.
 
     A cancelled attempt may save until it is settled, so that what it has done can be compensated.
     """
@@ -30,7 +30,7 @@ def find_saver(state: MachineState, ref: StepRef) -> Durable | LeaseLost:
 
 
 def durable_of(state: MachineState, task: LiveTask) -> Durable:
-    """Return the task's owner row, which is created on first use."""
+    """Return the `Durable` row that holds the state of a task's steps, and create it on first use."""
     table = state.workflows
     extras = task.extras = task.extras or TaskExtras()
     if not extras.is_owner:
@@ -50,7 +50,7 @@ def add_durable(state: MachineState, task_id: bytes, seq: int, parent_seq: int, 
 
 
 def begin_stopping(state: MachineState, task: LiveTask, lease: Lease) -> None:
-    """Hold back compensations, the task's own and those above it, until its revoked lease is settled."""
+    """Delay the compensations of a cancelled task, and of those above it, until its attempt has stopped."""
     durable_of(state, task).stopping_token = lease.token
     if task.extras is not None and task.extras.flow is not None:
         state.flow.keep_order(task)
@@ -66,7 +66,7 @@ def skip_compensations(state: MachineState, task: LiveTask) -> str:
 
 
 def continue_waiting_parent(state: MachineState, owner: Owner) -> None:
-    """Continue the parent's pass, which may be waiting for an owner that has stopped winding down."""
+    """Schedule the parent's work again, since it may be waiting for this member to stop and compensate."""
     if owner.parent_seq and (parent := state.workflows.owner(owner.parent_seq)).phase in (
         DRAINING,
         COLLECTING,

@@ -1,6 +1,7 @@
-"""Works through the agenda: each owner's pass over its members, a slice at a time.
+"""Does the work on workflows' members, such as starting or cancelling them, a bounded batch at a time.
 
-A pass looks only at the present state of each member, so a new one can replace it at any point.
+A *pass* is one walk over the members of a chain, group or task. It looks only at the present state of each
+member, so a new pass can replace it at any point.
 """
 
 from collections.abc import Callable
@@ -34,7 +35,7 @@ from tq.workflows.results import Reference, whole_size
 from tq.workflows.values import array_header
 
 ENTRY_WORK_MAX = 1_000
-"""Members that an entry visits before it starts no further slice. Ticks do the rest."""
+"""How many members one log entry processes before it starts no further batch. Ticks do the rest."""
 
 
 def run_agenda(state: MachineState) -> None:
@@ -116,7 +117,9 @@ def _conclude(state: MachineState, owner: Composite, task: LiveTask) -> int:
 
 
 def _collect(state: MachineState, owner: Composite) -> int:
-    """Concatenate a group's results. Between slices they are kept as chunks.
+    """Concatenate the next batch of a group's results, and complete the group after the last.
+
+    Between batches they are kept as chunks.
 
     Results that are too large for that are only measured, and the group's result is a reference.
     """
@@ -156,9 +159,9 @@ def _collect(state: MachineState, owner: Composite) -> int:
 
 
 def _is_next_winding_down(state: MachineState, group: Composite) -> bool:
-    """Whether a group's next member is still winding down.
+    """Whether the next member to collect is still stopping or compensating.
 
-    A failure is passed on only after its compensations. The member then continues the pass.
+    A failure is passed on only after its compensations. The member then schedules the group again.
     """
     child = state.workflows.child(group.seq, group.cursor)
     return state.workflows.is_winding_down(ended_member(state, child.task_id))
@@ -189,4 +192,4 @@ _PASSES: dict[int, Callable[[MachineState, Any], int]] = {
     rows.RESETTING: cleanup.reset,
     rows.DELETING: cleanup.delete,
 }
-"""The function of each phase. It does one slice, and returns how much work that was."""
+"""The function that does each phase's work. It processes one batch, and returns how much work that was."""

@@ -41,7 +41,7 @@ def remember(state: MachineState, owner: Durable, step: StepRecord) -> int:
 
 
 def forget_one(state: MachineState, owner: Durable) -> None:
-    """Do one step of emptying both rings."""
+    """Forget one of a task's remembered answers or signal ids, as a step towards deleting them all."""
     if owner.kept_answers:
         _forget_oldest_answer(state, owner)
     else:

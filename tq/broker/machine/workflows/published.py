@@ -43,7 +43,10 @@ def set_published(state: MachineState, command: SetPublished) -> ValuesStored | 
 
 
 def _find_publisher(state: MachineState, command: SetPublished) -> int | LeaseLost:
-    """Return the task's seq. It gets an owner row, because only an owner's rows are deleted with it."""
+    """Return the sequence number of the task that publishes, or LeaseLost.
+
+    The task gets a `Durable` row, because its values would otherwise not be deleted with it.
+    """
     task = find_leased(state, command.task_id, command.token)
     if not isinstance(task, LeaseLost):
         return durable_of(state, task).seq

@@ -65,7 +65,7 @@ def _handle(
 
 
 def _reason(ref: StepRef, refusal: TqError) -> str:
-    """Return an empty string if the refusal is the task's own fault."""
+    """Return the reason to park a task whose step was refused, or "" if the refusal is its own fault."""
     retry = f"tq-admin retry {to_text(ref.task_id)}"
     if isinstance(refusal, TaskNotFound):
         return (

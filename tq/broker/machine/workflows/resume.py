@@ -122,7 +122,9 @@ def _check_workflow(
 
 
 def _check_called_off(state: MachineState, task_id: bytes, record: EndedRecord) -> InvalidStatus | None:
-    """Refuse a task below a cancelled one, unless it compensates that one. Name the outermost.
+    """Refuse to retry a task below a cancelled one, unless it compensates that one.
+
+    The error names the outermost.
 
     A child whose call timed out is cancelled too, but that is a failure of its caller.
     """
@@ -169,7 +171,7 @@ def _has_moved_on(ancestor: _Ancestor) -> bool:
 
 
 def _failed_with(state: MachineState, above: list[_Ancestor]) -> Iterator[tuple[bytes, EndedRecord]]:
-    """Yield the finished chains and groups, and from version 3 the callers that the failure dead-lettered."""
+    """Yield the ancestors that failed because this task did: chains, groups and, from version 3, callers."""
     for owner, record, step in above:
         if record is None:
             return
@@ -180,7 +182,10 @@ def _failed_with(state: MachineState, above: list[_Ancestor]) -> Iterator[tuple[
 
 
 def _find_delegate(above: list[_Ancestor], failed_with: int) -> tuple[Durable, EndedRecord] | None:
-    """Return a caller that must start over, or must take its ordered key again before its children run."""
+    """Return the calling task to retry in place of its descendant, if any.
+
+    That is one that must start over, or must take its ordered key again before its children run.
+    """
     for level, (owner, record, _) in reversed(list(enumerate(above))):
         if isinstance(owner, Durable) and record is not None:
             extras = extras_from_record(record.extras)
@@ -202,7 +207,7 @@ def _resume_through(
 
 
 def _check_failure_path(state: MachineState, record: EndedRecord, restart: bool) -> InvalidStatus | None:
-    """Refuse a retry that a compensated task between this one and its root cause would fail again."""
+    """Refuse a retry if a compensated task between this one and its root cause would only fail it again."""
     cause = state.find_ended(record.cause_id) if record.cause_id else None
     if cause is None:
         return None
@@ -281,7 +286,7 @@ def revive_member(
 
 
 def _resume_compensation(state: MachineState, record: EndedRecord) -> None:
-    """If the revived task is a compensation, its parent winds down again until it has ended."""
+    """If a retried task is a compensation, put its parent back in the phase that waits for it."""
     table, member = state.workflows, record.member
     parent = table.owner(member.parent_seq) if member is not None and member.parent_seq else None
     if member is None or not isinstance(parent, Durable) or not parent.has_compensations:

@@ -22,7 +22,10 @@ Steps: TypeAlias = dict[int, StepRecord]
 
 
 def revision_of(task: LiveTask | EndedRecord, owner: Durable) -> tuple[int, ...]:
-    """Return numbers that differ if a plan may be out of date. A new unread signal leaves them unchanged."""
+    """Return a stamp of a task's steps, which changes if a plan to discard some may be out of date.
+
+    A new unread signal leaves it unchanged.
+    """
     parking = (parking_of(task) or exhaustion_of(task)) if isinstance(task, LiveTask) else None
     stopped_ms = task.ended_ms if isinstance(task, EndedRecord) else parking.parked_ms if parking else 0
     return owner.seq, stopped_ms, owner.reached, owner.signals - owner.steps, owner.retries, owner.token
@@ -99,7 +102,10 @@ def _scope_of(name: str, occurrence: int) -> str:
 
 
 def _find_target(named: Steps, name: str) -> int | None:
-    """Return the first step of a name or inside it. An outer step is saved after its inner ones, or never."""
+    """Return the number of the first step that has this name, or is nested in one that does.
+
+    An outer step is saved after its inner ones, or never.
+    """
     found = [
         number for number, step in named.items() if step.name == name or step.name.startswith(f"{name}/")
     ]
@@ -114,7 +120,7 @@ def _find_target(named: Steps, name: str) -> int | None:
 
 
 def _is_place_unknown(owner: Durable, named: Steps, number: int) -> bool:
-    """Return whether the history lacks the place at which a signal was received.
+    """Whether the history does not record at which point the task received this signal.
 
     Before version 5, a signal that came before its wait kept only the place of its arrival.
     """

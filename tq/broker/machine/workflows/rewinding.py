@@ -1,4 +1,4 @@
-"""The pass that discards a task's steps from one on, when it continues as new or is retried from a step.
+"""Discards a task's steps from one on, when it continues as new or is retried from a step.
 
 It cancels and deletes the children of those steps. Then it walks the rows, and moves each that stays down
 over those that it has removed. Only unread signals and the compensations of earlier calls move, and nothing
@@ -29,11 +29,11 @@ from tq.model.ids import to_text
 from tq.model.limits import RESTART_STEPS_KEPT_MAX, WAITS_MAX
 
 SIGNAL_WORK = 4
-"""Returning or moving a signal takes about as long as this many visits of a member."""
+"""The units of work that returning or moving a signal counts as. Processing one member is 1."""
 
 
 def advance(state: MachineState, owner: Durable, rewind: Rewind) -> int:
-    """Do one slice, and return how much work that was."""
+    """Discard the next batch of a task's steps, and return how much work that was."""
     work = 0
     while work < members.SLICE_MEMBERS_MAX and not owner.is_deleting_member:
         if rewind.stage == len(_STAGES):
@@ -61,7 +61,7 @@ def _cancel_member(state: MachineState, owner: Durable, rewind: Rewind) -> tuple
 
 
 def _note_step(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rewind, int] | None:
-    """Keep the last steps for the timeline, newest first, as a restart does."""
+    """Copy the last discarded steps to the task's timeline, newest first, as a restart does."""
     task = state.live_tasks.get(owner.task_id)
     if task is None or rewind.cursor:
         return None
@@ -138,7 +138,7 @@ def _visit_row(state: MachineState, owner: Durable, rewind: Rewind) -> tuple[Rew
 
 
 def _remove(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
-    """Remove a step, and return the work that it took to remember a signal."""
+    """Delete a step's rows. Return the extra work of remembering its signal, if it has one."""
     table, seq = state.workflows, owner.seq
     release_value(state, owner, number, step)
     table.rows[rows.step_key(seq, number)] = None
@@ -147,7 +147,7 @@ def _remove(state: MachineState, owner: Durable, number: int, step: StepRecord) 
 
 
 def _release_name(state: MachineState, owner: Durable, number: int, step: StepRecord) -> None:
-    """Free a step's name. Another step may have the name of a void row."""
+    """Delete the index entry of a step's name, unless the step was emptied and another has the name now."""
     name_key = rows.name_key(owner.seq, step.kind, step.name, step.occurrence)
     if not owner.void_steps or state.workflows.number(name_key) == number:
         state.workflows.rows[name_key] = None
@@ -156,7 +156,7 @@ def _release_name(state: MachineState, owner: Durable, number: int, step: StepRe
 
 
 def _renumbered(state: MachineState, owner: Durable, step: StepRecord) -> StepRecord:
-    """Count the occurrences of an unread signal's name from 1 again."""
+    """Return an unread signal with a new occurrence, so that those of its name count from 1 again."""
     inbox = inboxes.load(state, owner, step.name)
     occurrence = 1 if inbox.first == step.signal_id else inbox.last_occurrence + 1
     inboxes.store(state, owner, step.name, inbox._replace(last_occurrence=occurrence))
@@ -201,4 +201,7 @@ _STAGES: tuple[Callable[[MachineState, Durable, Rewind], tuple[Rewind, int] | No
     _upgrade_inbox,
     _visit_row,
 )
-"""The stages of a rewind. Each makes one visit and returns its progress and work, or None if it is done."""
+"""The stages of discarding steps, in order.
+
+Each handles one item and returns its progress and work, or None if it is done.
+"""

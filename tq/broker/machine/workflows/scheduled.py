@@ -27,7 +27,9 @@ def add_run(
     expires_at_ms: int,
     change: Callable[[TaskSpec], TaskSpec],
 ) -> TaskRef | TqError:
-    """Add a copy of the template whose ids derive from `run_id`, with `change` applied to each task."""
+    """Submit one run of a scheduled workflow, with ids derived from `run_id` and `change` applied to each
+    task.
+    """
 
     def id_for(number: bytes) -> bytes:
         return run_id if number == TEMPLATE_ID else blake2b(run_id + number, digest_size=ID_BYTES).digest()
@@ -46,13 +48,13 @@ def add_run(
 
 
 def is_run(state: MachineState, task: LiveTask) -> bool:
-    """Whether the task is a whole chain or group. Only a scheduled one has an expiry."""
+    """Whether the task is a fully submitted chain or group. Only a scheduled one has an expiry."""
     member = None if task.extras is None else task.extras.member
     return member is not None and member.role != TASK and not state.workflows.composite(task.seq).missing
 
 
 def has_started(state: MachineState, task: LiveTask) -> bool:
-    """Whether a scheduled run has started. Reads at most one row per node of the run."""
+    """Whether any task of a scheduled workflow has started. Reads at most one row per task."""
     extras, member = membership(task)
     if member.role == TASK:
         return bool(task.attempts or extras.is_owner)  # a task that waits in a step shows no attempt
@@ -63,7 +65,7 @@ def has_started(state: MachineState, task: LiveTask) -> bool:
 
 
 def expire_run(state: MachineState, root: LiveTask) -> int:
-    """Handle a run's expiry timer, and return how many tasks that may have visited."""
+    """Expire a scheduled workflow unless it has started. Return how many tasks that may have visited."""
     if has_started(state, root):
         membership(root)[0].expires_at_ms = 0
         state.touched[root.seq] = root

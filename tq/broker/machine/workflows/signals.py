@@ -54,7 +54,7 @@ def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
 
 
 def _find_closed(state: MachineState, task: LiveTask | EndedRecord) -> Durable | None:
-    """Return the owner row of a task that has begun to hand its signals on."""
+    """Return a task's `Durable` row if the task refuses signals, having closed or forwarded them."""
     is_owner = task.is_owner if isinstance(task, EndedRecord) else task.extras and task.extras.is_owner
     owner = state.workflows.owner(task.seq) if is_owner else None
     return owner if isinstance(owner, Durable) and owner.refuses_signals and not owner.is_restarting else None
@@ -87,7 +87,7 @@ def _check_receiver(owner: Durable) -> TqError | None:
 
 
 def _bind_to_occurrence(state: MachineState, owner: Durable, command: AddSignal) -> None:
-    """Give the value to the name's first occurrence that has neither a signal nor a passed deadline."""
+    """Give a signal to the first wait of its name that has neither a signal nor a passed deadline."""
     _, name, signal_id, value = command[:4]
     table = state.workflows
     number, step = _next_receiver(state, owner, name)

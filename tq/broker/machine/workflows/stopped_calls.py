@@ -50,12 +50,18 @@ def stop(state: MachineState, owner: Durable, number: int) -> StepRecord:
 
 
 def comes_first(owner: Durable) -> bool:
-    """Whether the owner's other work waits for `advance`. Cancelling its other children does not."""
+    """Whether a task must stop its cancelled calls' children before its other background work.
+
+    Cancelling its other children need not wait.
+    """
     return bool(owner.stopping_calls) and (owner.phase != CANCELLING or owner.rewind is not None)
 
 
 def advance(state: MachineState, owner: Durable) -> int:
-    """Settle the calls whose children have ended or are out of time. Return the work done."""
+    """Cancel or compensate the children of cancelled calls that have ended or are out of time.
+
+    Returns the work done.
+    """
     table, work = state.workflows, 0
     while owner.stopping_calls and work < members.SLICE_MEMBERS_MAX:
         number = owner.stopping_calls[0]
@@ -74,7 +80,10 @@ def advance(state: MachineState, owner: Durable) -> int:
 
 
 def resume(state: MachineState, owner: Durable, number: int) -> Step | None:
-    """Make a stopped call an ordinary one again. Return the reply instead if its child cannot go on."""
+    """Resume a cancelled call that the task asks for again.
+
+    If its child cannot continue, return the reply.
+    """
     table = state.workflows
     call = table.step(owner.seq, number)
     if call.child_id not in state.live_tasks:

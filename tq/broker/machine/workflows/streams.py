@@ -15,9 +15,12 @@ from tq.messages.streams import CONTINUED
 from tq.model.limits import STREAM_BYTES_MAX, STREAM_VALUES_MAX
 
 FORWARD_BYTES_MAX = 4 * 1024 * 1024
-"""What one entry copies to callers. Beyond it they are woken, and copy the rest themselves."""
+"""The most bytes that one log entry copies from children's streams to their callers' streams.
+
+Beyond it the callers are woken, and copy the rest themselves.
+"""
 FORWARD_PAGE_BYTES, FORWARD_VALUE_BYTES = 2 * 1024, 256
-"""Each page and each value counts as this much more, which bounds the rows that are read and written."""
+"""The overhead that each copied page and value counts as, which bounds the rows read and written."""
 
 
 def append_values(state: MachineState, command: AppendValues) -> Emitted | TqError:
@@ -62,14 +65,14 @@ def _restarts_empty(state: MachineState, stream: Stream, command: AppendValues) 
 
 
 def follow_children(state: MachineState, task: LiveTask) -> None:
-    """Call when a task has been suspended, to append what its children have emitted since it looked."""
+    """Append to a newly suspended task's stream what its children have emitted since it last copied."""
     for child_id, _ in state.workflows.stream(task.seq).follows:
         if (child := state.live_tasks.get(child_id)) is not None:
             _forward(state, child)
 
 
 def _forward(state: MachineState, task: LiveTask) -> None:
-    """Pass a task's new values up through the callers that follow it."""
+    """Copy a task's new values to the streams of its callers, for calls with `stream=True`."""
     child: LiveTask | None = task
     while child is not None:
         child = _copy_to_caller(state, child)
@@ -141,9 +144,9 @@ def rewind_round(state: MachineState, seq: int) -> None:
 
 
 def begin_round(state: MachineState, seq: int, token: int) -> None:
-    """Begin a stream's next round, when its attempt continues as new. New values follow those so far.
+    """Keep a stream's values when its task continues as new, so that the new values follow them.
 
-    Values that a failed attempt left, and that this one has not repeated, are not inherited.
+    Values that a failed attempt left, and that this one has not repeated, are not kept.
     """
     stream = state.workflows.stream(seq)
     if stream.token and not stream.is_restarted_by(token):

@@ -1,4 +1,4 @@
-"""The command that adds a part of a workflow. Every task is held until the last part starts the root."""
+"""The command that adds a part of a workflow. No task can start until the last part has arrived."""
 
 from collections.abc import Callable
 from functools import partial
@@ -103,7 +103,7 @@ def check_compensation(packed: bytes) -> PayloadTooLarge | None:
 
 
 def _find_caller(state: MachineState, ref: StepRef, command: AddWorkflowPart) -> Parent | TaskRef | TqError:
-    """Return the caller or, if the step already has a child, that child."""
+    """Return the task that makes a call or, if the call has a child already, that child."""
     task = find_leased(state, ref.task_id, ref.token)
     if isinstance(task, TqError):
         return task
@@ -252,7 +252,7 @@ def _member(node: WorkflowNode, parent_id: bytes, parent_seq: int, position: int
 
 
 def _add_node(state: MachineState, node: WorkflowNode, member: Member) -> int:
-    """Add a held task and return its seq."""
+    """Add one task of a workflow, blocked until its parent starts it. Return its sequence number."""
     spec, seq = node.task, state.sequence + 1
     if spec.delay_ms or (spec.result_ttl_ms and member.parent_seq):
         spec = spec._replace(delay_ms=0, result_ttl_ms=0 if member.parent_seq else spec.result_ttl_ms)

@@ -1,4 +1,4 @@
-"""Holds the workflow rows that the current entry has changed, and the owners that have work to do."""
+"""Holds the workflow rows that the current log entry has changed, and the workflows with work to do."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
@@ -22,15 +22,20 @@ from tq.broker.machine.workflows.rows import (
 from tq.broker.tables import KV_TABLE, Table
 
 AGENDA_PREFIX = "workflow/"
-"""Prefix of the META keys of the agenda. They sort in its order."""
+"""The prefix of the META rows that list the workflows with work to do, in the order of their turns."""
 RECENT_OWNERS_MAX = 2_000
-"""Owners kept decoded after they are written. A task that saves a step is likely to save another."""
+"""How many chains, groups and durable tasks stay cached after a write.
+
+A task that saves a step is likely to save another.
+"""
 ALARMS_MAX = 1_000
-"""Alarms that one entry takes. Ticks take the rest."""
+"""The most workflow timers that one log entry fires. Ticks fire the rest."""
 
 
 class WorkflowTable(WorkflowRows):
-    """The rows as handlers see them. Code outside `Machine.apply` must read `stored` instead.
+    """The workflow rows, including the changes of the log entry that is being applied.
+
+    Code outside `Machine.apply` must read `stored` instead.
 
     rows: those that the entry wrote, None for a removal. They serve reads until they reach the store.
     agenda: owner seq -> its turn, in ascending order of turns. An owner is on it while its phase has work.
@@ -67,7 +72,7 @@ class WorkflowTable(WorkflowRows):
         return self.rows[key] if key in self.rows else self.stored.read(key)
 
     def owner(self, seq: int) -> Owner:
-        """Return the entry's one copy of an owner. It is written back when the entry ends."""
+        """Return the row of a chain, group or durable task. It is written back when the log entry ends."""
         owner = self._owners.get(seq)
         if owner is None:
             owner = self._recent.pop(seq) if seq in self._recent else super().owner(seq)
@@ -106,7 +111,7 @@ class WorkflowTable(WorkflowRows):
             owner.stopping_token = 0
 
     def begin_phase(self, owner: Owner, phase: int, turn: int) -> None:
-        """Abandon the owner's current pass and start another."""
+        """Move a task or workflow to another phase, whose walk over the members replaces the current one."""
         owner.phase, owner.cursor = phase, 0
         self.remove_alarm(owner.seq)
         if isinstance(owner, Composite):
@@ -117,7 +122,10 @@ class WorkflowTable(WorkflowRows):
             self.schedule(owner.seq, turn)
 
     def schedule(self, seq: int, turn: int) -> None:
-        """Put an owner at the end of the agenda, unless it is on it. `turn` is a new sequence number."""
+        """Queue a task or workflow for background work, unless it is queued.
+
+        `turn` is a new sequence number.
+        """
         if seq not in self.agenda:
             self.agenda[seq] = turn
             self._rescheduled[seq] = None
@@ -128,7 +136,7 @@ class WorkflowTable(WorkflowRows):
         return self.owner(seq)
 
     def set_alarm(self, seq: int, turn: int, due_ms: int) -> None:
-        """Put an owner on the agenda at a later time, unless it begins another phase before."""
+        """Queue a task or workflow for background work at `due_ms`, unless it begins another phase first."""
         self.alarms[seq] = turn, due_ms
         self._alarm_rows[turn] = seq, turn, due_ms
 

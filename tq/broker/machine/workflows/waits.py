@@ -12,7 +12,10 @@ from tq.model.limits import WAITS_MAX
 from tq.model.task import BLOCKED, SCHEDULED
 
 DISPLACED_MAX = 10
-"""The last waits of a full list, among which a sleep or a wait for a signal looks for a call to displace."""
+"""How many of the last entries in a full list of waits are searched for a call to displace.
+
+A sleep or a wait for a signal then takes that call's place.
+"""
 
 
 def open_wait(state: MachineState, owner: Durable, token: int, number: int) -> None:
@@ -60,7 +63,7 @@ def has_open_wait(state: MachineState, task: LiveTask, lease: Lease) -> bool:
 
 
 def undo_attempt(state: MachineState, task: LiveTask, lease: Lease) -> None:
-    """Count a run that ended by itself, and will be continued, as if the attempt had not been made."""
+    """Stop counting a run as an attempt, because it ended in a wait or to continue as new."""
     extras = task.extras
     assert extras is not None, "an owner has extras"
     note_suspension(state, task, lease)
@@ -73,7 +76,9 @@ def undo_attempt(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
-    """Park a task whose lease is released, as if the attempt had not been made.
+    """Suspend a task until one of its waits ends, without counting the run as an attempt.
+
+    Its lease must have been released.
 
     Returns False if the attempt opened no wait.
     """
@@ -109,7 +114,7 @@ def find_suspended(state: MachineState, task: LiveTask) -> Durable | None:
 
 
 def wake(state: MachineState, owner: Durable, number: int) -> None:
-    """Resume the owner if it waits for this step, which has an outcome now."""
+    """Resume a suspended task if it waits for this step, which has just got its outcome."""
     if number not in owner.waits and not (owner.has_more_waits and owner.waits):
         return
     task = state.live_tasks[owner.task_id]  # finishing a task clears its waits
@@ -123,7 +128,7 @@ def wake(state: MachineState, owner: Durable, number: int) -> None:
 
 
 def end_sleeps(state: MachineState, task: LiveTask) -> None:
-    """Make the sleeps that a scheduled owner waits for due now."""
+    """End the sleeps that a suspended task is waiting for, by making them due now."""
     table = state.workflows
     owner = table.durable(task.seq)
     for number in owner.waits:
