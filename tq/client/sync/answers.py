@@ -28,7 +28,10 @@ RETRY_SECONDS = 0.1
 
 
 class Answers:
-    """Asks running tasks, with values as msgpack. `Handle.ask` encodes and decodes them."""
+    """Sends messages to running tasks and waits for their answers, as `client.answers`.
+
+    Values are msgpack bytes. `Handle.ask` encodes and decodes them for you.
+    """
 
     def __init__(
         self,

@@ -139,7 +139,9 @@ class BulkMethods:
         call_timeout: Duration | None = None,
         **filters: Unpack[Filters],
     ) -> int:
-        """Cancel the unfinished tasks that match every filter, of which there must be one. Return the count.
+        """Cancel the unfinished tasks that match every filter, and return the count.
+
+        Give at least one filter.
 
         Tasks that are sent during the call stay. Without `force`, so do running tasks and their workflows,
         and a warning says how many.
@@ -157,7 +159,7 @@ class BulkMethods:
         call_timeout: Duration | None = None,
         **filters: Unpack[Filters],
     ) -> int:
-        """Requeue the tasks that match every filter, as `cancel_tasks` cancels them. Return the count.
+        """Requeue the tasks that match every filter, and return the count. Give at least one filter.
 
         Without `status` or `parked`, it takes dead letters. A task that fails again is not retried twice.
 

@@ -504,7 +504,8 @@ class Client(BulkMethods):
     ) -> None:
         """Override the given values of one queue, task type or named limit, until `clear_limit`.
 
-        key: only this key of the limit, or this `fair_by` key of the queue, whose turn has `weight` starts.
+        key: only this key of the limit, or this `fair_by` key of the queue.
+        weight: how many tasks of that `fair_by` key start in each of its turns.
         """
         target = flow.clear_request(queue, task_type, name, key)
         self.call(flow.set_request(target, concurrency, rate, burst, weight), call_timeout=call_timeout)

@@ -26,7 +26,9 @@ class PublishedReader:
         self._call_timeout_s = call_timeout_s
 
     def read(self, task_id: str | UUID, name: str, timeout: Duration | None = 0) -> PublishedValues:
-        """Return the task's state and the name's value, if it has one by `timeout` or when the task ends.
+        """Return the task's state and the value that it published as `name`, waiting up to `timeout` for one.
+
+        The wait also ends when the task does.
 
         The wait survives reconnects. Raises TaskNotFound, or BrokerUnavailable if an outage outlasts it.
         """

@@ -62,7 +62,7 @@ class Schedules:
         return self._change(PauseSchedule(name, paused=True))
 
     def resume(self, name: str) -> ScheduleInfo:
-        """Continue with the next due time. Raises ScheduleNotFound."""
+        """Resume a paused schedule at its next due time. Raises ScheduleNotFound."""
         return self._change(PauseSchedule(name, paused=False))
 
     def trigger(self, name: str) -> str:
