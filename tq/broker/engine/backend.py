@@ -38,7 +38,7 @@ from tq.version import FLOOR_VERSION
 SYNC_SECONDS = 5.0
 """The longest interval between store syncs while entries are being applied."""
 PACED_TURN_NS = 1_000_000
-"""The time per turn of the event loop for paced jobs.
+"""How long deferrable jobs, such as replies to waiting readers, may run per event loop iteration.
 
 Short, because a reply to a reader causes about ten times as much work in its API server.
 """
@@ -68,14 +68,12 @@ class NativeBackend:
         on_corruption: Callable[[str], None] | None = None,
         is_near_stall: Callable[[], bool] = lambda: False,
     ) -> None:
-        """disk: the store's thread.
-        on_fatal: receives errors that must stop the process: failed writes, broken invariants, corruption.
-        event_bus: receives the task and worker events of `default`.
-        cluster: None for a standalone broker.
-        on_version: see `Applier`.
-        disk_space: returns None if the store has no disk, or it is not watched yet.
-        on_corruption: see `BackupRunner`.
-        is_near_stall: see `Backpressure`.
+        """Create the backend.
+
+        disk: the store's thread. on_fatal: receives errors that must stop the process: failed writes, broken
+        invariants, corruption. event_bus: receives the task and worker events of `default`. cluster: None for
+        a standalone broker. on_version: see `Applier`. disk_space: returns None if the store has no disk, or
+        it is not watched yet. on_corruption: see `BackupRunner`. is_near_stall: see `Backpressure`.
         """
         self._log = log
         self._on_corruption = on_corruption
@@ -115,10 +113,12 @@ class NativeBackend:
         self._jobs = PeriodicJobs(loop)
         self._is_stopped = self._is_started = self._is_leader = False
         self._is_below_floor = False
-        """Whether the node was elected below the floor, and so takes over only once the version has risen."""
+        """Whether the node was elected below FLOOR_VERSION, and must raise the cluster version before it
+        leads.
+        """
         self._shared = self._build_shared_parts(disk, cluster or Standalone(settings.node_id), disk_space)
         self._directory = self._table.by_name
-        """The one that the engines match."""
+        """The table of namespaces for which the present engines were built, to detect a change."""
         self.default = NamespaceBackend(self._shared, self._directory[DEFAULT_NAMESPACE], event_bus)
         self.namespaces = {DEFAULT_NAMESPACE: self.default}
         self._by_number = {DEFAULT_NUMBER: self.default}
@@ -311,7 +311,10 @@ class NativeBackend:
             self.on_leadership_change(self._log.is_leader)
 
     def _match_directory(self) -> None:
-        """Drop, reconfigure and add engines. A name may have been deleted and reused in one entry."""
+        """Drop, reconfigure and add engines, to match the table of namespaces.
+
+        A name may have been deleted and reused in one entry.
+        """
         self._directory = self._table.by_name
         current = {namespace.number: namespace for namespace in self._directory.values()}
         for number in [each for each in self._by_number if each not in current]:

@@ -14,13 +14,13 @@ class Component:
         return {}
 
     def on_effects(self, outcome: ApplyResult) -> None:
-        """Like `on_applied`, but first, and only for an entry that has effects."""
+        """React to an applied entry that has effects. It runs before the other hooks for that entry."""
 
     def on_tasks_ended(self, outcome: ApplyResult) -> None:
-        """Like `on_applied`, but before it, and only for an entry in which tasks finished."""
+        """React to an applied entry in which tasks finished. It runs before `on_applied`."""
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        """An entry has been applied and its replies are sent. Runs on every node."""
+        """React to an applied entry, after its replies are sent. Runs on every node."""
 
     def on_elected(self) -> None:
         """This node has become the leader."""
@@ -42,7 +42,7 @@ class Component:
 
 
 class Components:
-    """The hooks of some components, in their order. A hook that is not overridden costs nothing."""
+    """The hooks that the engine's components override, listed in order. Any other hook costs nothing."""
 
     def __init__(self, components: Sequence[Component]) -> None:
         def overriding(name: str) -> list[Callable[..., Any]]:

@@ -30,17 +30,20 @@ from tq.model.task import LEASE_SLACK_MS, Cause, Limit, lease_ms
 from tq.workflows.results import find_reference
 
 CHUNK_BYTES = 2 * 1024 * 1024
-"""Payload bytes per push, which the last payload may exceed: a few milliseconds on the loop."""
+"""The payload bytes after which a push to a worker is full. That takes a few milliseconds on the loop."""
 READ_MAX = 16
-"""Payloads per store read. More is no faster, and each can be 10 MiB."""
+"""The most payloads in one read of the store. More is no faster, and each can be 10 MiB."""
 POLL_S, POLL_S_MAX = 0.005, 0.1
 """Exponential backoff for checking whether a slow worker has caught up."""
 BUDGET_POLL_S_MAX = 0.02
 """The longest pause between checks of the output budget, which many workers may be waiting for."""
 ISOLATION_S = 0.1
-"""How long a worker gets no other task after a suspect one, so that its death can be attributed."""
+"""How long a worker gets no other task after one that may have crashed a worker before.
+
+If it dies meanwhile, that task is to blame.
+"""
 LAST_ISOLATION_S = 1.0
-"""The longest isolation of a task that one more crash would dead-letter.
+"""How long a worker gets no other task after one that a further crash would dead-letter.
 
 A dying process can be slow to disconnect.
 """
@@ -69,8 +72,9 @@ class TaskDispatcher(Component):
         may_hold_back: Callable[[Sequence[LiveTask]], bool] = lambda tasks: False,
         spans_deploy: Callable[[LiveTask, Lease, Durable], bool] = lambda task, lease, owner: False,
     ) -> None:
-        """propose: adds a command to the next entry and ignores its reply.
+        """Create the dispatcher.
 
+        propose: adds a command to the next entry and ignores its reply.
         may_hold_back, spans_deploy: they give the fields of `Deliver` and `Delivery` with these names.
         """
         self._spans_deploy = spans_deploy
@@ -133,7 +137,7 @@ class TaskDispatcher(Component):
         return deliveries
 
     def end_claim(self, session_id: bytes, *deliveries: Delivery) -> bool:
-        """Reply to the open claim with these tasks. Return False if there is none."""
+        """Answer a session's open claim with the given tasks. Return False if it has no claim."""
         claim = self._claims.pop(session_id, None)
         if claim is None:
             return False
@@ -190,7 +194,7 @@ class TaskDispatcher(Component):
         self._enqueue(peer, tasks)
 
     def _park_if_referring(self, session_id: bytes, task: LiveTask) -> bool:
-        """Park a task whose input is a reference, for a worker that would take that for the value."""
+        """Park a task whose input is a reference to a large result, if its worker cannot load references."""
         member = None if task.extras is None else task.extras.member
         if member is None or not (member.input_mode and member.input_seq) or task.lease is None:
             return False
@@ -204,7 +208,9 @@ class TaskDispatcher(Component):
     def _end_isolation(
         self, session_id: bytes, tasks: Sequence[LiveTask], isolated: tuple[tuple[bytes, int], ...]
     ) -> None:
-        """Count the tasks as started, unless their worker has since said that they are waiting."""
+        """Count isolated tasks as started, unless their worker has since reported that they are still
+        waiting.
+        """
         waiting = _leases_in_mode(tasks, PREFETCHED)
         self._propose(UpdatePrefetch(session_id, None, tuple(one for one in isolated if one not in waiting)))
 
@@ -230,7 +236,9 @@ class TaskDispatcher(Component):
         return True
 
     def _send_next(self, peer: Peer, renewed_ms: int, poll_s: float = POLL_S) -> None:
-        """Send the next chunk. Runs one loop iteration after a push, when backpressure is visible.
+        """Push the next chunk of a worker's unsent tasks.
+
+        Runs one loop iteration after a push, when backpressure is visible.
 
         renewed_ms: the monotonic time at which the oldest unsent lease began or was renewed.
         """
@@ -333,7 +341,10 @@ class TaskDispatcher(Component):
     def _conditions(
         self, task: LiveTask, extras: TaskExtras, lease: Lease, owner: Durable | None
     ) -> tuple[int, int, bool, bool, int, bool, bool, bool]:
-        """Return the last fields of a Delivery. Only a first attempt can expire."""
+        """Return a Delivery's fields about expiry, limits and failure handling.
+
+        Only a first attempt can expire.
+        """
         expires_in_ms = 0
         if extras.expires_at_ms and task.attempts == 1:
             expires_in_ms = max(1, extras.expires_at_ms - self._clock.now_ms())
@@ -349,7 +360,7 @@ class TaskDispatcher(Component):
 
 
 def _is_blocked(key: Key) -> bool:
-    """Whether a key holds tasks back.
+    """Whether a limit's key is keeping other tasks from starting.
 
     A full key counts if tasks wait for it, or if it is its limit's only key.
     """

@@ -1,4 +1,4 @@
-"""Decides whether a worker may hold back the results of a delivery, so that they share a commit."""
+"""Decides whether a worker may delay the results of delivered tasks, so that they share a commit."""
 
 from collections.abc import Sequence
 
@@ -8,11 +8,16 @@ from tq.broker.sessions.waiters import Waiters
 from tq.clock import Clock
 
 AGE_MS_MIN = 500
-"""The sender of a younger task may be about to wait for it. An older one is delayed by at most 5 %."""
+"""The least age of a task whose result a worker may delay, which then adds at most 5 %.
+
+The sender of a younger task may be about to wait for it.
+"""
 
 
 def may_hold_back(state: MachineState, waiters: Waiters, clock: Clock, tasks: Sequence[LiveTask]) -> bool:
-    """Whether these tasks come from a backlog, and nothing is known to wait for the end of any of them."""
+    """Whether a worker may delay these tasks' results: they come from a backlog, and nothing waits for
+    them.
+    """
     created_ms_max = clock.now_ms() - AGE_MS_MIN
     flow, dependents, has_waiters = state.flow, state.dependents, waiters.any()
     for task in tasks:

@@ -17,7 +17,7 @@ from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 
 RENEW_THRESHOLD_MS = 500
-"""The smallest jump in log time that renews the leases. Their slack absorbs a smaller one."""
+"""The smallest jump in log time at which a new leader renews the leases. Their slack absorbs less."""
 LEASES_MAX = 2_000
 """Leases in one command."""
 
@@ -33,7 +33,7 @@ class Leadership(Component):
         waiters: Waiters,
         now_ms: Callable[[], int],
     ) -> None:
-        """now_ms: the entry clock."""
+        """Create the component. `now_ms` returns the time that a new log entry would get."""
         self._state = state
         self._proposer = proposer
         self._workers = workers

@@ -3,7 +3,7 @@
 import re
 
 _DIGEST = r"[0-9a-f]{12}\+[0-9a-f]{12}"
-"""The `Register.code` of a worker without a release."""
+"""Matches the `Register.code` of a worker without a release: digests of its source and its libraries."""
 
 
 def is_same_code(one: str, other: str) -> bool:

@@ -23,14 +23,14 @@ from tq.model.task import OMITS_OTHERS, OMITS_PRIORITY, OMITS_QUEUE, FlowSpec, R
 DECODED_BYTES_MAX = 1024 * 1024
 """The largest payload that the leader decodes to format its keys, and how much it decodes without a pause."""
 SLICE_TASKS_MAX = 1_000
-"""The tasks that the leader completes before it lets its event loop do other work."""
+"""How many tasks get their declared options before the event loop does other work."""
 
 _FIELD_PART = re.compile(r"(?<=\[)[^\]]+|[^.\[\]]+")
 _MERGING = ("unique", "debounce")
 _NO_FLOW = FlowSpec()
 
 type _Slices[T] = Generator[None, None, T]
-"""Yields wherever the work may pause."""
+"""A generator that yields wherever its work may pause for the event loop."""
 type _Refuse = Callable[[BadRequest], None]
 
 
@@ -45,7 +45,7 @@ class _Job(NamedTuple):
 
 
 class OmittedOptions:
-    """Completes the requests that submit tasks. A long one holds back its peer's later ones."""
+    """Adds the declared options to requests that submit tasks. A long one delays its client's later ones."""
 
     def __init__(self, loop: AbstractEventLoop, state: MachineState, now_ms: Callable[[], int]) -> None:
         self._loop = loop
@@ -54,7 +54,7 @@ class OmittedOptions:
         self._jobs: dict[Peer, deque[_Job]] = {}
 
     def guard(self, handlers: HandlerTable) -> HandlerTable:
-        """Return the table with the requests completed before their handlers get them."""
+        """Wrap the handlers that submit tasks, so that their requests first get the declared options."""
         state, jobs, submit = self._state, self._jobs, handlers[Submit]
 
         def completing(handler: Handler, complete: Callable[[Completion, Any], _Slices[Request]]) -> Handler:
@@ -98,7 +98,7 @@ class OmittedOptions:
 
 
 def _advance(peer: Peer, job: _Job) -> bool:
-    """Run one slice, and return whether the job is done."""
+    """Run a job up to its next pause, and return whether it is done."""
     try:
         next(job.slices)
     except StopIteration as end:
@@ -111,7 +111,10 @@ def _advance(peer: Peer, job: _Job) -> bool:
 
 
 class Completion:
-    """Completes one request. Raises BadRequest if a key cannot be formatted, or an expiry is too early."""
+    """Adds the declared options to the tasks of one request.
+
+    Raises BadRequest if a key cannot be formatted, or an expiry is too early.
+    """
 
     def __init__(self, declared: Mapping[str, Declaration], now_ms: Callable[[], int]) -> None:
         self._declared = declared
@@ -128,7 +131,9 @@ class Completion:
         return request._replace(nodes=(yield from self._each(self._node, request.nodes)), compensation=undo)
 
     def accepted_task(self, task: TaskSpec, *, is_member: bool, problems: list[BadRequest]) -> TaskSpec:
-        """Complete a task that cannot be refused any more. `problems` receives the refusals.
+        """Add the declared options to a task that was accepted already.
+
+        `problems` gets what would have refused it.
 
         A key that cannot be formatted is empty, and an expiry that is too early is left out.
         """
@@ -162,7 +167,7 @@ class Completion:
         return spec._replace(task=self._task(spec.task), expires_ms=expires_ms)
 
     def _node(self, node: WorkflowNode) -> WorkflowNode:
-        """Complete a workflow's node.
+        """Add the declared options to one task of a workflow, and to its error handler.
 
         A member cannot be merged with another task, so it gets no unique key or debounce.
         """
@@ -171,7 +176,7 @@ class Completion:
         return node._replace(task=self._task(node.task, _MERGING)) if node.task.omitted else node
 
     def _task(self, task: TaskSpec, off: tuple[str, ...] = (), refuse: _Refuse = _raise) -> TaskSpec:
-        """Complete a task with the declared options. off: the labels of the limits that it cannot have."""
+        """Add the declared options to a task, except the kinds of limit that `off` names."""
         omitted = task.omitted
         if not omitted or (found := self._declared.get(task.task_type)) is None:
             return task
@@ -219,11 +224,11 @@ class Completion:
 class _Arguments(NamedTuple):
     by_name: dict[str, Any]
     has_unnamed: bool = False
-    """The call has positional arguments of unknown parameters, so any default may have been replaced."""
+    """Whether the call has positional arguments with unknown names, so that no default can be assumed."""
 
 
 def _with_limits(task: TaskSpec, options: DeclaredOptions, keys: _Keys, off: tuple[str, ...]) -> TaskSpec:
-    """Add each kind of limit that the task lacks, and the times to live."""
+    """Give a task each declared kind of limit that it lacks, and the declared TTLs."""
     flow = task.flow
     # `unique` keeps the first arguments and a debounce the latest, so neither joins the sender's other one.
     is_merged = bool(task.unique_key or (flow and flow.debounce_ms))
@@ -263,7 +268,7 @@ def _flow_of(flow: FlowSpec, declared: FlowSpec, keys: _Keys, off: tuple[str, ..
 
 
 class _Keys:
-    """Formats the templates of one task as its own App would, for fields that hold a plain value."""
+    """Fills key templates, such as "{tenant}", from a task's arguments as its App would. Scalars only."""
 
     def __init__(
         self, options: DeclaredOptions, read_arguments: Callable[[], _Arguments], refuse: _Refuse

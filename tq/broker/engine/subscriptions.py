@@ -10,7 +10,11 @@ RETRY_MS = 1_000
 
 class Subscriptions:
     def __init__(self, noun: str, *, peer_max: int, total_max: int) -> None:
-        """noun: what the names are, for errors. The limits count (connection, name) pairs."""
+        """Start without subscriptions.
+
+        noun: what the names are, for errors.
+        peer_max, total_max: the limits, which count (connection, name) pairs.
+        """
         self._noun = noun
         self._peer_max = peer_max
         self._total_max = total_max

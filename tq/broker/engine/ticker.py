@@ -18,7 +18,10 @@ class Ticker:
         now_ms: Callable[[], int],
         tick: Callable[[Callable[[], None]], None],
     ) -> None:
-        """tick(done): propose a Tick and call done once it is applied or has failed."""
+        """Create the ticker.
+
+        `tick(done)` proposes a Tick, and calls `done` once it is applied or has failed.
+        """
         self._loop = loop
         self._next_due_ms = next_due_ms
         self._now_ms = now_ms

@@ -42,7 +42,11 @@ class VersionManager(Component):
         node_id: str,
         peers: Callable[[], Mapping[str, tuple[int, int] | None]],
     ) -> None:
-        """limit: the operator's cap on the version; 0 for none. peers: see `ClusterStatus`."""
+        """Create the manager.
+
+        limit: the operator's cap on the version; 0 for none.
+        peers: see `ClusterStatus`.
+        """
         self._node_id = node_id
         self._peers = peers
         self.supported = SUPPORTED_VERSION
@@ -88,7 +92,7 @@ class VersionManager(Component):
         )
 
     def raise_to(self, version: int) -> None:
-        """Propose the floor, or a version that every member allows.
+        """Propose raising the cluster version to FLOOR_VERSION, or to one that every member allows.
 
         Leader only; repeat until `current` reaches it.
         """

@@ -34,7 +34,7 @@ class WaitingReads[R: (ReadStream, ReadAnswer, ReadPublished)]:
         read: Callable[[R], Reply | TqError],
         pace: Callable[[Callable[[], None]], None],
     ) -> None:
-        """pace: runs a job once the event loop has time for it."""
+        """Start without waiting reads. `pace` runs a job once the event loop has time for it."""
         self.count = 0
         self._loop = loop
         self._waiters = waiters

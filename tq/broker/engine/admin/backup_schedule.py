@@ -26,7 +26,7 @@ from tq.telemetry.logs import get_logger
 _log = get_logger("broker")
 
 POLL_S = 60.0
-"""How often a backup may be due, which is also the time that a starting node gets to catch up."""
+"""How often to check whether a backup is due. A starting node also gets this long to catch up."""
 RETRY_MS = 10 * 60_000
 MIB = 1024 * 1024
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -39,7 +39,7 @@ class _Entry(NamedTuple):
 
 
 class BackupSchedule:
-    """Backs up one node. `send` executes a request on that node and raises TqError."""
+    """Takes and prunes one node's periodic backups. `send` runs a request on that node, or raises TqError."""
 
     def __init__(
         self,

@@ -18,13 +18,13 @@ from tq.broker.storage.store import HISTORY_TABLES, Store
 from tq.broker.tables import Table
 
 REUSE_MS = 60_000
-"""How long a measurement is valid. Each namespace acts on it once."""
+"""How long a measurement of the namespaces' sizes is reused. Each namespace acts on it once."""
 SAMPLE_ROWS, SAMPLE_BYTES = 32, 256 * 1024
-"""What is read from the start of a range of keys, before the rest is split."""
+"""The most rows and bytes to read from the start of a range of keys, before the rest is split in two."""
 SAMPLE_RANGES = 16
-"""Ranges that are followed at each depth."""
+"""How many ranges of keys are sampled at each level, when estimating a table's size."""
 ROW_OVERHEAD_BYTES = 32
-"""More than the store adds to a row, so that a sample is only ever scaled down."""
+"""An upper bound on the bytes that the store adds to a row, so that a sample is only ever scaled down."""
 
 _Range: TypeAlias = tuple[bytes, bytes | None]
 type OnExcess = Callable[[float], None]
@@ -48,7 +48,9 @@ class HistoryLimit:
         self._waiting: dict[int, OnExcess] = {}
 
     def find_excess(self, number: int, done: OnExcess) -> None:
-        """Pass on the fraction of the namespace's data that is beyond its part; 0 if that is unknown."""
+        """Call `done` with the fraction of a namespace's data that exceeds its share, or 0 if that is
+        unknown.
+        """
         if not self.bytes_max:
             done(0)
         elif number in self._excess and self._now_ms() - self._measured_ms < REUSE_MS:

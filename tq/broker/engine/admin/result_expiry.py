@@ -13,7 +13,7 @@ class ExpiredResults:
     """Finds the completed tasks whose result TTL has passed. Used only on the disk thread."""
 
     def __init__(self, store: Store, needed: Container[bytes]) -> None:
-        """needed: the ids of the tasks that another task depends on or refers to."""
+        """Create the finder. `needed` has the ids of the tasks that another task depends on or refers to."""
         self._store = store
         self._needed = needed
         # Apart from `_kept`, no row is or will be below this key. Starting here skips tombstones.
@@ -37,7 +37,10 @@ class ExpiredResults:
         return released + due, len(released) + len(rows) == limit
 
     def _released(self, limit: int) -> list[bytes]:
-        """Return kept tasks that are not needed any more. Each is forgotten only once its row is gone."""
+        """Return the expired tasks that were kept for another task, and are not needed any more.
+
+        Each is forgotten only once its row is gone.
+        """
         found: list[bytes] = []
         for key, task_id in [row for row in self._kept.items() if row[1] not in self._needed]:
             if len(found) == limit:

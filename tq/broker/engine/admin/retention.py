@@ -57,15 +57,15 @@ from tq.model.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRES
 from tq.telemetry.logs import Logger
 
 STEP_ROWS = 200
-"""Rows per job on the disk thread: a few milliseconds."""
+"""How many index rows one job on the disk thread scans for old tasks, which takes a few milliseconds."""
 BUCKET_ROWS = 5
-"""The cost of seeking to a bucket, in rows."""
+"""How many rows a seek to another part of the index counts as, towards STEP_ROWS."""
 SEARCHED_ROWS_MAX = 20_000
-"""Rows per search. At the limit the client gets a reply, and the next search continues from there."""
+"""The most rows that one purge request scans. The client then gets a reply, and its next one continues."""
 CONTINUE_MS = 10_000
 """How long a search that reached SEARCHED_ROWS_MAX can be continued."""
 SPAN_MS = 60_000
-"""How close the update times of adjacent spans must be to merge them, since one pass rereads both."""
+"""How close in update time two adjacent scanned ranges must be to merge, since one pass rereads both."""
 
 
 @dataclass(slots=True, eq=False)
@@ -96,7 +96,7 @@ class AgeSearch:
 
     @property
     def has_more(self) -> bool:
-        """Whether the search reached a limit before the end."""
+        """Whether the search stopped at one of its limits, so that more tasks may match."""
         return len(self.found) > self.limit or (not self._is_at_end and self.read_rows >= SEARCHED_ROWS_MAX)
 
     @property
@@ -108,7 +108,7 @@ class AgeSearch:
         return not self.buckets and not self.queue_types
 
     def find_buckets(self) -> None:
-        """Examine the next queue types if no bucket is left. Runs on the loop."""
+        """Pick the next parts of the index to scan, if none is left. Runs on the event loop."""
         if not self.buckets:
             state, queue_types = self.state, self.queue_types[-STEP_QUEUE_TYPES:]
             del self.queue_types[-STEP_QUEUE_TYPES:]
@@ -116,7 +116,7 @@ class AgeSearch:
 
 
 class _Span(NamedTuple):
-    """A bucket's rows after the previous span, up to last_seq. None was last updated before touched_ms."""
+    """A range of index rows that was scanned, up to `last_seq`. No task in it is older than `touched_ms`."""
 
     last_seq: int
     rows: int
@@ -125,7 +125,10 @@ class _Span(NamedTuple):
 
 class OldTaskScanner:
     def __init__(self, store: Store, state: MachineState, *, is_retention: bool) -> None:
-        """is_retention: also skip the tasks that have a result TTL or a unique key."""
+        """Create the scanner.
+
+        With `is_retention`, it skips the tasks that have a result TTL or a unique key.
+        """
         self._store = store
         self._is_retention = is_retention
         self._dependency_counts = state.dependency_counts
@@ -139,13 +142,16 @@ class OldTaskScanner:
             budget -= BUCKET_ROWS + self._advance(search, budget)
 
     def forget(self, queue_types: Iterable[int]) -> None:
-        """Drop the spans of freed queue types. Runs on the disk thread."""
+        """Forget what was scanned for these pairs of queue and task type, which are gone.
+
+        Runs on the disk thread.
+        """
         for queue_type in queue_types:
             for state_class in INDEX_CLASS.values():
                 self._spans.pop((state_class, queue_type), None)
 
     def _advance(self, search: AgeSearch, rows_max: int) -> int:
-        """Scan the next span that may hold old tasks, or past the last span. Return the row count."""
+        """Scan the next range of the index that may hold old tasks, and return the number of rows read."""
         bucket = search.buckets[-1]
         spans = self._spans.setdefault(bucket, [])
         at = bisect_right(spans, search.above, key=_last_seq)
@@ -169,7 +175,10 @@ class OldTaskScanner:
         return read.rows
 
     def _read(self, search: AgeSearch, rows: Iterable[tuple[int, bytes]], start: int) -> tuple[_Span, bool]:
-        """Return the span read, and whether all later tasks are too recent."""
+        """Add the old tasks among index rows to a search.
+
+        Return the range read, and whether the rest is too new.
+        """
         last_seq, count, first_ms = start, 0, search.now_ms
         for seq, task_id in rows:
             times = self._times(task_id, search)
@@ -199,7 +208,7 @@ class OldTaskScanner:
         return record.created_ms, max(record.ended_ms, self._kept_as_of_ms(task_id, record, search))
 
     def _kept_as_of_ms(self, task_id: bytes, record: EndedRecord, search: AgeSearch) -> int:
-        """If the task holds its unique key, return an update time at which to look at it again. Else 0."""
+        """Return a pretended update time that keeps a task while it holds its unique key, or else 0."""
         held = self._unique.get(record.unique_key)
         if held is not None and held.task_id == task_id and held.until_ms > search.began_ms:
             return search.before_ms + held.until_ms - search.began_ms
@@ -207,7 +216,7 @@ class OldTaskScanner:
 
 
 def _remember(spans: list[_Span], at: int, span: _Span) -> None:
-    """Record a scanned span, which covers all or the start of the one at this position."""
+    """Record a scanned range at index `at`, in place of all or the start of the range that is there."""
     if at < len(spans) and spans[at].last_seq == span.last_seq:
         del spans[at]
     if at:
@@ -225,12 +234,12 @@ def _last_seq(span: _Span) -> int:
 
 
 QUEUE_TYPES_KEPT_MAX = 50
-"""The most queue types at which an emptied one waits for the next retention pass to be freed."""
+"""Up to this many pairs of queue and task type, an empty one is freed only by the next retention pass."""
 RETENTION_CHUNK = 1_000
 DELETE_CHUNK_TASKS = 500
-"""Tasks per delete command: about 10 ms on the loop, including cancels. Other requests run in between."""
+"""The most tasks in one delete command, which takes about 10 ms. Other requests run in between."""
 MANY_DEAD_LETTERS = 1_000
-"""The number of dead letters from which health reports those that no retention deletes."""
+"""The number of dead letters from which the health report warns that no retention deletes them."""
 PAUSE_S = 0.01
 """The pause between retention steps, which leaves the disk thread mostly free for commits."""
 
@@ -249,7 +258,7 @@ class Purger(Component):
         logger: Logger,
         scanner: Scanner,
     ) -> None:
-        """A maximum of 0 means no limit."""
+        """Create the purger. `completed_max` is the most completed tasks to keep, or 0 for no limit."""
         self._history = history
         self._logger = logger
         self._scanner = scanner
@@ -269,7 +278,7 @@ class Purger(Component):
         self._cursors: dict[tuple[TaskFilter, int], tuple[int, int]] = {}
 
     def set_retention(self, retention_ms: int, dead_letter_retention_ms: int) -> None:
-        """Set both retention periods. One of 0 is for ever."""
+        """Set how long finished tasks and dead letters are kept. 0 means for ever."""
         self._retention_ms = dict.fromkeys((COMPLETED, CANCELLED, EXPIRED), retention_ms)
         self._retention_ms[DEAD_LETTER] = dead_letter_retention_ms
 
@@ -403,7 +412,7 @@ class Purger(Component):
         self.on_step_down()
 
     async def _free_queue_types(self) -> None:
-        """Free the queue types that have no task, a chunk at a time."""
+        """Free the pairs of queue and task type that have no task, a chunk at a time."""
         for chunk in batched(list(self._state.queue_types.values()), RETENTION_CHUNK, strict=False):
             if unused := tuple([each.number for each in chunk if not any(each.counts)]):
                 await awaited(partial(self._propose_free, unused))
@@ -411,7 +420,9 @@ class Purger(Component):
                 await asyncio.sleep(0)
 
     def _free_emptied_queue_types(self) -> None:
-        """Free the queue types that the last entry emptied, if there are so many that they slow reports."""
+        """Free the pairs of queue and task type that the last entry emptied, if so many exist that reports
+        slow.
+        """
         state = self._state
         if len(state.queue_types) > QUEUE_TYPES_KEPT_MAX:
             unused = tuple([number for number, each in state.changed_counts.items() if not any(each.counts)])

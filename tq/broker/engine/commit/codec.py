@@ -30,7 +30,7 @@ ENTRY_FORMAT, NAMESPACES_ENTRY_FORMAT = 1, 2
 _HEADER_BYTES_MAX = 16
 
 type NamedCommands = Mapping[int, Sequence[Command]]
-"""An entry's commands for namespaces other than `default`, by number."""
+"""A log entry's commands for the namespaces other than `default`, by namespace number."""
 
 _ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))
 

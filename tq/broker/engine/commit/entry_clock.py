@@ -11,7 +11,7 @@ JUMP_MS = 1_000
 """The smallest difference that counts as a step of the clock, and not as drift."""
 DRIFT_DIVISOR = 10
 ANCHOR_MS = DRIFT_DIVISOR
-"""The minimum interval between corrections; a shorter one would round to zero."""
+"""The least time between two corrections towards wall time, since a smaller one would round to zero."""
 
 
 class EntryClock:
@@ -22,7 +22,10 @@ class EntryClock:
         self._monotonic_ms = clock.monotonic_ms()
 
     def now_ms(self, *, may_jump: bool) -> int:
-        """Return a non-decreasing timestamp. may_jump: no task is leased."""
+        """Return a timestamp that never decreases.
+
+        Pass `may_jump` if no task is leased, to allow a step forward.
+        """
         passed_ms = self._clock.monotonic_ms() - self._monotonic_ms
         if passed_ms < ANCHOR_MS:
             return self._stamp_ms + passed_ms

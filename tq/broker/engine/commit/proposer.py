@@ -20,7 +20,10 @@ class Proposer:
         number: int = DEFAULT_NUMBER,
         version_obstacles: Callable[[int], list[str]] = lambda _: [],
     ) -> None:
-        """number: the namespace's. version_obstacles: describes what keeps the cluster below a version."""
+        """Create the proposer of the namespace `number`.
+
+        version_obstacles: describes what keeps the cluster below a version.
+        """
         self._commit = commit
         self.number = number
         self._version = commit.version
@@ -72,7 +75,9 @@ class Proposer:
         self._is_deleted = True
 
     def take_largest_output(self) -> int:
-        """Return the most bytes per task in a command that creates none, since the last call."""
+        """Return the largest result or other value per task that was proposed since the last call, in
+        bytes.
+        """
         size, self._largest_output = self._largest_output, 0
         return size
 
@@ -89,7 +94,8 @@ class Proposer:
         return None if gate is None else self.check_version(*gate)
 
     def check_version(self, required: int, feature: str) -> TqError | None:
-        """Return the error that keeps a feature out of the log while an older member could fail on it.
+        """Return an error if the cluster version is too low for a feature, on which an older member could
+        fail.
 
         If no member holds the version back, as just after the last one has been upgraded, clients
         retry the error.

@@ -13,7 +13,7 @@ from tq.broker.tables import KV_TABLE, Table
 from tq.errors import StoreDamaged
 
 Row: TypeAlias = tuple[Table, Any, Any]
-"""(table, key, value), as in `ApplyResult.writes`."""
+"""One write to the store, as (table, key, value); see `ApplyResult.writes`."""
 
 
 class _Batch(NamedTuple):
@@ -132,7 +132,7 @@ class WriteBuffer:
         return self._store.get(Table.RESULT, keys.seq_key(seq))
 
     def payloads(self, seqs: list[int]) -> dict[int, bytes]:
-        """seq -> payload of live tasks."""
+        """Return the payloads of unfinished tasks by sequence number, including buffered writes."""
         found: dict[int, bytes] = {}
         missing: list[int] = []
         for seq in seqs:

@@ -1,4 +1,4 @@
-"""Logs the task options that workers declare when they register, if those have changed."""
+"""Writes to the log the task options that registering workers declare, if those have changed."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -29,7 +29,7 @@ class OptionDeclarations(Component):
     """
 
     def __init__(self, state: MachineState, proposer: Proposer, late: LateOptions, register: Handler) -> None:
-        """register: the handler of Register, which this component wraps."""
+        """Create the component around `register`, the handler of the Register request."""
         self._state = state
         self._proposer = proposer
         self._late = late

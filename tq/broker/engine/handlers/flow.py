@@ -46,7 +46,10 @@ class FlowHandlers(Component):
         return {ListLimits: self._list, SetLimit: self._set, ReopenLimit: self._reopen}
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        """Look through the leases once per entry that closes keys or queues. The backlog is not visited."""
+        """Recall the prefetched tasks of the keys and queues that an entry has paused or tripped.
+
+        Only the leases are visited, and not the backlog.
+        """
         state = self._state
         if not (state.flow.keys or state.pauses):
             return
@@ -86,7 +89,7 @@ class FlowHandlers(Component):
 
 
 def _build_limits(state: MachineState, errors: BreakerErrors, limit: int, text: str) -> Job[Limits]:
-    """List the closed and the busiest keys and caps, and every override."""
+    """List the paused, tripped and busiest flow-control keys, and every override."""
     flow = state.flow
     busiest: list[Key] = []
     capped: Counter[Key] = Counter()

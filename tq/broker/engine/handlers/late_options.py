@@ -1,4 +1,4 @@
-"""Applies a type's first declaration to the tasks and run-time schedules that came before. Leader only.
+"""Applies a task type's first declared options to the tasks and schedules that came before. Leader only.
 
 The session that declares the options opens only afterwards, so it gets no task without them.
 """
@@ -29,10 +29,10 @@ from tq.telemetry.logs import get_logger
 
 SCANNED_TASKS_MAX = 10_000
 SCANNED_SCHEDULES_MAX = 1_000
-"""The live tasks, or the schedules, that one turn of the event loop looks at."""
+"""How many unfinished tasks, or schedules, are examined per event loop iteration."""
 
 type _Pass = Iterator[ApplyOptions | CompleteSchedule | None]
-"""Yields a command to wait for, or None to let the event loop do other work."""
+"""A generator that yields a command to wait for, or None to let the event loop do other work."""
 
 _log = get_logger("broker")
 
@@ -59,7 +59,7 @@ class LateOptions(Component):
         self._waiters: list[_Waiter] = []
 
     def apply(self, task_types: Iterable[str]) -> None:
-        """Start to complete the waiting tasks of these types. Call after proposing their declarations."""
+        """Start to give these types' waiting tasks their declared options. Call after proposing those."""
         if self._state.version < LATE_OPTIONS_VERSION:
             return
         self._due.update(task_types)

@@ -27,7 +27,11 @@ _log = get_logger("broker")
 
 class NamespaceHandlers(Component):
     def __init__(self, applier: Applier, proposer: Proposer, *, broker_depth_max: int) -> None:
-        """proposer: that of `default`, whose machine keeps the directory. broker_depth_max: 0 for none."""
+        """Create the handlers.
+
+        proposer: that of `default`, whose machine keeps the table of namespaces.
+        broker_depth_max: the broker's limit on waiting tasks, or 0 for none.
+        """
         self._broker_depth_max = broker_depth_max
         self._applier = applier
         self._table = applier.default.machine.namespaces
@@ -55,7 +59,7 @@ class NamespaceHandlers(Component):
         self._proposer.add(RemoveNamespace(request.name), on_reply)
 
     def _list(self, peer: Peer, request: ListNamespaces, on_reply: ReplyCallback) -> None:
-        """List all. The service removes those that the caller's key does not reach."""
+        """List all namespaces. The service removes those that the caller's API key cannot access."""
         by_name = self._table.by_name
         on_reply(Namespaces(tuple(self._view(by_name[name]) for name in sorted(by_name))))
 

@@ -1,4 +1,4 @@
-"""Logs the parameter names that workers declare when they register, if those have changed."""
+"""Writes to the log the parameter names that registering workers declare, if those have changed."""
 
 from collections import Counter
 from functools import partial
@@ -23,13 +23,13 @@ _Declaration: TypeAlias = tuple[tuple[str, Parameters], ...]
 
 
 class ParameterDeclarations(Component):
-    """Logs the parameter names that workers declare, when those change.
+    """Writes to the log the parameter names that workers declare, when those change.
 
     Only the leader knows what each session declared. Every worker registers with a new leader.
     """
 
     def __init__(self, state: MachineState, proposer: Proposer, register: Handler) -> None:
-        """register: the handler of Register, which this component wraps."""
+        """Create the component around `register`, the handler of the Register request."""
         self._state = state
         self._proposer = proposer
         self._register = register
@@ -88,7 +88,7 @@ class ParameterDeclarations(Component):
                     self._unchecked.remove(task_type)
 
     def _check(self) -> None:
-        """Propose the differences between the stored periods and those in use."""
+        """Propose an update for each task type whose stored parameter names differ from its workers'."""
         if not self._unchecked:
             return
         is_complete = self._state.sessions.keys() <= self._known
@@ -111,7 +111,7 @@ class ParameterDeclarations(Component):
             self._proposer.add(command, on_reply, tasks=10 * len(command.types))
 
     def _on_declared(self, command: DeclareParameters, reply: Reply | TqError) -> None:
-        """Check again if it failed, or if a worker came or went while it was in flight."""
+        """Recheck the task types of a proposal if it failed, or if a worker came or went meanwhile."""
         for task_type, declared in command.types:
             in_use = self._in_use.get(task_type)
             if in_use and (isinstance(reply, TqError) or in_use.keys() != set(declared)):

@@ -18,7 +18,7 @@ from tq.model.task import STATUS_OF_STATE
 
 
 class _Inquiry(NamedTuple):
-    """One question to a worker, which all who ask meanwhile share."""
+    """A pending request to a worker for a task's stack, which all clients that ask meanwhile share."""
 
     session_id: bytes
     worker_id: str

@@ -16,7 +16,7 @@ from tq.model.ids import new_id
 from tq.model.task import TaskSpec
 
 KEYED_TASKS_MAX = 500
-"""Tasks with flow control per entry."""
+"""The most tasks with flow control that one log entry submits."""
 KEYED_WEIGHT = ENTRY_TASKS_MAX // KEYED_TASKS_MAX
 
 

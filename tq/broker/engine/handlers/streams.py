@@ -41,7 +41,7 @@ class Streams(Component):
         registry: WorkerRegistry,
         pace: Callable[[Callable[[], None]], None] = call,
     ) -> None:
-        """pace: runs a job once the event loop has time for it."""
+        """Create the handlers. `pace` runs a job once the event loop has time for it."""
         self._last_read: tuple[tuple[int, int, int], Segment] | None = None
         """The last read and its items, as ((log index, task's seq, after), items)."""
         self._state = state

@@ -21,9 +21,9 @@ from tq.messages import Cancel, FindTask, KeyHolder, Reply, Retry, Submit, Updat
 from tq.model.task import PENDING
 
 PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
-"""Bound the wait for a worker to return a prefetched task, or to report that it has started."""
+"""How long apart, and how often, to check whether a worker has returned or started a prefetched task."""
 WARM_POLLS_MAX = 200
-"""The polls in which a warm run must end."""
+"""How often to check whether a warm run has ended, before a request to change its task fails."""
 
 
 class TaskHandlers(Component):
@@ -138,7 +138,10 @@ class TaskHandlers(Component):
         polls: int = 0,
         was_warm: bool = False,
     ) -> None:
-        """Propose a command that a running task rejects. A prefetched or warm one may come back, so retry."""
+        """Propose a change that only a waiting task allows.
+
+        Retry while it is only prefetched or in a warm wait.
+        """
         if isinstance(command, ChangeTask):
             was_warm |= self._holds.release(command.task_id)
 

@@ -22,16 +22,19 @@ from tq.messages import Done, Publish, Published, Subscribe, TopicMessage, Unsub
 CONNECTION_TOPICS_MAX = 10_000
 BROKER_TOPICS_MAX = 100_000
 SUBSCRIBER_BYTES_MAX = 4 * 1024 * 1024
-"""Messages held for one slow subscriber. Further ones are dropped."""
+"""The most bytes of topic messages that are held for one slow subscriber. Further ones are dropped."""
 BROKER_BYTES_MAX = 64 * 1024 * 1024
 """The most bytes of messages that are held for all slow subscribers."""
 PENDING_BYTES_MAX = 8 * 1024 * 1024
-"""Messages that wait for their turn. They count as requests in flight, and must not use up that limit."""
+"""The most bytes of topic messages that wait to be pushed.
+
+They count as requests in flight, and must not use up that limit.
+"""
 MESSAGE_OVERHEAD_BYTES = 200
 """Added to each message's size, so that empty ones are bounded too."""
 REFERENCE_BYTES = 8
 SLICE_PUSHES = 1_000
-"""Offers, or pushes from backlogs, per loop iteration."""
+"""The most topic messages to push or queue per event loop iteration."""
 DRAIN_SECONDS = 0.005
 RETRY_MS = 100
 
@@ -135,7 +138,7 @@ class Topics(Component):
     # ------------------------------------------------------------ offering
 
     def _fan_out(self) -> None:
-        """Offer pending messages until the slice ends or a subscriber must be waited for."""
+        """Pass pending messages to their subscribers, until SLICE_PUSHES or until one must be waited for."""
         if self._slice_end is None:
             self._slice_end = self._loop.call_soon(self._end_slice)
         while self._pending:
@@ -175,7 +178,10 @@ class Topics(Component):
                 self._finish_first()
 
     def _offer(self, peer: Peer, publication: _Publication) -> bool:
-        """Push, hold or drop a message. Return False to offer it again after the next drain."""
+        """Push a message to a subscriber, queue it or drop it.
+
+        Return False if it must be tried again later.
+        """
         backlog, size = self._backlogs.get(peer), publication.size
         if backlog is None:
             if not is_behind(peer) and take_room(peer, size):
@@ -222,7 +228,10 @@ class Topics(Component):
             self._fan_out()
 
     def _drain_backlog(self, peer: Peer, limit: int) -> int:
-        """Return the number of pushes. A subscriber that got any goes last in the next drain."""
+        """Push up to `limit` of a slow subscriber's queued messages, and return how many.
+
+        A subscriber that got any goes last next time.
+        """
         backlog, pushes = self._backlogs[peer], 0
         while backlog.publications and pushes < limit and not is_behind(peer):
             if not take_room(peer, backlog.publications[0].size):

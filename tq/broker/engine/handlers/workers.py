@@ -99,7 +99,10 @@ class WorkerHandlers(Component):
         settle_by_id_queue: str,
         holds: Holds | None = None,
     ) -> None:
-        """is_leader: whether this node is the leader, which alone tracks workers."""
+        """Create the handlers.
+
+        `is_leader` says whether this node leads, since only the leader tracks workers.
+        """
         self._holds = holds
         self._loop = loop
         self._proposer = proposer
@@ -186,7 +189,9 @@ class WorkerHandlers(Component):
         registered: ReplyCallback,
         reply: Reply | TqError | None = None,
     ) -> None:
-        """Propose the command. reply: that to the previous part, if the session is opened in parts.
+        """Propose the command that opens a worker's session.
+
+        If it is opened in parts, `reply` is that to the previous part.
 
         A closure that called itself would form a cycle, and keep the worker's connection.
         """
@@ -245,7 +250,10 @@ class WorkerHandlers(Component):
                 holds.on_settle(whole)
 
     def _ends_durable_run(self, items: tuple[SettleItem, ...]) -> bool:
-        """Whether a durable task waits or continues as new. Its next run cannot start before this settle."""
+        """Whether one of these results ends a durable task's run.
+
+        Its next run cannot start before this settle.
+        """
         tasks = [self._state.live_tasks.get(item.task_id) for item in items if item.cause == _SNOOZED]
         return any(task and task.extras and task.extras.is_owner for task in tasks)
 
@@ -476,7 +484,9 @@ def _open_session_command(request: Register) -> OpenSession:
 def _split[Item](
     items: tuple[Item, ...], on_reply: ReplyCallback, items_max: int
 ) -> list[tuple[tuple[Item, ...], ReplyCallback]]:
-    """Return parts to propose in order. `on_reply` gets all their codes, or the first error.
+    """Split a large request's items into parts, each with its callback.
+
+    `on_reply` gets all their codes, or the first error.
 
     Propose each with the task count of the whole, so that the parts do not share an entry.
     """

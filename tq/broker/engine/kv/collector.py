@@ -17,7 +17,7 @@ from tq.messages import Reply
 from tq.telemetry.logs import get_logger
 
 STEP_FIELDS_MAX = 500
-"""Fields removed per step. One step is in flight at a time, which bounds the work per entry."""
+"""The most key-value fields that one step removes. One is in flight at a time, to bound an entry's work."""
 
 _log = get_logger("broker")
 
@@ -103,7 +103,10 @@ class Collector:
 
 
 def find_due(store: Store, from_ms: int, until_ms: int) -> Step:
-    """Return the commands of one step. Runs on the disk thread."""
+    """Find the next expired or deleted key-value fields, as commands to remove them.
+
+    Runs on the disk thread.
+    """
     commands: list[ExpireFields | ReclaimFields] = []
     expired: list[tuple[str, int, str]] = []
     first_ms, left = None, STEP_FIELDS_MAX

@@ -22,7 +22,7 @@ BROKER_KEYS_MAX = 250_000
 PUSHED_VALUE_BYTES_MAX = 64 * 1024
 """The largest value that is pushed. Watchers read a larger one, within the reply budget."""
 SLICE_NOTICES = 10_000
-"""Pairs of a watcher and a change that are handled at once."""
+"""The most notifications, each of one watcher about one change, that are handled without a pause."""
 POLL_SECONDS = 0.01
 
 
@@ -77,7 +77,7 @@ class KeyWatches:
             self._timer.cancel()
 
     def _report_stale(self) -> None:
-        """Tell a slice of the watchers that have caught up which keys to read again."""
+        """Tell the next slow watchers that can take output again which keys they must read anew."""
         self._mark_stale()
         notices_left = SLICE_NOTICES
         for peer in [each for each in self._stale if not is_behind(each)]:

@@ -28,12 +28,12 @@ ALLOWANCE_TASKS = 100
 
 @dataclass(slots=True)
 class _Allowance:
-    """What one task has used."""
+    """How far one running task has sent beyond the limits on waiting tasks."""
 
     token: int
-    """The token of the attempt that got the allowance."""
+    """The lease token of the attempt that was allowed to exceed the limits."""
     failures: int
-    """The task's count at that time."""
+    """The task's number of failures when it was allowed to exceed the limits."""
     used: int = 0
     last_sent_id: bytes = b""
 
@@ -44,10 +44,13 @@ class SendAllowances(Component):
         self._state = state
         self._limits = limits
         self._allowances: dict[bytes, _Allowance] = {}
-        """The allowances by the id of their sender, until that ends."""
+        """How far each running task has sent beyond the limits, by its id, until it ends."""
 
     def admit(self, request: Submit, on_reply: ReplyCallback) -> ReplyCallback | TqError:
-        """`DepthLimits.admit` for a submit that names its sender, or that may exceed the threshold."""
+        """Reserve room for a submit, letting a running task or a light tenant exceed the limits.
+
+        Returns the callback to propose the submit with, or an error.
+        """
         limits, tasks = self._limits, request.tasks
         batches = limits.by_queue(tasks)
         counts = {queue: len(batch) for queue, batch in batches.items()}
@@ -65,7 +68,7 @@ class SendAllowances(Component):
         return limits.reserve_until(counts, on_reply)
 
     def grant(self, sender: Sender | None, new: Counts, sent_id: bytes) -> bool:
-        """Charge the tasks that do not fit to the sender's allowance, or return False if they exceed it.
+        """Let a running task send `new` tasks beyond the limits, or return False if it has sent too many.
 
         sent_id: the last of the tasks, or their workflow.
         """

@@ -28,13 +28,13 @@ RETRY_AFTER_MS = 1_000
 REPORTED_MAX = 10
 """Full queues named in a health report."""
 SCHEDULE, BROKER = "", "\n"
-"""Stand for the scheduled tasks of all queues, and for all waiting tasks. No queue has such a name.
+"""The pseudo-queues for the limits on all scheduled tasks and on all waiting tasks.
 
-BROKER is under two limits, the broker's and the namespace's.
+No queue can have such a name. BROKER is under two limits, the broker's and the namespace's.
 """
 
 Counts: TypeAlias = Mapping[str, int]
-"""New waiting tasks by queue, SCHEDULE or BROKER."""
+"""How many waiting tasks a request would add, by queue name, SCHEDULE or BROKER."""
 
 
 class DepthLimits(Component):
@@ -85,7 +85,10 @@ class DepthLimits(Component):
 
     @property
     def broker_depth(self) -> int:
-        """All namespaces' waiting tasks, also those in flight, without any under the schedule's limit."""
+        """The number of waiting tasks in all namespaces, including submits in flight.
+
+        Those that count towards the separate limit on scheduled tasks are left out.
+        """
         elsewhere = self._cluster.waiting - self._usage.waiting
         unapplied = self._proposer.unapplied_cluster_tasks
         if unapplied and (rooms := self._cluster.quota_room):
@@ -147,11 +150,14 @@ class DepthLimits(Component):
         return self.refuse({**counts, BROKER: 0})
 
     def may_overfill(self, counts: Counts) -> bool:
-        """Whether the tasks stay within twice each limit."""
+        """Whether these tasks would keep each queue, and the broker, within twice its limit."""
         return all(self._may_overfill(queue, new) for queue, new in counts.items() if new)
 
     def _may_overfill(self, queue: str, new: int) -> bool:
-        """Tasks beyond the namespace's quota must stay within the broker's own limit."""
+        """Whether `new` tasks keep one queue within twice its limit.
+
+        Tasks beyond the namespace's quota must stay within the broker's own limit.
+        """
         if queue != BROKER:
             return new <= self.room(queue) + self.limit(queue)
         quota_depth = self._quota_depth() + new
@@ -253,7 +259,7 @@ class DepthLimits(Component):
         self.publish_usage()
 
     def room(self, queue: str) -> int:
-        """How many more tasks fit. It is negative if the queue is over its limit."""
+        """Return how many more waiting tasks fit in a queue, which is negative if it is over its limit."""
         limit = self._limits.get(queue, self._queue_max)
         room = limit - self._depth(queue) if limit else INT_MAX
         if queue == BROKER and self._quota != INT_MAX:

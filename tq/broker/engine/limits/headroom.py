@@ -34,7 +34,7 @@ TENANT_DIVISOR = 4
 DEPTH_FACTOR_MAX = 3
 REMEMBERED_MAX = 10
 REPORTED_MAX = 3
-"""Refused tenants in a health report, the largest first."""
+"""The most refused tenants that a health report names, the largest first."""
 
 
 class Tenant(NamedTuple):
@@ -51,7 +51,7 @@ class Claim(NamedTuple):
 
 
 type Claims = Mapping[bytes, Claim]
-"""By the id of the task or workflow."""
+"""The places that a send asks for beyond a full broker's limit, by task or workflow id."""
 
 
 def tenant_of(tasks: Iterable[TaskSpec]) -> Tenant:
@@ -73,12 +73,12 @@ class Headroom(Component):
         self._unfinished = QueueDepths(state, tuple(LIVE_STATES))
         self._claims: dict[bytes, Claim] = {}
         self._held: Counter[Tenant | str] = Counter()
-        """The tasks that the headroom holds, by tenant and by queue."""
+        """How many tasks were admitted beyond the broker's limit and still count, by tenant and by queue."""
         self._answered: list[bytes] = []
         self._refused: dict[Tenant, None] = {}
 
     def claims_of(self, tasks: Sequence[TaskSpec], new: int) -> Claims:
-        """Return the claims of a submit that has `new` tasks. Its duplicates need no place."""
+        """Return the places that a submit with `new` tasks needs beyond the limit. Duplicates need none."""
         if new < len(tasks):
             tasks = [spec for spec in tasks if self._limits.count_new((spec,))]
         return {spec.task_id: Claim(tenant_of((spec,))) for spec in tasks}
@@ -86,7 +86,10 @@ class Headroom(Component):
     def admit(
         self, refusal: TqError, counts: Counts, claims: Claims, on_reply: ReplyCallback
     ) -> ReplyCallback | TqError:
-        """Take places for tasks that the limits have refused. Return the callback to propose, or an error."""
+        """Admit a light tenant's tasks although the broker is full.
+
+        Return the callback to propose, or an error.
+        """
         limits = self._limits
         if not isinstance(refusal, QueueFull):
             return refusal
@@ -120,7 +123,7 @@ class Headroom(Component):
                 self._release(task.task_id)
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        """Note the heavy tenants of an applied entry.
+        """Remember the tenant of an applied entry if it is the one that fills the broker.
 
         A follower sees no refusals, so it notes a heavy tenant whose tasks change in a full broker.
         """
@@ -133,7 +136,7 @@ class Headroom(Component):
                     self._remember(tenant)
 
     def sweep(self) -> None:
-        """Free the places of tasks that were not created, and all places once the broker has room."""
+        """Free the places beyond the limit whose tasks were not created, and all once the broker has room."""
         while self._answered:
             if (task_id := self._answered.pop()) not in self._state.live_tasks:
                 self._release(task_id)
@@ -204,5 +207,5 @@ def _tasks(count: int) -> str:
 
 
 def _no_room(who: str, new: int) -> str:
-    """Describe a sender that has not filled the broker, and so is not blamed."""
+    """Word the refusal of a sender that has not filled the broker, without blaming it."""
     return f"{who} has no room for {_tasks(new)}"

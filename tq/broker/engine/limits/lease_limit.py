@@ -19,7 +19,7 @@ FIRST_RESULT_BYTES = 1024 * 1024
 """The size that a new leader expects of a result, until it has seen some."""
 RESULT_BYTES_MIN = 16 * 1024
 DECAY = 0.99
-"""The expected size jumps to that of a larger result, and falls by this factor with each finished task."""
+"""The factor by which the expected result size falls with each finished task. A larger result raises it."""
 LEASES_MAX = 16_384
 """The number of results that must fit on the disk for leases to have no limit."""
 
@@ -61,7 +61,10 @@ class LeaseLimiter(Component):
         self._is_leader = False
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        """Lower the limit at once. Only a sweep raises it, so that it does not change with every entry."""
+        """Lower the limit on running tasks if the disk needs that.
+
+        Only a sweep raises it, to keep it steady.
+        """
         if self._is_leader:
             decayed = self._result_bytes * DECAY ** len(outcome.ended)
             self._result_bytes = max(decayed, self._proposer.take_largest_output(), RESULT_BYTES_MIN)

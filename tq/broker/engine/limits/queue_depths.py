@@ -9,7 +9,7 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import MachineState
 
 SUMMED_QUEUE_TYPES_MAX = 20
-"""The most queue types of a queue that are summed on demand. With more, it gets a running total."""
+"""The most task types of a queue whose counts are summed on demand. With more, a running total is kept."""
 
 
 class QueueDepths:
@@ -18,7 +18,7 @@ class QueueDepths:
         self._counted_states = counted_states
         self._totals: dict[str, int] = {}
         self._parts: dict[ReadyQueue, int] = {}
-        """What each queue type adds to its queue's total, unless that is 0."""
+        """What each task type adds to its queue's running total of waiting tasks, unless that is 0."""
         self._index = 0
 
     def of(self, queue: str) -> int:

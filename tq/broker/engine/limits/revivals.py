@@ -12,7 +12,7 @@ from tq.model.task import CANCELLED, DEAD_LETTER
 
 
 def revivals(state: MachineState, limits: DepthLimits, task_ids: Iterable[bytes]) -> Iterator[Counter[str]]:
-    """Yield what retrying each task adds to the earlier ones.
+    """Yield, for each task, how many more waiting tasks its retry would add to each queue.
 
     A retry resumes the whole finished workflow around a task. Reading all its members would take too long, so
     they are counted in the queue of one. No count exceeds its limit, since such a retry could never fit.

@@ -25,11 +25,11 @@ class ClusterUsage:
     def __init__(self) -> None:
         self.waiting = self.scheduled = self.running = self.namespaces_with_workers = 0
         self.headroom = 0
-        """The tasks that hold a place in the headroom."""
+        """How many tasks were admitted beyond the broker's limit for light tenants, and still count."""
         self.quota_room: dict[int, int] = {}
-        """By the number of a namespace with a quota: how many more of its tasks would count."""
+        """How many more waiting tasks each namespace's quota allows, by namespace number."""
         self.excess: dict[int, int] = {}
-        """By the number of a namespace with a quota: its waiting tasks beyond that, which the sums omit."""
+        """How many waiting tasks each namespace has beyond its quota, by its number. The sums omit those."""
 
     def forget_quota(self, number: int) -> None:
         self.quota_room.pop(number, None)

@@ -14,7 +14,7 @@ from tq.model.task import CANCELLED, DEAD_LETTER, Activity
 def live_activity(stored: WorkflowRows, task: LiveTask, *, is_warm: bool) -> str:
     """Return what an unfinished task is doing.
 
-    is_warm: the leader holds the task's wait, so that it keeps its lease.
+    is_warm: the task is a warm run, which keeps its lease while it waits.
     """
     if (extras := task.extras) is None:
         return ""

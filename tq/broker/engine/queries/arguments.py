@@ -44,7 +44,7 @@ class DeclaredParameters:
     """Finds the parameter names of one request's tasks, on the disk thread."""
 
     def __init__(self, store: Store, state: MachineState, as_of_ms: int = INT_MAX) -> None:
-        """as_of_ms: names that were declared later are ignored."""
+        """Create the finder. Parameter names that were declared after `as_of_ms` are ignored."""
         self._as_of_ms = as_of_ms
         self._store = store
         self._state = state
@@ -96,7 +96,10 @@ def _without_input(
 
 
 class UnreadableArguments(Exception):
-    """The arguments are encrypted, offloaded, too large, no call, unnamed, or an undeclared default."""
+    """Raised if the broker cannot read a task's argument.
+
+    The payload is encrypted, offloaded, too large or no call, or the argument has no known name or default.
+    """
 
 
 def find_argument(payload: bytes, parameters: Sequence[Parameters], name: str) -> list[object]:
@@ -146,7 +149,10 @@ def value_text(value: object) -> str:
 
 
 def spells(text: str, value: object) -> bool:
-    """Whether the text is this value, with or without quotes. `True` and `None` may be written as in JSON."""
+    """Whether a filter's text stands for this value, with or without quotes.
+
+    JSON's `true` and `null` work.
+    """
     if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
         text = text[1:-1]
     return text == value_text(value) or (not isinstance(value, str) and text == render_value(value))
@@ -176,7 +182,7 @@ def summarize(payload: bytes, parameters: Sequence[Parameters] = ()) -> str:
 
 
 class PageArguments:
-    """Summarizes the payloads of one page, within a budget."""
+    """Summarizes the payloads of one page of a task list, until it has read or decoded too many bytes."""
 
     def __init__(self) -> None:
         self._read_left = PAGE_READ_BYTES_MAX

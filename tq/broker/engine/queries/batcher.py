@@ -21,11 +21,14 @@ from tq.errors import BrokerUnavailable, StoreDamaged, TqError
 from tq.messages import Reply
 
 READS_MAX = 200
-"""Reads in one batch."""
+"""The most store reads in one batch on the disk thread."""
 BATCH_NS_MAX = 4_000_000
 """How long a batch may start further reads. A write waits at most this plus one read."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
-"""Result and payload bytes per batch. Up to three batches are read before backpressure shows."""
+"""The result and payload bytes after which a batch of reads ends.
+
+Up to three batches are read before backpressure shows.
+"""
 POLL_SECONDS = 0.005
 """The interval for checking whether skipped clients have caught up."""
 CLOSE_NS_MAX = 500_000_000
@@ -36,7 +39,7 @@ STOPPING = "the broker is stopping; try again"
 
 
 class Reads(Protocol):
-    """A `ReadBatcher`, or a wrapper of one."""
+    """The interface for running reads on the disk thread: a `ReadBatcher`, or a wrapper of one."""
 
     def call[Result](
         self, job: Callable[[], Result], done: Callable[[Result | Exception], None], requester: object = None
@@ -53,7 +56,7 @@ class ReadTurns:
     """Passes the batches of all namespaces to the disk thread, one at a time and in order."""
 
     def __init__(self, disk: DiskThread, before: Callable[[], None], *, has_replicas: bool = False) -> None:
-        """before: flushes the writes that the next batch must see."""
+        """Create the queue of batches. `before` flushes the writes that the next batch must see."""
         self.has_replicas = has_replicas
         self._disk = disk
         self._before = before
@@ -77,7 +80,6 @@ class ReadTurns:
 
 class ReadBatcher:
     def __init__(self, turns: ReadTurns, elapsed_ns: Callable[[], int]) -> None:
-        """elapsed_ns: a monotonic clock."""
         self._turns = turns
         self._elapsed_ns = elapsed_ns
         # In round-robin order.
@@ -130,7 +132,7 @@ class ReadBatcher:
         self._refuse(requester, "the client disconnected")
 
     def count_bytes(self, read_bytes: int) -> None:
-        """Charge bytes to the current batch. Called by jobs on the disk thread."""
+        """Count bytes that a job has read towards the batch's limit. Jobs call this on the disk thread."""
         self._batch_bytes += read_bytes
 
     def _refuse_all(self) -> None:

@@ -11,7 +11,7 @@ from tq.model.metadata import is_call
 from tq.model.payloads import is_ambiguous, readable_payload
 
 AMBIGUOUS_BYTES_MAX = 32
-"""The longest result that is examined. A longer one would cost every read of a chain two decodings."""
+"""The longest chain result that is checked for being msgpack. A longer one would cost two decodings."""
 
 
 def is_packed_chain_result(store: Store, record: EndedRecord, result: bytes) -> bool:

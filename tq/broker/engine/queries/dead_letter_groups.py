@@ -32,15 +32,15 @@ from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters, TaskFilt
 from tq.model.task import DEAD_LETTER
 
 STEP_ROWS = 400
-"""Rows per job on the disk thread: a few milliseconds."""
+"""How many dead letters one job on the disk thread reads, which takes a few milliseconds."""
 INDEX_ROWS = 10 * STEP_ROWS
-"""Index rows per search of many queue types, which has to visit them all."""
+"""How many index rows are read at once if many task types must be searched, since that visits them all."""
 QUICK_ROWS = 10_000
 """Rows scanned for the first reply."""
 FULL_SCAN_ROWS_MAX = 5_000_000
 """A safety limit on the background scan."""
 DISTINCT_MAX = 10_000
-"""Groups tracked per scan. Rows of further groups only count as scanned."""
+"""The most groups of dead letters that one scan tracks. Rows of further groups only count as scanned."""
 GROUPS_SHOWN_MAX = 200
 CACHE_TTL_FACTOR = 20
 CACHE_ENTRIES_MAX = 100
@@ -185,7 +185,7 @@ class _GroupBuilder:
         self._groups: dict[str, _Group] = {}
         self.rows = 0
         self.scanned = 0
-        """The root causes among the rows."""
+        """How many of the scanned dead letters were root causes."""
 
     def count(self, rows: list[DeadLetterRow]) -> None:
         self.rows += len(rows)

@@ -3,7 +3,7 @@
 import re
 
 FRAMES_MAX = 50
-"""Frames examined, from the innermost outwards."""
+"""The most traceback frames to examine, from the innermost outwards."""
 LOCATION_CHARS_MAX = 200
 
 _MARKER = '  File "'

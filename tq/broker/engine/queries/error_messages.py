@@ -48,7 +48,9 @@ def _cut_middle(text: str, chars_max: int) -> str:
 
 
 def fingerprints_of(message: str) -> str:
-    """Return the coarse fingerprint, followed by the fine one."""
+    """Return a message's two fingerprints, joined: one that ignores numbers, and one that keeps short
+    ones.
+    """
     coarse = f"{NUMBERS.sub('#', message)}{_CODES.findall(message)}"
     fine = str(list(filter(_SHORT_NUMBER.fullmatch, NUMBERS.findall(message))))
     return "".join(blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest() for text in (coarse, fine))
@@ -59,7 +61,7 @@ def coarse_part(fingerprint: str) -> str:
 
 
 class MessageCounts:
-    """The messages of one group."""
+    """Counts the distinct error messages within one group of dead letters."""
 
     def __init__(self) -> None:
         self._coarse: dict[str, GroupMessage] = {}
@@ -82,7 +84,7 @@ class MessageCounts:
 
 
 def _count(messages: dict[str, GroupMessage], fingerprint: str, text: str, size_max: int) -> bool:
-    """Return False if there is no room for the message."""
+    """Count one dead letter for its message. Return False if the message is new and there are too many."""
     if fingerprint not in messages and len(messages) >= size_max:
         return False
     message = messages.get(fingerprint) or GroupMessage(fingerprint, text, 0)

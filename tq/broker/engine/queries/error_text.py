@@ -32,10 +32,7 @@ def excerpt(text: str, folded: str) -> str:
 
 
 def complete_reason(reason: str, error: str) -> str:
-    """Complete a reason that quotes a cut error.
-
-    A stored reason quotes the start of `error` without marking the cut. Put in its summary line.
-    """
+    """Replace the truncated error that a stored reason quotes with the error's whole summary line."""
     if not error:
         return reason
     quoted, line = error_summary(error), summary_line(error)

@@ -38,12 +38,12 @@ from tq.model.payloads import pack_uuid, without_class
 from tq.model.task import BLOCKED, COMPLETED, IN_PROGRESS, LIVE_STATES, PENDING, SCHEDULED, Attempt, Cause
 
 ATTEMPTS_SEARCHED_MAX = 10
-"""A task's latest attempts whose errors and releases are searched."""
+"""How many of a task's latest attempts are searched for errors and releases."""
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL})
 
 
 class Candidate(NamedTuple):
-    """A live or finished task."""
+    """An unfinished or finished task that is being compared with a filter."""
 
     task_id: bytes
     task: LiveTask | EndedRecord
@@ -67,10 +67,10 @@ class Candidate(NamedTuple):
 
 
 class TaskRows:
-    """Reads what filters and counts compare."""
+    """Reads the parts of a task that filters and counts need, such as its payload and attempts."""
 
     def __init__(self, store: Store, state: MachineState, as_of_ms: int) -> None:
-        """as_of_ms: parameter names that were declared later are ignored."""
+        """Create the reader. Parameter names that were declared after `as_of_ms` are ignored."""
         self.store = store
         self.workflows = workflow_rows(store)
         self._state = state
@@ -135,7 +135,10 @@ class TaskRows:
 
 
 class Matcher:
-    """One request's filter. `unreadable` counts the tasks that failed it only for unreadable arguments."""
+    """Tests tasks against one request's filter.
+
+    unreadable: how many tasks failed it only because their arguments cannot be read.
+    """
 
     def __init__(
         self,
@@ -148,10 +151,14 @@ class Matcher:
         warm: Mapping[bytes, WarmWait],
         dead_letters: DeadLetterRows,
     ) -> None:
-        """is_count: a live task counts even if it has changed since `as_of`. warm: those in warm waits."""
+        """Prepare the tests of a filter.
+
+        is_count: an unfinished task matches even if it has changed since the filter's `as_of`.
+        warm: the tasks that are in a warm wait.
+        """
         self.unreadable = 0
         self.absent_arguments = {entry.partition("=")[0] for entry in wanted.argument if "=" in entry}
-        """The names that no examined task has had."""
+        """The argument names in the filter that no examined task has had."""
         self._rows = rows
         self._wanted = wanted
         self._states = states
@@ -160,7 +167,7 @@ class Matcher:
         self._dead_letters = dead_letters
         self._as_of_ms, self._last_seq = wanted.as_of or (INT_MAX, INT_MAX)
         self.before_ms = INT_MAX
-        """The time since which a match must not have changed."""
+        """The time after which a task must not have changed, in order to match."""
         if wanted.older_than_ms:
             self.before_ms = (self._as_of_ms if wanted.as_of else now_ms) - wanted.older_than_ms
         # The cheapest come first.
@@ -205,7 +212,9 @@ class Matcher:
         return not (extras.dependencies or extras.member or extras.timeline_records or is_debounced)
 
     def _was_counted(self, found: Candidate) -> bool:
-        """Whether a task that matches now also did at `as_of`."""
+        """Whether a task that matches now also matched at the filter's `as_of`, when the tasks were
+        counted.
+        """
         wanted, task = self._wanted, found.task
         if task.seq > self._last_seq:
             return False
@@ -222,7 +231,7 @@ class Matcher:
         return is_any_unfinished and not self._was_revived(found)
 
     def _was_revived(self, found: Candidate) -> bool:
-        """Whether a retry has made it live since `as_of`. If its timeline cannot tell, assume so."""
+        """Whether a task was retried since the filter's `as_of`. If its timeline cannot tell, assume so."""
         count = 0 if found.extras is None else found.extras.timeline_records
         for number in range(count - 1, -1, -1)[:TIMELINE_RECORDS_MAX]:
             if (row := self._rows.store.get(KV_TABLE, record_key(found.task.seq, number))) is None:
@@ -283,7 +292,7 @@ class Matcher:
         return all(outcomes)
 
     def _has_argument(self, call: tuple[bytes, tuple[Parameters, ...]], entry: str) -> bool | None:
-        """Return None if the argument is unreadable."""
+        """Whether a call matches one `argument` filter, or None if the argument is unreadable."""
         name, equals, text = entry.partition("=")
         if not equals:
             return entry.casefold() in searchable_text(*call).casefold()
@@ -312,7 +321,7 @@ def _is_parked(found: Candidate) -> bool:
 
 
 def _values_spelled(text: str) -> set[bytes]:
-    """Return the msgpack of the string, and of any UUID, integer or boolean, that a text spells."""
+    """Return the msgpack encodings that a filter's text may mean: a string, UUID, integer or boolean."""
     values = {pack(text), pack_uuid(text)}
     if text.lower() in ("true", "false"):
         values.add(pack(text.lower() == "true"))

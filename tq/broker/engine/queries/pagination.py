@@ -29,14 +29,14 @@ from tq.model.task import DEAD_LETTER, IN_PROGRESS, PENDING, TaskView
 SEQ_MAX = 2**63
 STATES = tuple(INDEX_CLASS)
 REVERSED_ROWS_MAX = 5_000
-"""Rows per page that may be read forwards and reversed: a few milliseconds."""
+"""The most index rows per page that are read forwards and then reversed, in a few milliseconds."""
 STEP_BUCKETS = 200
-"""Buckets opened per job on the disk thread: a few milliseconds."""
+"""How many ranges of the index one job on the disk thread opens, in a few milliseconds."""
 STEP_QUEUE_TYPES = 2_000
-"""Queue types examined per step on the loop."""
+"""How many pairs of queue and task type are examined per step on the event loop."""
 
 Bucket: TypeAlias = tuple[int, int]
-"""(state class, queue type number): a part of the index"""
+"""One range of the task index, as (class of states, number of the pair of queue and task type)."""
 
 
 class Query(NamedTuple):
@@ -91,7 +91,10 @@ class PageSearch:
         limit: int,
         offset: int,
     ) -> None:
-        """warm: the running tasks that are listed under the state of their waits."""
+        """Prepare the search.
+
+        The tasks in `warm` are listed under the state of their wait, not as running.
+        """
         self._warm = warm
         self._store = store
         self._state = state
@@ -124,7 +127,7 @@ class PageSearch:
                 return IndexPage(page, page[-1][0] if len(self._rows) >= self._wanted else 0, self._total)
 
     def _take_buckets(self) -> dict[Bucket, int]:
-        """Return the next non-empty buckets with their counts.
+        """Return the next non-empty ranges of the index to read, with their counts.
 
         All buckets of a queue type are read in one step, so a task that changes state is not seen twice.
         """
@@ -148,7 +151,10 @@ class PageSearch:
         return self._filter.task_type in ("", name) and self._query.type_part in name.casefold()
 
     def _find_running(self) -> None:
-        """Running tasks are listed from the sessions, because the index counts them as pending."""
+        """Add the running tasks to the page.
+
+        They come from the sessions, since the index has them as pending.
+        """
         hidden = self._warm if self._filter.state and not self._query.with_warm else ()
         sessions = self._state.sessions.values()
         self._take_leased(task_id for each in sessions for task_id in each.held if task_id not in hidden)
@@ -170,13 +176,13 @@ class PageSearch:
         self._rows = rows[: self._wanted]
 
     def _bounds(self) -> tuple[int, int]:
-        """Return the seqs between which a row can still be on the page."""
+        """Return the range of sequence numbers in which a further task could still get on the page."""
         cursor = self._query.cursor
         last = self._rows[-1][0] if len(self._rows) >= self._wanted else 0
         return (cursor, last or SEQ_MAX) if self._query.oldest_first else (last, cursor or SEQ_MAX)
 
     def _read(self, buckets: dict[Bucket, int]) -> None:
-        """Merge the buckets into the best rows so far. Runs on the disk thread."""
+        """Merge these ranges of the index into the page's rows so far. Runs on the disk thread."""
         store = self._store
         query = self._query
         above, below = self._bounds()
@@ -252,8 +258,9 @@ def bucket_rows(
 
 
 SHOWN_BYTES_MAX = 2 * 1024 * 1024
-"""Bytes of results and errors per page. gRPC clients accept 4 MiB, and the other fields of 1,000 tasks need
-less than half of that.
+"""The most bytes of results and errors on a page of tasks.
+
+gRPC clients accept 4 MiB, and the other fields of 1,000 tasks need less than half of that.
 """
 READ_BYTES_MAX = 32 * 1024 * 1024
 """Bytes read per page, including results that then turn out not to fit."""
@@ -275,7 +282,10 @@ class PageBudget:
         return self._read_left > 0
 
     def fit(self, view: TaskView) -> TaskView:
-        """Charge the view to the budget, or drop its result and attempts and truncate its error."""
+        """Count a task towards the page's size or, if it is too large, drop its result and cut its error.
+
+        Its attempts are dropped then too.
+        """
         size = variable_size(view)
         self._read_left -= size
         if size <= self._shown_left:

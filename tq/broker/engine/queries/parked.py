@@ -8,7 +8,7 @@ from tq.broker.machine.state import MachineState
 
 
 def page_of_parked(state: MachineState, query: Query, limit: int) -> IndexPage:
-    """Return a page of parked tasks. It takes a step for each queue type that has one."""
+    """Return a page of parked tasks. The cost grows with the number of task types that have any."""
     wanted = query.wanted
     scans, total = [], 0
     for index in (state.parked, state.exhausted):

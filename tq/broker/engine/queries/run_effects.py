@@ -1,4 +1,6 @@
-"""Predicts how many tasks of a run a cancel ends, or a retry runs. Chains and groups are not counted.
+"""Predicts how many tasks of a workflow a cancel would end, or a retry would run.
+
+Chains and groups are not counted.
 
 The rules are those of `machine/workflows`. What a durable task does about its children is up to its code,
 so the figure for a run with such children is an upper bound.
@@ -25,7 +27,7 @@ from tq.workflows.tree import WORKFLOW_QUEUE
 
 
 class _Unknown(Exception):
-    """The run is too deep, or its members are changing."""
+    """Raised if a workflow is too deep, or its members are changing, so that no prediction is possible."""
 
 
 class _Node(NamedTuple):
@@ -61,7 +63,9 @@ def find_running(state: MachineState, warm: Container[bytes]) -> set[bytes]:
 
 
 def find_enclosing(state: MachineState, task_ids: Collection[bytes]) -> dict[bytes, LiveTask]:
-    """Return, for each live task in a chain or group that is among these too, the outermost of those."""
+    """Map each of these tasks that is in a chain or group which is also among them to the outermost such
+    one.
+    """
     enclosing: dict[bytes, LiveTask] = {}
     for task in filter(None, map(state.live_tasks.get, task_ids)):
         parent = parent_of(state, task)
@@ -80,7 +84,9 @@ def parent_of(state: MachineState, task: LiveTask) -> LiveTask | None:
 def predict(
     rows: TaskRows, run_id: bytes, action: str, is_selected: Callable[[Candidate], bool], *, is_named: bool
 ) -> tuple[int, bool]:
-    """Return `RunSize.affected` and `is_exact` of a small run, on the disk thread.
+    """Return how many tasks of a small workflow an action would affect, and whether that is exact.
+
+    Runs on the disk thread.
 
     is_named: the tasks were selected by their ids.
     """
@@ -115,7 +121,10 @@ def _count_unfinished(node: _Node) -> int:
 
 
 def _count_ended(node: _Node) -> tuple[int, bool]:
-    """Return how many tasks end, and whether the node fails. A chain ends at its first member that fails."""
+    """Return how many tasks a cancel ends below a node, and whether the node fails as a result.
+
+    A chain ends at its first member that fails.
+    """
     if node.is_selected:
         return _count_unfinished(node), True
     if not isinstance(node.owner, Composite):
@@ -140,9 +149,10 @@ def _is_reached(node: _Node) -> bool:
 def _count_revived(
     node: _Node, *, is_named: bool, by_parent: bool = False, keeps_cancels: bool = True
 ) -> tuple[int, bool]:
-    """Return how many tasks run again, and whether the node still fails.
+    """Return how many tasks below a node a retry runs again, and whether the node still fails.
 
-    by_parent: its chain or group revives it. keeps_cancels: nobody named that one.
+    by_parent: its chain or group revives it.
+    keeps_cancels: the retry did not name that chain or group.
     """
     has_failed = node.state > COMPLETED
     is_revived = has_failed and (by_parent or _is_reached(node))

@@ -10,11 +10,11 @@ from tq.broker.tables import KV_TABLE, Table
 from tq.model.task import COMPLETED
 
 MEASURED_TASKS_MAX = 500
-"""The tasks of one run that are read to measure it: a few milliseconds."""
+"""The most tasks of one workflow that are read to count them, which takes a few milliseconds."""
 
 
 def workflow_rows(store: Store) -> WorkflowRows:
-    """Return the rows as the disk thread sees them."""
+    """Return a reader of the stored workflow rows, for use on the disk thread."""
     return WorkflowRows(partial(store.get, KV_TABLE))
 
 
@@ -24,7 +24,7 @@ def find_run_id(rows: WorkflowRows, member: Member | None) -> bytes | None:
 
 
 def measure_run(store: Store, run: Owner) -> tuple[int, int]:
-    """Count a run's tasks, and those that have not completed. Beyond a bound, take the owners' counts."""
+    """Count a workflow's tasks, and those that have not completed. A large one uses its stored counts."""
     rows, owners = workflow_rows(store), [run]
     tasks, incomplete = 1, int(not _has_completed(store, run.task_id))
     while owners:

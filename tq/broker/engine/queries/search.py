@@ -35,12 +35,12 @@ from tq.model.parsing import fit_key
 from tq.model.task import DEAD_LETTER, STATUS_OF_STATE, TaskView
 
 GROUPS_MAX = 1_000
-"""The number of groups, or of runs, at which a count replies with a cursor."""
+"""The number of groups, or of workflows, at which a count stops and replies with a cursor."""
 TICK_S = 0.002
-"""A pause that is long enough for the entry clock to advance."""
+"""A pause that is long enough for the timestamps of log entries to advance."""
 _INDEXED = ("", "status", "type", "queue")
 _INDEX_CURSOR = 2**52
-"""The value above which a count's cursor is the number of a queue type. Any other is a seq."""
+"""The offset of a count's cursor if it is the number of a queue and task type, and not of a task."""
 
 
 class _Match(NamedTuple):
@@ -157,7 +157,7 @@ class TaskSearcher(Component):
         )
 
     def _next_queue_types(self, request: CountTasks, wanted: TaskFilter) -> tuple[list[ReadyQueue], int]:
-        """Return the queue types that one request counts, and the next cursor."""
+        """Return the pairs of queue and task type that one request counts, and the next cursor."""
         found = self._state.find_queue_types(wanted.queue, wanted.task_type)
         by_number = self._state.queue_types_by_number
         if not request.cursor and (len(found) <= GROUPS_MAX or request.by in ("", "status")):
@@ -193,7 +193,7 @@ class _Tally:
     """Adds up the matches of one request, on the disk thread."""
 
     def __init__(self, scan: Scan, request: CountTasks, running: set[bytes]) -> None:
-        """running: the tasks that only a forced cancel ends."""
+        """Start a count. `running` has the ids of the tasks that only a forced cancel ends."""
         self.groups: Counter[str] = Counter()
         self.runs: dict[bytes, RunSize] = {}
         self.unreadable = 0

@@ -24,7 +24,6 @@ PAUSE_SECONDS_MAX = 2.0
 
 class ReadThrottle:
     def __init__(self, reads: ReadBatcher, elapsed_ns: Callable[[], int]) -> None:
-        """elapsed_ns: a monotonic clock."""
         self._reads = reads
         self._elapsed_ns = elapsed_ns
         self._lock = asyncio.Lock()
@@ -38,7 +37,7 @@ class ReadThrottle:
         self._changes += changes
 
     def sample(self) -> None:
-        """Call about once a second."""
+        """Begin a new period of measuring the broker's load. Call about once a second."""
         self._earlier_changes, self._changes = self._changes, 0
         self._earlier_sends, self._sends = self._sends, 0
 
@@ -48,7 +47,7 @@ class ReadThrottle:
 
     @property
     def pause_s(self) -> float:
-        """The pause that the reads since the last one have earned."""
+        """How long the next search must wait, given the time of the last one and the broker's load."""
         load = min(max(self._changes, self._earlier_changes) / BUSY_CHANGES_PER_SECOND, 1)
         return min(self._spent_ns / 1e9 * max(PAUSE_FACTOR_MAX * load, self.least_factor), PAUSE_SECONDS_MAX)
 

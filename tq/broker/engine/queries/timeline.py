@@ -37,7 +37,7 @@ class TaskHistory(NamedTuple):
 
 
 class _Anchor(NamedTuple):
-    """An event of the task as a whole. `wait` is the kind of wait after it, which lasts until `due_ms`."""
+    """An event in a task's timeline that is not a step, with the kind of `wait` after it, until `due_ms`."""
 
     event: TimelineEvent
     wait: str = ""
@@ -76,7 +76,7 @@ def _woken_ms(waits: Sequence[TimelineEvent], suspended_ms: int) -> int:
 
 
 def _known_since_ms(history: TaskHistory) -> int:
-    """Return the time before which some runs are no longer kept, or 0."""
+    """Return the time before which the task's timeline is incomplete, because old runs were dropped, or 0."""
     attempts = history.task.attempts
     oldest_attempt_ms = attempts[0].started_ms if attempts and attempts[0].number > 1 else 0
     known_ms = max(oldest_attempt_ms, history.records[0].ended_ms if history.are_records_cut else 0)

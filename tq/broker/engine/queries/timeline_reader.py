@@ -78,7 +78,7 @@ class TimelineReader(Component):
         return bool(extras.dependencies) or (parent is not None and rows.unpack(parent)[0] != TASK)
 
     def _latest_steps(self, seq: int) -> tuple[int, list[StepRecord]]:
-        """Return the number of steps left out, and the others."""
+        """Return how many of a task's older steps the timeline leaves out, and its latest steps."""
         owner = self._rows.owner(seq) if self._rows.read(rows.owner_key(seq)) is not None else None
         if not isinstance(owner, Durable):
             return 0, []
@@ -88,7 +88,7 @@ class TimelineReader(Component):
         return first, [self._with_child(StepRecord(*rows.unpack(row))) for _, row in stored]
 
     def _with_child(self, step: StepRecord) -> StepRecord:
-        """Add the child's outcome if the task has not been told."""
+        """Add to an open call its child's outcome, if the child has ended but the task has not been told."""
         if not step.child_id or step.state != WAITING:
             return step
         if (ended := self._find_ended(step.child_id)) is not None:

@@ -53,7 +53,7 @@ def _stored_options(extras: TaskExtras) -> dict[str, Any]:
 
 
 _RESET_COUNTERS = Counters()
-"""In place of NO_COUNTERS, marks a live task whose counters were reset and which has earlier attempts."""
+"""Zero counters that mark a task as having earlier attempts, since they are not the object NO_COUNTERS."""
 _NO_EXTRAS = TaskExtras()
 _NO_OPTIONS = _stored_options(_NO_EXTRAS)
 
@@ -77,13 +77,16 @@ def purged_view(task: LiveTask) -> TaskView:
 
 
 class PageViews:
-    """Builds live views for one page, computing the pending reason once per queue type."""
+    """Builds the views of unfinished tasks for one page.
+
+    It works out only once per type why they are pending.
+    """
 
     def __init__(self, machine: Machine, warm: Mapping[bytes, WarmWait]) -> None:
         self._warm = warm
         self._machine = machine
         self._why_pending: dict[int, str] = {}
-        """queue type number -> reason"""
+        """The reason why tasks are pending, cached by the number of their queue and task type."""
 
     def of(self, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
         is_plain = task.attempts <= 1 and (task.extras is None or task.extras.parking is None)
@@ -97,7 +100,7 @@ class PageViews:
 
 
 def _with_rows(machine: Machine, task: LiveTask, view: TaskView) -> TaskView:
-    """Add a member's run, and the stored progress unless the running attempt has reported."""
+    """Add to a view its top-level task, and the stored progress unless the running attempt has reported."""
     if (extras := task.extras) is None:
         return view
     rows = machine.state.workflows.stored
@@ -132,7 +135,7 @@ def _view(task: LiveTask, reason: str, progress: tuple[int, str] | None) -> Task
 
 
 def _with_more(view: TaskView, task: LiveTask, progress: tuple[int, str] | None) -> TaskView:
-    """Add the task's extras and lease."""
+    """Add to a view the task's optional settings, its lease and its progress."""
     lease, extras = task.lease, task.extras
     if extras is not None:
         options = _stored_options(extras)
@@ -166,9 +169,11 @@ class ViewReader:
         lists_attempts: bool = True,
         sessions: Mapping[bytes, Session] | None = None,
     ) -> None:
-        """count: receives the size of every result and payload read.
-        lists_attempts: if not, only a task's last past attempt is read, for its error.
-        sessions: the machine's, to tell whether a cancelled task still runs.
+        """Create the reader.
+
+        count: receives the size of every result and payload read. lists_attempts: if not, only a task's last
+        past attempt is read, for its error. sessions: the machine's, to tell whether a cancelled task still
+        runs.
         """
         self._sessions = {} if sessions is None else sessions
         self._lists_attempts = lists_attempts
@@ -247,7 +252,7 @@ class ViewReader:
         return None if value is None else unpack_ended(value)
 
     def _last_error(self, task_id: bytes) -> str:
-        """Return an empty string unless the task is a dead letter."""
+        """Return the error of a dead letter's last attempt, or an empty string for any other task."""
         record = self._find_ended(task_id)
         past = self._last_attempt(record.seq) if record is not None and record.state == DEAD_LETTER else ()
         return past[-1].error if past else ""

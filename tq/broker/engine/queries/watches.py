@@ -45,7 +45,11 @@ class LongPolls:
         live_ids: Container[bytes],
         reply_now: Callable[[Peer, GetTask, ReplyCallback], None],
     ) -> None:
-        """live_ids: the unfinished tasks. reply_now: replies with a task's current state."""
+        """Create the registry of long polls.
+
+        live_ids: the ids of the unfinished tasks.
+        reply_now: replies with a task's current state.
+        """
         self._loop = loop
         self._waiters = waiters
         self._live_ids = live_ids
@@ -98,7 +102,7 @@ class LongPolls:
 CHUNK_BYTES = 2 * 1024 * 1024
 """Bytes of results and errors per chunk, which the last result may exceed: a few milliseconds of work."""
 CHUNK_ATTEMPTS = 500
-"""Repeated attempts, each of which is stored with its logs."""
+"""The most past attempts that are read for one chunk of results. Each is stored with its logs."""
 CHUNK_TASKS = 500
 POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.5
 """Exponential backoff for checking whether a slow peer has caught up."""
@@ -136,7 +140,7 @@ class FinishedTaskSender:
         self._unsent: dict[Peer, dict[bytes, None]] = {}
 
     def open(self, peer: Peer) -> None:
-        """Call this for every Watch, before the other methods."""
+        """Register a peer that watches tasks. Call this for every Watch, before the other methods."""
         self._unsent.setdefault(peer, {})
 
     def send(self, peer: Peer, views: Sequence[TaskView]) -> None:

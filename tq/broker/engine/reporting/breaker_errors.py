@@ -12,7 +12,7 @@ from tq.model.task import Cause
 class BreakerErrors:
     def __init__(self) -> None:
         self._errors: dict[tuple[str, str], tuple[str, bytes]] = {}
-        """The last errors, by the breaker's name and key. The one that failed last is last."""
+        """The last error of each breaker, by its name and key, ordered from oldest to newest."""
 
     def record(self, outcome: ApplyResult) -> None:
         for task, attempt in outcome.attempts:

@@ -36,13 +36,13 @@ SUBMITTED = "submitted"
 SLOW_MS = 10_000
 """Tasks that run longer are logged as slow."""
 QUEUE_TYPES_ON_DEMAND_MAX = 5_000
-"""The most queue types that are surveyed on demand.
+"""The most pairs of queue and task type whose counts a metrics scrape sums on demand.
 
-With more queue types, a survey would block the loop too long. Scrapes then use the last background one.
+More would block the event loop too long, so scrapes then use the last sums from the background.
 """
 SURVEY_INTERVAL_MS = 5_000
 RECENT_QUEUE_TYPES_MAX = 500
-"""Queue types per flush, which bounds its time."""
+"""The most pairs of queue and task type whose counts are buffered, which bounds the time of a flush."""
 INTERRUPTED = frozenset({Cause.RELEASED, Cause.CANCELLED, Cause.CRASH, Cause.LEASE_LOST})
 """The causes of runs whose length says when something else happened, not how long the task takes."""
 _LIVE = slice(1, COMPLETED)
@@ -98,7 +98,7 @@ class _Survey(NamedTuple):
 
 
 class _Recent:
-    """What one queue type has added since the last flush.
+    """The outcomes and durations of one task type in one queue since the last flush.
 
     ended: tasks per final state. waits, runs: milliseconds -> how often.
     tally: its failures, and the runs that only the history counts or that it counts apart.
@@ -119,7 +119,7 @@ class TaskCounters:
         self.waited_ms: Callable[[bytes, int], int] = lambda task_id, token: 0
         """Returns a run's time in warm waits, which is not part of its duration."""
         self.warm_task_ids: Collection[bytes] = ()
-        """The leased tasks that only wait."""
+        """The ids of the tasks that are leased but only in a warm wait."""
         self._state = state
         self._slices = SliceRunner()
         self._is_surveying = False
@@ -151,7 +151,7 @@ class TaskCounters:
         self._activity = activity
 
     def activity(self) -> Activity:
-        """Bring the activity that `count_into` was given up to date, and return it."""
+        """Return the counts that `count_into` began, after adding the buffered ones."""
         self._flush()
         return self._activity
 
@@ -257,7 +257,7 @@ class TaskCounters:
         self._recent.clear()
 
     def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> BackendSamples:
-        """Collect all metrics. now_ms: the entry clock."""
+        """Collect all metrics. `now_ms` is the time that a new log entry would get."""
         self._flush()
         if not self._has_many_queue_types and not self._is_surveying:
             self._last_survey = run_now(self._survey(now_ms))
@@ -286,7 +286,10 @@ class TaskCounters:
         )
 
     def refresh(self, now_ms: int) -> None:
-        """Flush, and start a background survey if one is needed and due. Call about once a second."""
+        """Flush the buffered counts, and start summing the gauges if that is due.
+
+        Call about once a second.
+        """
 
         def surveyed(survey: _Survey) -> None:
             self._last_survey, self._is_surveying = survey, False
@@ -334,9 +337,9 @@ class TaskCounters:
                 survey.startable_ms[queue] = max(survey.startable_ms.get(queue, 0), age_ms)
 
         def add_served(queues: list[str]) -> None:
-            """Add the queues that workers serve.
+            """Add zero gauges for the queues that workers serve, without reserving a metric label for them.
 
-            An autoscaler does not scale down while its metric is missing. These take no label for good.
+            An autoscaler does not scale down while its metric is missing.
             """
             for queue in queues:
                 if self._queue_labels.has_room_for(queue) and len(survey.pending) < LABELS_MAX:

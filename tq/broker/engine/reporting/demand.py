@@ -10,11 +10,11 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.model.task import PENDING
 
 KEYS_READ_MAX = 100
-"""The open keys that are read for one queue type. Each further one counts as one task."""
+"""The most flow-control keys to read when counting one task type. Each further one counts as one task."""
 
 
 class Startable:
-    """Counts for one queue. Its tasks share the room of their keys, as the scheduler's leases would."""
+    """Counts the pending tasks of one queue that their limits would let start, given enough workers."""
 
     def __init__(self, flow: FlowControl, now_ms: int) -> None:
         self._flow = flow
@@ -23,7 +23,7 @@ class Startable:
         self._reads_left = 0
 
     def add(self, queue_type: ReadyQueue) -> int:
-        """Return how many of this type would start, beside those that were added before."""
+        """Return how many tasks of this type could start, in addition to those of the types added before."""
         flow, pending = self._flow, queue_type.counts[PENDING]
         if (QUEUE, queue_type.queue) in flow.closed or (TYPE, queue_type.task_type) in flow.closed:
             return 0

@@ -33,7 +33,7 @@ class RecentFailures:
     def __init__(self) -> None:
         self._failures: deque[Failure] = deque(maxlen=FAILURES_MAX)
         self._by_release: dict[str, deque[Failure]] = {}
-        """The release that failed last is last."""
+        """The recent failures of each release. The release that failed most recently comes last."""
 
     def record(self, outcome: ApplyResult, notable: Iterable[LiveTask], now_ms: int) -> None:
         """Record an entry's failures. notable: finished tasks, including all dead letters."""

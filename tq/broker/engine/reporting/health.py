@@ -73,7 +73,7 @@ class HealthReporter(Component):
         health: Callable[[], Health],
         versions: VersionManager,
     ) -> None:
-        """health: returns the engine's own health, without the cluster's part."""
+        """Create the reporter. `health` returns the engine's own health, without the cluster's part."""
         self._node_id = node_id
         self._log = log
         self._versions = versions

@@ -7,7 +7,10 @@ from tq.model.parsing import format_rate
 from tq.telemetry.logs import Logger
 
 REMEMBERED_MAX = 1_000
-"""Changes that are not logged again. During a deploy, a size goes back and forth."""
+"""How many changes of limits are remembered, so as not to log them again.
+
+During a deploy, a size goes back and forth.
+"""
 
 
 class LimitChanges(Component):

@@ -25,11 +25,11 @@ REGISTERED, DISCONNECTED, CAPACITY, DRAINING, GONE, LOST = (
 )
 """The `change` values of a worker_update. GONE is a clean shutdown; LOST is a session that timed out."""
 HELD, RETURNED = "held", "returned"
-"""The changes of a worker that fails what the others complete."""
+"""The `change` values of a worker that becomes held for failing what others complete, or is released."""
 
 
 class EventPublisher(Component):
-    """Events are stamped with log time."""
+    """Publishes task, worker and statistics events, stamped with the time of the last log entry."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class EventPublisher(Component):
         *,
         log_worker: Callable[[Session, str], None],
     ) -> None:
-        """log_worker: logs a session's change."""
+        """Create the publisher. `log_worker` logs each change of a worker's session."""
         self._log_worker = log_worker
         self._event_bus = event_bus
         self._state = state

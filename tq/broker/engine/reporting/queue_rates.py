@@ -16,7 +16,7 @@ SAMPLED_MS_MIN = 2 * SAMPLE_MS
 class _Sample(NamedTuple):
     at_ms: int
     queues: dict[str, tuple[int, int]]
-    """queue -> (submitted, finished) since start"""
+    """How many tasks each queue has had submitted and finished since the broker started."""
 
 
 class QueueRates:

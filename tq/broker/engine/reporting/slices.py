@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Generator, Iterable
 from typing import Any
 
 SLICE_ITEMS = 500
-"""Items per slice: a few milliseconds at most."""
+"""How many items a long job handles before it lets the event loop run, after a few milliseconds at most."""
 
 type Job[Result] = Generator[None, None, Result]
 """Work that yields wherever it may be suspended. The machine's state can change at each yield."""

@@ -49,7 +49,7 @@ QUEUES_SHOWN_MAX = 5_000
 TYPES_SHOWN_MAX = 100
 """Task types listed per queue."""
 CLOSED_KEYS_NAMED_MAX = 5
-"""Closed keys whose limits are named."""
+"""The most paused or tripped keys whose limits the statistics name."""
 HELD_SHOWN_MAX = 100
 _UNKNOWN = (-1, -1)
 
@@ -291,7 +291,7 @@ def oldest_age_ms(queue_type: ReadyQueue, now_ms: int) -> int:
 
 
 def startable_age_ms(queue_type: ReadyQueue, flow: FlowControl, now_ms: int) -> int:
-    """Like `oldest_age_ms`, but without the tasks that a pause or flow control holds back."""
+    """Return the age of the oldest pending task, leaving out those that a pause or a limit holds back."""
     if (QUEUE, queue_type.queue) in flow.closed or (TYPE, queue_type.task_type) in flow.closed:
         return 0
     keyed = []

@@ -38,7 +38,7 @@ class TaskLogger:
     def __init__(
         self, clock: Clock, log: Logger, waited_ms: Callable[[bytes, int], int], rows: WorkflowRows
     ) -> None:
-        """waited_ms: takes a task's id and a lease token, and returns that run's time in warm waits."""
+        """Create the logger. `waited_ms(task_id, token)` returns a run's time in warm waits."""
         self._waited_ms = waited_ms
         self._rows = rows
         self._log = log

@@ -21,16 +21,19 @@ from tq.messages import Declared, DeclareSchedules, Reply, ScheduleSpec
 from tq.telemetry.logs import get_logger
 
 SETTLE_MS = 2_000
-"""How long after a worker comes or goes schedules are retired. A worker declares just after it registers."""
+"""How long after a worker comes or goes the undeclared schedules are retired.
+
+A worker declares its schedules just after it registers.
+"""
 
 _log = get_logger("broker")
 type _Commands = dict[str, PutSchedule | RetireSchedule]
 type _Errors = dict[str, TqError]
-"""The errors of declared schedules, in two maps by schedule name."""
+"""The errors that keep declared schedules from being stored, by schedule name."""
 
 
 class _Declaration(NamedTuple):
-    """What a worker declares. The greatest is that of the most recently started worker."""
+    """The schedules that one worker declares. That of the most recently started worker sorts last."""
 
     started_ms: int
     session_id: bytes
@@ -47,7 +50,10 @@ class Declarations:
         changes: ChangeLog,
         expects_workers: Callable[[], bool],
     ) -> None:
-        """check: returns the schedule to store, or raises the reason for rejecting it."""
+        """Create the component.
+
+        `check` returns the schedule to store, or raises the reason for rejecting it.
+        """
         self._expects_workers = expects_workers
         self._check_schedule = check
         self._changes = changes
@@ -60,7 +66,7 @@ class Declarations:
         self._by_name: dict[str, _Declaration] = {}
         """The declaration that decides each schedule. Its session may have closed; see `_wanted`."""
         self._app_types: dict[str, frozenset[str]] = {}
-        """By schedule: the task types of the worker that last decided it. They identify its App."""
+        """For each schedule, the task types of the worker that last declared it, which identify its App."""
         self._logged: dict[bytes, set[str]] = {}
         """The rejections that were logged per session. Workers repeat a rejected declaration."""
         self._known_sessions: set[bytes] = set()
@@ -101,7 +107,9 @@ class Declarations:
         self._propose(self._puts(specs), on_stored)
 
     def sweep(self) -> None:
-        """The leader's periodic job. It reads the schedules only after the set of workers has changed."""
+        """Store the declared schedules and retire the others, shortly after the set of workers has
+        changed.
+        """
         if not self._table.records and not self._by_session:
             return
         if self._sessions.keys() != self._known_sessions:

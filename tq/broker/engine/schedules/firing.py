@@ -18,7 +18,7 @@ from tq.messages import Changed, Reply
 from tq.telemetry.logs import get_logger
 
 STEPS_MAX = 200
-"""Tasks planned per turn of the event loop."""
+"""The most scheduled tasks that are planned per event loop iteration."""
 RETRY_MS = 1_000
 UNREADABLE_RETRY_MS = 60_000
 RETIRED_MS = 7 * 86_400_000
@@ -26,7 +26,7 @@ RETIRED_MS = 7 * 86_400_000
 
 _log = get_logger("broker")
 type _Timer = tuple[int, str, int]
-"""(the earliest time at which the schedule may have work, its name, its revision)"""
+"""A schedule's timer, as (the earliest time at which it may have work, its name, its revision)."""
 
 
 class ScheduleTimers:
@@ -56,7 +56,9 @@ class ScheduleTimers:
         self._limits = limits
         self._headroom = headroom
         self._in_headroom: dict[str, ReplyCallback] = {}
-        """By schedule, what tells the headroom that its run has been answered."""
+        """For each schedule whose run was admitted to a full broker, the callback that gets the run's
+        reply.
+        """
         self._is_disk_low = is_disk_low
         self._heap: list[_Timer] = []
         self._is_active = False
@@ -137,7 +139,9 @@ class ScheduleTimers:
             self._proposer.add(command, partial(on_applied, name), tasks=tasks, size=size)
 
     def _plan(self, schedule: Schedule, now_ms: int) -> FireSchedule | RemoveSchedule | None:
-        """Return the schedule's command, or set its timer again."""
+        """Return the command that fires or removes a schedule or, if nothing is due yet, set its timer
+        again.
+        """
         name = schedule.spec.name
         if schedule.retired_ms:
             return RemoveSchedule(name, schedule.revision)
@@ -154,7 +158,10 @@ class ScheduleTimers:
         return None
 
     def _admit(self, schedule: Schedule, first_ms: int, now_ms: int) -> FireSchedule | None:
-        """Plan the runs that fit. The headroom of a full broker takes one at a time."""
+        """Plan as many of a schedule's due runs as the limits allow.
+
+        A full broker takes one at a time, if any.
+        """
         spec, counts = schedule.spec, run_counts(schedule.spec)
         refusal = self._limits.refuse(counts)
         if refusal is None:

@@ -23,7 +23,10 @@ from tq.messages import Reply, SubmitWorkflow
 from tq.messages.workflows import TASK
 
 CALL_LEVELS_MAX = 8
-"""The levels of calls with their own allowance. Deeper ones share the last, which bounds memory."""
+"""How many levels of nested calls can each exceed a queue's limit.
+
+Deeper ones share the last level's excess, which bounds memory.
+"""
 RESERVED_MS = 60_000
 """How long space is kept for the next part of a workflow."""
 
@@ -55,9 +58,9 @@ class WorkflowAdmission(Component):
         self._now_ms = now_ms
         self._incomplete: dict[bytes, _Incomplete] = {}
         self._allowances: Counter[tuple[int, str]] = Counter()
-        """(level, queue) -> the tasks that use this allowance."""
+        """How many child tasks were admitted beyond the limit, by (level of nested calls, queue)."""
         self._borrowed: dict[bytes, Counter[tuple[int, str]]] = {}
-        """The allowance that each child uses, by its id."""
+        """How many places beyond the limits each child takes, by its id and then by level and queue."""
 
     def admit(self, request: SubmitWorkflow, on_reply: ReplyCallback) -> ReplyCallback | TqError:
         """Reserve space for this part and, with the first, for the rest. Return the callback to propose."""

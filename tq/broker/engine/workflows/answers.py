@@ -30,7 +30,7 @@ class Answers(Component):
         waiters: Waiters,
         pace: Callable[[Callable[[], None]], None],
     ) -> None:
-        """pace: runs a job once the event loop has time for it."""
+        """Create the handler. `pace` runs a job once the event loop has time for it."""
         self._state = state
         self._waiting = WaitingReads(loop, waiters, self._answer, pace)
 

@@ -1,4 +1,6 @@
-"""Holds the waits of warm runs; see `HoldWait`. A hold lives only in the leader's memory.
+"""Keeps the waits of warm runs open, by delaying the reply to `HoldWait`.
+
+Such a *hold* lives only in the leader's memory.
 
 Replying WAITING is always safe while the machine lists the wait, because the run then ends as any other does.
 So a hold ends whenever the scheduler might not start the task at once, or another task wants its place.
@@ -33,7 +35,7 @@ EARLY_TIMER_SECONDS = 0.001
 """The loop's timers can be early. A deadline is then checked again after this time."""
 HOUR_MINUTES = 60
 SUSPEND_POLL_SECONDS, SUSPEND_POLLS_MAX = 0.01, 200
-"""Bound the wait for the runs that an operator's request has asked to end."""
+"""How long apart, and how often, to check that the warm runs which an operator affects have ended."""
 
 
 class WarmWait(NamedTuple):
@@ -46,25 +48,25 @@ class WarmWait(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class _Hold:
-    """A `HoldWait` that has no reply yet."""
+    """A warm run's open wait: a `HoldWait` request whose reply the leader is delaying."""
 
     peer: Peer
     request: HoldWait
     on_reply: ReplyCallback
     began_ms: int
     slots: tuple[bytes, str]
-    """The session and the task type whose slot it keeps."""
+    """The session and the task type whose worker slot the warm run occupies."""
     child_ids: tuple[bytes, ...] = ()
-    """The children of the calls that it waits for."""
+    """The ids of the children that the warm run's calls wait for."""
     timer: TimerHandle | None = None
     is_asking: bool = False
-    """A `ResumeRun` is in flight, and only its reply may end the hold."""
+    """Whether a `ResumeRun` is in flight, so that only its reply may end the warm wait."""
     is_over: bool = False
-    """The reply to the `ResumeRun` ends the hold even if it has no outcome."""
+    """Whether the reply to the `ResumeRun` ends the warm wait even if it has no outcome."""
 
 
 class Holds(Component):
-    """Handles `HoldWait`, and knows which tasks are in a warm wait. Each has one hold."""
+    """Keeps the waits of warm runs open by delaying the replies to `HoldWait`, at most one per task."""
 
     def __init__(
         self, loop: AbstractEventLoop, state: MachineState, proposer: Proposer, now_ms: Callable[[], int]
@@ -75,27 +77,33 @@ class Holds(Component):
         self._now_ms = now_ms
         self._holds: dict[bytes, _Hold] = {}
         self.waits: dict[bytes, WarmWait] = {}
-        """The held waits, by task id. The disk thread may look one up."""
+        """The open warm waits, by task id. The disk thread may look one up."""
         self._by_child: dict[bytes, _Hold] = {}
         self._limited: dict[_Hold, list[Key]] = {}
-        """The holds that keep places under concurrency limits."""
+        """The warm waits whose runs count against concurrency limits, each with the keys of those."""
         self._by_slots: dict[tuple[bytes, str], dict[_Hold, None]] = {}
-        """The holds by the slots that they use.
+        """The warm waits, oldest first, by the session and task type whose slots they occupy.
 
-        Oldest first. A session may limit the slots of each task type.
+        A session may limit the slots of each task type.
         """
         self._leaving: dict[tuple[bytes, str], StepRef] = {}
-        """The run that was last told to free such a slot."""
+        """The warm run that was last told to free its slot, by session and task type."""
         self._ending: set[tuple[bytes, int]] = set()
-        """The leases whose last hold has ended without an outcome, so that their runs only have to end."""
+        """The leases whose last warm wait has ended without an outcome, so that their runs only have to
+        end.
+        """
         self._resumed_ms: dict[tuple[bytes, int], int] = {}
         self.completed_waits_ms: Counter[int] = Counter()
-        """By minute of the last hour, the time that the runs which completed then had spent in holds."""
+        """The time that completed runs had spent in warm waits, by their minute of completion in the last
+        hour.
+        """
         self._waited_ms: Counter[tuple[bytes, int]] = Counter()
-        """The time spent in holds, by task id and token, until the first sweep after that lease has ended."""
+        """Each run's time in warm waits, by task id and token, until the first sweep after its lease has
+        ended.
+        """
 
     def waited_ms(self, task_id: bytes, token: int) -> int:
-        """Return how long this leader has held the waits of a run."""
+        """Return how long a run has spent in warm waits under this leader."""
         return self._waited_ms[task_id, token]
 
     def resumed_ms(self, task_id: bytes, token: int) -> int:
@@ -129,7 +137,7 @@ class Holds(Component):
                     self._ask(hold)
 
     def release(self, task_id: bytes) -> bool:
-        """Let the task be suspended. Return whether its wait was held."""
+        """End a task's warm wait, so that its run ends and it is suspended. Return whether it had one."""
         if (hold := self._holds.get(task_id)) is not None:
             self._end(hold)
         return hold is not None
@@ -168,7 +176,9 @@ class Holds(Component):
             self._make_room()
 
     def _make_room(self) -> None:
-        """End the holds that keep a pending task from a place under a limit, or from a slot for its type."""
+        """End the warm waits that keep a pending task from a place under a limit, or from a slot for its
+        type.
+        """
         if not self._state.totals[PENDING]:
             return
         for hold in [hold for hold, keys in self._limited.items() if any(map(self._is_wanted, keys))]:
@@ -275,7 +285,7 @@ class Holds(Component):
         return child is not None and not self._state.workflows.stored.is_winding_down(child)
 
     def _may_stay(self, hold: _Hold) -> bool:
-        """Whether the run has its lease, and nothing would keep a new run from starting on its worker."""
+        """Whether a warm run may continue: it has its lease, and a new run could start on its worker too."""
         state, ref = self._state, hold.request.step
         task = find_leased(state, ref.task_id, ref.token)
         if isinstance(task, TqError) or task.lease is None or task.extras is None:
@@ -293,7 +303,7 @@ class Holds(Component):
         )
 
     def _contested_keys(self, task: LiveTask) -> tuple[Key, ...]:
-        """Return the keys and caps that a suspension would free. An ordered task keeps its first key."""
+        """Return the flow-control keys that suspending the task would free. It would keep an ordered key."""
         flow = None if task.extras is None else task.extras.flow
         return self._state.flow.keys_of(task)[flow is not None and flow.is_ordered :]
 

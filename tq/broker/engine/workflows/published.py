@@ -19,7 +19,7 @@ from tq.model.limits import WAITING_READERS_MAX
 
 FULL_RETRY_MS = 500
 TASKS_PER_WRITE = 10
-"""What a write counts for in a log entry, since it may rewrite an index of 100 names."""
+"""How many tasks one write of published values counts as in a log entry. It may rewrite 100 names."""
 
 
 class PublishedHandlers(Component):
@@ -31,7 +31,7 @@ class PublishedHandlers(Component):
         waiters: Waiters,
         pace: Callable[[Callable[[], None]], None],
     ) -> None:
-        """pace: runs a job once the event loop has time for it."""
+        """Create the handlers. `pace` runs a job once the event loop has time for it."""
         self._state = state
         self._proposer = proposer
         self._waiting: WaitingReads[ReadPublished] = WaitingReads(

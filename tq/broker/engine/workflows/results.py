@@ -47,7 +47,7 @@ class ResultReader(Component):
     def _page(self, request: ReadResults, *, is_for_worker: bool) -> ResultPage | TqError:
         """Read a page of a result.
 
-        is_for_worker: it may read only what a reference can stand for in a task that runs.
+        is_for_worker: only allow the results that a running task may have been given a reference to.
         """
         task_id, cursor, is_input = request
         stored = self._input(task_id) if is_input else self._result(task_id)
@@ -75,7 +75,7 @@ class ResultReader(Component):
         return self._archive.result(task.seq) or b""
 
     def _awaited_result(self, chain_id: bytes) -> ResultPage | TqError:
-        """Read the result that a chain shares with the task it has waited for; see `awaited_tasks`."""
+        """Read the result of the task that a `ctx.wait_for_result` has waited for; see `awaited_tasks`."""
         chain = self._archive.get(chain_id)
         source_id = None if chain is None else self._state.references.get(chain.seq)
         result = _not_found(chain_id) if source_id is None else self._result(source_id)

@@ -15,11 +15,14 @@ from tq.messages import Retry
 from tq.model.task import CANCELLED, DEAD_LETTER
 
 SLICE_STEPS = 1_000
-"""The steps that one iteration of the loop reads. The machine reads as many itself."""
+"""How many steps are read per event loop iteration. Up to this many, the machine reads them itself."""
 
 
 class RewindPlanner:
-    """Serves one request. `on_planned` gets None if the machine can plan or refuse it quickly."""
+    """Plans which steps one retry from a step discards, without blocking the event loop.
+
+    `on_planned` gets None if the machine can plan or refuse the retry quickly itself.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,7 @@ class RewindPlanner:
         self._on_planned(plan if isinstance(plan, TqError) else plan._replace(revision=revision))
 
     def _find(self) -> tuple[Durable, tuple[int, ...]] | None:
-        """Return the owner and its revision, if the task is in a state to be retried from a step."""
+        """Return the task's `Durable` row and the stamp of its steps, if it can be retried from a step."""
         state, task_id = self._state, self._request.task_id
         task = state.live_tasks.get(task_id) or state.archive.get(task_id)
         if task is None or not _is_stopped(task) or state.workflows.stored.read(owner_key(task.seq)) is None:

@@ -21,7 +21,10 @@ class StoppingDeadlines(Component):
         self._proposer = proposer
         self._now_ms = now_ms
         self._due_ms: dict[tuple[bytes, int], int] | None = None
-        """The deadlines by revoked lease, oldest first. None unless this node leads."""
+        """When each cancelled attempt must have stopped, by its lease, oldest first.
+
+        None unless this node leads.
+        """
 
     def on_elected(self) -> None:
         leases = [lease for session in self._state.sessions.values() for lease in session.revoked]

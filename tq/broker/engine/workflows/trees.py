@@ -49,7 +49,7 @@ class _Counts(NamedTuple):
 
 
 type _Counting = Generator[_Node, _Counts, _Counts]
-"""Yields each member whose counts it needs."""
+"""A generator that counts a node's tasks, and yields each member whose counts it needs."""
 
 
 class TreeReader(Component):
@@ -66,7 +66,10 @@ class TreeReader(Component):
 
 
 class _Walk:
-    """Serves one request. Calls can nest without limit, so it keeps its own stacks."""
+    """Reads the workflow tree for one request.
+
+    It keeps its own stacks, since calls can nest without limit.
+    """
 
     def __init__(self, machine: Machine, warm: Mapping[bytes, WarmWait], request: GetWorkflow) -> None:
         self._machine = machine

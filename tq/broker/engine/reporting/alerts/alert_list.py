@@ -43,7 +43,12 @@ class AlertList(Component):
         waited_ms: Callable[[bytes, int], int],
         others: Callable[[], Iterable[Alert]],
     ) -> None:
-        """now_ms: the entry clock. waited_ms: see `RunTimes`. others: returns the alerts found elsewhere."""
+        """Create the list.
+
+        now_ms: returns the time that a new log entry would get.
+        waited_ms: see `RunTimes`.
+        others: returns the alerts found elsewhere.
+        """
         self._state = machine.state
         self._registry = registry
         self._history = history

@@ -12,7 +12,7 @@ HOUR_MS = 60 * MINUTE_MS
 PAGE, WARN, INFO = "page", "warn", "info"
 
 SHOWN_MAX = 8
-"""Alerts of one kind. One more, whose subject is REST, counts the others."""
+"""The most alerts of one kind that are listed. One more, whose subject is REST, counts the others."""
 REST = "..."
 TEXT_CHARS_MAX = 600
 
@@ -106,6 +106,6 @@ def counted(count: int, noun: str) -> str:
 
 
 def span(ms: int) -> str:
-    """Format a duration in the largest unit of which it has two."""
+    """Format a duration in the largest unit of which it has at least two, such as "90 min"."""
     units = (("days", 24 * HOUR_MS), ("h", HOUR_MS), ("min", MINUTE_MS), ("s", SECOND_MS))
     return next((f"{ms // size:,} {unit}" for unit, size in units if ms >= 2 * size), f"{ms:,} ms")

@@ -14,18 +14,18 @@ from tq.messages import Alert
 from tq.model.task import COMPLETED, DEAD_LETTER, EXPIRED, PENDING
 
 CHECKED_MAX = 200
-"""Schedules in one check. The next check goes on from there."""
+"""The most schedules that one check examines. The next check goes on from there."""
 SLICE_SCHEDULES = 20
 LATE_MS = MINUTE_MS
 SINGLE_FAILURE_MS = 5 * MINUTE_MS
-"""How long ago a single failed run must have been due to count.
+"""How long ago a schedule's only failed run must have been due, to raise an alert.
 
 A frequent schedule has a newer run by then.
 """
 
 
 class ScheduleWatch:
-    """Checks the schedules in turns, since that reads finished tasks from the disk."""
+    """Finds failing schedules a few at a time, since that reads finished tasks from the disk."""
 
     def __init__(self, state: MachineState, table: ScheduleTable) -> None:
         self._state = state

@@ -14,7 +14,7 @@ from tq.model.task import COMPLETED
 
 SAMPLES_PER_ENTRY = 10
 SAMPLES_MIN, SAMPLES_MAX = 10, 100
-"""The latest completed runs of one task type in one release."""
+"""The fewest and the most run times that are compared for one task type in one release."""
 TYPES_MAX = 100
 RELEASES_MAX = 4
 SLOW_FACTOR, SLOWER_MS_MIN = 3, 100
@@ -24,7 +24,7 @@ COMPARED_MS = 24 * HOUR_MS
 
 class RunTimes:
     def __init__(self, waited_ms: Callable[[bytes, int], int]) -> None:
-        """waited_ms: returns a run's time in warm waits."""
+        """Start without samples. `waited_ms` returns a run's time in warm waits, which does not count."""
         self._waited_ms = waited_ms
         self._samples: dict[str, dict[str, deque[int]]] = {}
         """The run times by release and task type. The release that completed a task last is last."""

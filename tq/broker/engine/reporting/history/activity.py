@@ -10,7 +10,7 @@ from tq.model.limits import RELEASES_MAX
 
 ROW_BYTES_MAX = 32 * 1024
 COUNTED_TYPES_MAX = 1_000
-"""Task types that are counted separately until the busiest are chosen for a row."""
+"""The most task types that are counted separately, before the busiest are chosen for a stored row."""
 
 type Depths = tuple[int, ...]
 """Pending tasks of low, normal and high priority."""

@@ -18,7 +18,7 @@ from tq.messages import Deploy
 from tq.model.limits import DEPLOYS_MAX, RELEASES_MAX
 
 RESTART_MS = 5 * 60_000
-"""How long a release must be gone to have ended. If its workers return sooner, they only restarted."""
+"""How long a release must have no worker to count as ended. If its workers return sooner, they restarted."""
 
 
 @dataclass(slots=True)
@@ -75,7 +75,10 @@ class DeployLog:
         return current is not None and current.is_running
 
     def _add(self, label: str, now_ms: int) -> None:
-        """Make room by forgetting the release that has been gone longest. If all run, ignore the new one."""
+        """Record a new release, forgetting if needed the one that has been gone longest.
+
+        If all run, ignore it.
+        """
         if len(self.releases) >= RELEASES_MAX:
             gone = [(one.changed_ms, name) for name, one in self.releases.items() if not one.is_running]
             if not gone:

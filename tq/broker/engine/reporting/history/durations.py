@@ -45,7 +45,7 @@ class Durations:
         return bool(self._counts)
 
     def record(self) -> tuple[int, int, int, list[int]]:
-        """Return the arguments that rebuild it."""
+        """Return the constructor arguments that rebuild this histogram, for storing it."""
         return self.min_ms, self.max_ms, self.total_ms, self._counts
 
     def observe(self, ms: int, count: int = 1) -> None:

@@ -22,7 +22,7 @@ from tq.messages import Reply
 
 SAVE_SECONDS = 10.0
 SAVE_ROWS_MAX = 8
-"""Rows per command. There are more only after saving was impossible for a while."""
+"""The most history rows in one command. There are more only after saving was impossible for a while."""
 _DEPLOYS_ROW, _SINCE_ROW = "deploys", "since"
 
 
@@ -42,7 +42,11 @@ class HistoryRecorder(Component):
         is_disk_low: Callable[[], bool],
         on_notable: Callable[[ApplyResult, list[LiveTask]], None],
     ) -> None:
-        """now_ms: the entry clock. on_notable: receives entries that have failed or slow tasks."""
+        """Create the recorder.
+
+        now_ms: returns the time that a new log entry would get.
+        on_notable: receives entries that have failed or slow tasks.
+        """
         self._state = state
         self._counters = counters
         self._proposer = proposer
@@ -55,12 +59,15 @@ class HistoryRecorder(Component):
         self._own_save_index = self._saves_in_flight = self._minute_end_ms = self._started_ms = 0
         self.deploys = DeployLog()
         self._running: dict[str, Counter[ProcessKey]] = {}
-        """Release -> worker process -> its open sessions."""
+        """The number of open sessions, by release and worker process."""
         self._sessions: dict[bytes, tuple[str, ProcessKey, Outcomes]] = {}
         """The release and process of each open session, and its outcomes since this node started."""
 
     def resume(self, unsaved: Unsaved) -> None:
-        """Count on from the last stop, if the store ends there. Call before the replay, to count it too."""
+        """Restore the counts that were unsaved at the last stop, if the store ends there.
+
+        Call this before the log is replayed, so that the replay is counted too.
+        """
         if unsaved.applied_index == self._state.index:
             self._rows.unsaved = unsaved.rows
             self._start_counting()
@@ -88,7 +95,7 @@ class HistoryRecorder(Component):
         return self._started_ms if row is None else int(row)
 
     def read(self, ring: Ring, start_ms: int, task_types: Container[str] | None = None) -> Activity | None:
-        """Like `Rows.read`, including the latest entries."""
+        """Return the activity of one interval, like `Rows.read`, but including the latest entries."""
         step, latest = self._rows.read(ring, start_ms, task_types), self._counters.activity()
         if ring.step_start_ms(latest.start_ms) == start_ms and not latest.is_empty:
             step = step or Activity(start_ms, latest.first_depths)
@@ -201,7 +208,7 @@ class HistoryRecorder(Component):
             self._proposer.add(SaveHistory(rows), self._on_reply)
 
     def save_row(self, name: str, row: bytes) -> None:
-        """Save a row that is no part of the rings, for the next leader."""
+        """Save a row other than the activity counts, so that the next leader has it."""
         self._rows.unsaved[name] = row
         self.save_now()
 

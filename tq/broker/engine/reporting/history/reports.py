@@ -24,12 +24,12 @@ from tq.messages import (
 )
 
 LATENCY_MINUTES = 5
-"""The window of the latency in a series of up to an hour."""
+"""How many of the latest minutes the latency covers, in a series of up to an hour."""
 SLICE_TYPES = 100
 """Task types that are merged in one slice: about a millisecond."""
 SUSPECT_FAILURES_MIN, SUSPECT_RATE_MIN = 3, 0.05
 SUSPECT_FACTOR = 2
-"""A suspect release fails this many times as often as the other workers, or they succeed that much more.
+"""How many times as often as the other workers a release must fail, or succeed less, to be suspect.
 
 The second test keeps an outage, which fails most attempts everywhere, from hiding it.
 """
@@ -38,7 +38,7 @@ _NO_DEPTHS = (UNKNOWN, UNKNOWN, UNKNOWN)
 
 class HistoryReports(Component):
     def __init__(self, state: MachineState, recorder: HistoryRecorder, now_ms: Callable[[], int]) -> None:
-        """now_ms: the entry clock."""
+        """Create the reports. `now_ms` returns the time that a new log entry would get."""
         self._state = state
         self._recorder = recorder
         self._entry_clock = now_ms
@@ -52,7 +52,9 @@ class HistoryReports(Component):
         }
 
     def series(self, minutes: int, task_type: str = "") -> Series:
-        """Cover `minutes` in whole steps, of which the last is the current one."""
+        """Return the throughput and run times of the last `minutes`, in whole intervals up to the current
+        one.
+        """
         ring, now_ms = ring_for(minutes), self._now_ms()
         starts = _step_starts(ring, now_ms - minutes * MINUTE_MS + ring.step_ms, now_ms)
         steps = [self._read_or_idle(ring, start_ms, (task_type,)) for start_ms in starts]
@@ -108,7 +110,7 @@ class HistoryReports(Component):
         return found[::-1]
 
     def _metered(self, ring: Ring, start_ms: int) -> int:
-        """Return the completions that the machine has counted.
+        """Return one minute's completions as the state machine has counted them, or UNKNOWN for longer steps.
 
         The machine counts the last hour's completions itself, as it did in earlier releases.
         """
@@ -170,7 +172,10 @@ class HistoryReports(Component):
         return [step for start_ms in starts if (step := self._recorder.read(ring, start_ms, task_types))]
 
     def _window(self, minutes: int) -> tuple[Ring, range, int]:
-        """Return the steps that cover `minutes`, and their length: up to a step more, or all the history."""
+        """Return the ring and the intervals that cover `minutes`, and the time that they really cover.
+
+        That is up to one interval more, or all the history.
+        """
         ring, now_ms = ring_for(minutes), self._now_ms()
         starts = _step_starts(ring, now_ms - minutes * MINUTE_MS, now_ms)
         return ring, starts, max(now_ms - max(starts[0], self._recorder.since_ms), 0)

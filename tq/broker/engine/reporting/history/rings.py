@@ -11,7 +11,7 @@ class Ring(NamedTuple):
     name: str
     step_ms: int
     steps: int
-    """The number of steps. The ring has one more row, for the current step."""
+    """The number of intervals that the ring covers. It has one more row, for the current interval."""
 
     def step_start_ms(self, at_ms: int) -> int:
         return at_ms - at_ms % self.step_ms
@@ -25,12 +25,12 @@ RINGS = (HOUR, Ring("day", 30 * MINUTE_MS, 48), Ring("week", 180 * MINUTE_MS, 56
 
 
 def ring_for(minutes: int) -> Ring:
-    """Return the finest ring that covers this much."""
+    """Return the ring of history rows with the shortest intervals that still covers `minutes`."""
     return next((ring for ring in RINGS if ring.step_ms * ring.steps >= minutes * MINUTE_MS), RINGS[-1])
 
 
 class Rows:
-    """The machine's rows, overlaid with those that this node has changed since. Both are by name."""
+    """The stored history rows, overlaid with those that this node has changed and not yet saved."""
 
     def __init__(self, saved: Mapping[str, bytes]) -> None:
         self.saved = saved
@@ -40,13 +40,16 @@ class Rows:
         return self.unsaved.get(name) or self.saved.get(name)
 
     def read(self, ring: Ring, start_ms: int, task_types: Container[str] | None = None) -> Activity | None:
-        """Return the step that starts then, or None if it was idle. See `Activity.unpack`."""
+        """Return the activity of the interval that begins at `start_ms`, or None if it was idle.
+
+        For `task_types`, see `Activity.unpack`.
+        """
         row = self.get(ring.row_name(start_ms))
         activity = None if row is None else Activity.unpack(row, task_types)
         return activity if activity is not None and activity.start_ms == start_ms else None
 
     def add(self, latest: Activity) -> None:
-        """Merge a part of a minute into its step of every ring."""
+        """Merge the latest counts, from part of a minute, into the rows of the hour, the day and the week."""
         for ring in RINGS:
             start_ms = ring.step_start_ms(latest.start_ms)
             step = self.read(ring, start_ms) or Activity(start_ms, latest.first_depths)

@@ -19,7 +19,7 @@ _log = get_logger("broker")
 
 
 class Unsaved(NamedTuple):
-    """One namespace's rows by name, which count the entries up to `applied_index`."""
+    """One namespace's history rows that the log lacks, by name. They count entries up to `applied_index`."""
 
     applied_index: int
     rows: dict[str, bytes]
